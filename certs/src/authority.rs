@@ -25,6 +25,7 @@ use crate::publish::{Existing, NewFile, PublishError, publish};
 use crate::revocation::{self, CRL};
 use crate::validity::{Moment, Standing, Validity};
 
+mod invite;
 mod renew;
 mod revoke;
 mod rollover;
@@ -84,7 +85,7 @@ impl Authority {
         now: UnixTime,
         existing: Existing,
     ) -> Result<Self, IssueError> {
-        let authority = Self::ephemeral(cluster, config, now)?;
+        let authority = Self::with_key(cluster, config, now, crate::key::generate()?)?;
         let key = authority.issuer.key().serialize_pem();
         let files = [NewFile::secret(CA_KEY, &key), NewFile::public(CA_CERT, &authority.pem)];
         publish(dir, &files, existing)?;
@@ -96,13 +97,21 @@ impl Authority {
     /// # Errors
     /// A bad cluster name, or a validity that X.509 cannot express.
     pub fn ephemeral(cluster: &str, config: Config, now: UnixTime) -> Result<Self, IssueError> {
+        Self::with_key(cluster, config, now, crate::key::generate_ephemeral()?)
+    }
+
+    pub(crate) fn with_key(
+        cluster: &str,
+        config: Config,
+        now: UnixTime,
+        key: KeyPair,
+    ) -> Result<Self, IssueError> {
         let cluster = valid_name(cluster)?.to_owned();
         let validity = lasting(config.ca_validity_days, &config, now);
         let mut params = params(&cluster, validity)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![uri(cluster_uri(&cluster))?];
-        let key = crate::key::generate()?;
         let certificate = params.self_signed(&key)?;
         Ok(Self {
             cluster,
@@ -193,7 +202,8 @@ impl Authority {
         sans: &[String],
         now: UnixTime,
     ) -> Result<Credentials, IssueError> {
-        self.sign_node(name, sans, now)?.into_credentials(self)
+        self.sign(self.node(name, sans)?, now, crate::key::generate_ephemeral()?)?
+            .into_credentials(self)
     }
 
     /// Makes a client without touching a disk.
@@ -206,7 +216,8 @@ impl Authority {
         roles: Roles,
         now: UnixTime,
     ) -> Result<Credentials, IssueError> {
-        self.sign_client(name, roles, now)?.into_credentials(self)
+        self.sign(self.client(name, roles)?, now, crate::key::generate_ephemeral()?)?
+            .into_credentials(self)
     }
 
     /// A node's certificate for a key that is elsewhere, as text.
@@ -272,16 +283,15 @@ impl Authority {
     }
 
     fn sign_node(&self, name: &str, sans: &[String], now: UnixTime) -> Result<Leaf, IssueError> {
-        self.sign(self.node(name, sans)?, now)
+        self.sign(self.node(name, sans)?, now, crate::key::generate()?)
     }
 
     fn sign_client(&self, name: &str, roles: Roles, now: UnixTime) -> Result<Leaf, IssueError> {
-        self.sign(self.client(name, roles)?, now)
+        self.sign(self.client(name, roles)?, now, crate::key::generate()?)
     }
 
-    fn sign(&self, wanted: Wanted, now: UnixTime) -> Result<Leaf, IssueError> {
+    fn sign(&self, wanted: Wanted, now: UnixTime, key: KeyPair) -> Result<Leaf, IssueError> {
         let (identity, names, usages) = wanted;
-        let key = crate::key::generate()?;
         let (validity, certificate) = self.certify(&identity, names, usages, now, &key)?;
         Ok(Leaf { identity, validity, certificate, key })
     }
@@ -463,6 +473,12 @@ pub enum IssueError {
     /// The certificate for a request would be written beside a different key.
     #[error("{} is the key of another certificate than the request's: renew that with 'quorate certs renew', or remove the key and sign again", .0.display())]
     OtherKey(PathBuf),
+    /// The directory of an invitation has the certificate of another cluster.
+    #[error("{} belongs to another CA than the invitation; use another directory", .0.display())]
+    OtherAuthority(PathBuf),
+    /// An invitation would take the name of another kind of holder, or of one whose key is in the CA's directory.
+    #[error("{} has another certificate of this name; choose another name", .0.display())]
+    NameTaken(PathBuf),
     /// A certificate that would be renewed for the key that it was revoked with.
     #[error(
         "the certificate of '{0}' is revoked, and its key is not here to be replaced: make a new one where it is used, with 'quorate certs request --force', and sign that"

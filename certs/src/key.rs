@@ -4,11 +4,16 @@
 //! cannot load it, nor can the languages that use OpenSSL. Earlier releases wrote version 2, so both are read.
 
 use aws_lc_rs::signature::Ed25519KeyPair;
-use rcgen::{Error, KeyPair, PKCS_ED25519};
+use rcgen::{Error, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
 
-/// A new Ed25519 key.
+/// A new key for a file. It is P-256, because browsers refuse Ed25519.
 pub(crate) fn generate() -> Result<KeyPair, Error> {
-    version_1(&KeyPair::generate_for(&PKCS_ED25519)?)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
+/// A new key that stays in memory. It is Ed25519, whose signatures all have one length, so that a simulation repeats.
+pub(crate) fn generate_ephemeral() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ED25519)
 }
 
 /// The same Ed25519 key, encoded as version 1. Fails for a key of another algorithm.
@@ -28,23 +33,18 @@ mod tests {
     use super::*;
     use crate::{Authority, Config, Credentials, Existing, Role, request};
 
-    /// What RFC 8410 puts before the 32 bytes of an Ed25519 key in version 1.
-    const VERSION_1: [u8; 16] =
-        [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
-
     fn der(file: &Path) -> Vec<u8> {
         PrivatePkcs8KeyDer::from_pem_file(file).unwrap().secret_pkcs8_der().to_vec()
     }
 
     fn is_version_1(file: &Path) -> bool {
-        der(file).strip_prefix(&VERSION_1).is_some_and(|seed| seed.len() == 32)
+        // The version follows the length of the whole key, which takes one or two bytes.
+        matches!(der(file)[..], [0x30, 0x81, _, 2, 1, 0, ..] | [0x30, _, 2, 1, 0, ..])
     }
 
-    /// Rewrites a key file as earlier releases wrote it.
-    fn make_version_2(file: &Path) {
-        let old = Ed25519KeyPair::from_pkcs8(&der(file)).unwrap().to_pkcs8().unwrap();
-        fs::write(file, KeyPair::try_from(old.as_ref()).unwrap().serialize_pem()).unwrap();
-        assert!(!is_version_1(file));
+    fn is_current(file: &Path) -> bool {
+        is_version_1(file)
+            && KeyPair::try_from(der(file)).unwrap().is_compatible(&PKCS_ECDSA_P256_SHA256)
     }
 
     fn authority(dir: &Path) -> Authority {
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_file_is_written_as_version_1() {
+    fn every_key_file_is_p256_in_version_1() {
         let (dir, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
         let dir = dir.path();
         let ca = authority(dir);
@@ -60,24 +60,37 @@ mod tests {
         ca.issue_client(dir, "app", Role::Write.into(), now, Existing::Refuse).unwrap();
         request(dir, "n2", &[], Existing::Refuse).unwrap();
         for file in ["ca.key", "n1/tls.key", "app/tls.key", "n2/tls.key"] {
-            assert!(is_version_1(&dir.join(file)), "{file}");
+            assert!(is_current(&dir.join(file)), "{file}");
         }
         ca.roll_over(dir, now).unwrap();
-        assert!(is_version_1(&dir.join("ca.key")));
+        assert!(is_current(&dir.join("ca.key")));
     }
 
     #[test]
     fn keys_of_version_2_load_and_a_renewal_rewrites_them() {
         let (dir, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
         let dir = dir.path();
-        let node = authority(dir).issue_node(dir, "n1", &[], now, Existing::Refuse).unwrap();
-        let files = [dir.join("ca.key"), node.join("tls.key")];
-        let ca_key = der(&files[0]);
-        files.iter().for_each(|file| make_version_2(file));
+        // These are the files of version 0.1.0: Ed25519 keys in version 2.
+        let old = || {
+            let key = Ed25519KeyPair::generate().unwrap().to_pkcs8().unwrap();
+            KeyPair::try_from(key.as_ref()).unwrap()
+        };
+        let (ca_key, node_key) = (old(), old());
+        let files = [dir.join("ca.key"), dir.join("n1/tls.key")];
+        let (ca_text, ca_der) =
+            (ca_key.serialize_pem(), version_1(&ca_key).unwrap().serialize_der());
+        let ca = Authority::with_key("c", Config::default(), now, ca_key).unwrap();
+        let certificate = ca.certify_node("n1", &[], now, &node_key).unwrap();
+        let node = ca
+            .place(dir, "n1", Some(&node_key.serialize_pem()), &certificate, Existing::Refuse)
+            .unwrap();
+        fs::write(&files[0], ca_text).unwrap();
+        fs::copy(node.join("ca.crt"), dir.join("ca.crt")).unwrap();
+        assert!(!files.iter().any(|file| is_version_1(file)));
         Credentials::load(&node, now).unwrap();
         Authority::open(dir, Config::default()).unwrap().renew(dir, "n1", now).unwrap();
         assert!(files.iter().all(|file| is_version_1(file)));
-        assert_eq!(der(&files[0]), ca_key, "the CA keeps its key");
+        assert_eq!(der(&files[0]), ca_der, "the CA keeps its key");
         Credentials::load(&node, now).unwrap();
     }
 }

@@ -3,7 +3,7 @@
 //! A cluster has one certificate authority ([`authority`]). One URI in a certificate says who its holder is and what
 //! the holder may do ([`identity`]). [`load`] reads and checks the certificates that a process starts with, and
 //! [`folder`] reloads them while it runs. [`revocation`] reads the lists of revoked certificates, [`credentials`]
-//! builds TLS configurations, and [`mod@show`] describes certificates to people. `SPEC.md`, section 2, is the normative
+//! builds TLS configurations, [`invitation`] carries an identity to its host, and [`mod@show`] describes certificates to people. `SPEC.md`, section 2, is the normative
 //! text. Invariants: TLS 1.3 only, both sides authenticated, no resumption, no early data. A private key is never
 //! readable by others, and never replaced unless that was asked for.
 //!
@@ -11,8 +11,8 @@
 //! on by default and alone needs `rcgen`. Without it this crate loads, verifies and reloads certificates.
 //!
 //! The time is a parameter everywhere. Randomness is not: keys come from the operating system's
-//! generator through aws-lc, so two runs with one seed differ in key bytes (but, with Ed25519, in no
-//! length).
+//! generator through aws-lc, so two runs with one seed differ in key bytes. Keys in files are P-256, which
+//! browsers accept. A CA in memory uses Ed25519, whose signatures have one length, so that simulations repeat.
 
 #[cfg(feature = "authority")]
 pub mod authority;
@@ -22,6 +22,7 @@ pub mod folder;
 #[cfg(feature = "forge")]
 pub mod forge;
 pub mod identity;
+pub mod invitation;
 #[cfg(feature = "authority")]
 mod key;
 pub mod load;
@@ -41,6 +42,7 @@ pub use authority::{Authority, Config, IssueError};
 pub use credentials::{Credentials, ExpiresSoon, PeerError, SERVER_NAME};
 pub use folder::Folder;
 pub use identity::{Identity, IdentityError, Kind, NameError, Role, Roles, peer_identity};
+pub use invitation::{Invitation, InvitationError};
 pub use load::LoadError;
 #[cfg(feature = "authority")]
 pub use publish::Existing;

@@ -276,6 +276,16 @@ fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
         let dir = dir.display();
         return format!("{dir} is the CA's own directory: use the one of a name, {dir}/NAME");
     }
+    let [ca, certificate, key] = files;
+    if key.exists() && dir.join("tls.csr").exists() {
+        let (dir, name) = (dir.display(), dir.file_name().unwrap_or_default().display());
+        return format!(
+            "sign {dir}/tls.csr with 'quorate certs sign', and copy {name}/tls.crt and {name}/ca.crt from the CA's directory into {dir}"
+        );
+    }
+    if certificate.exists() && !ca.exists() {
+        return "copy ca.crt from the CA's directory, or from any node".to_owned();
+    }
     let force = if files.iter().any(|file| file.exists()) { " --force" } else { "" };
     format!("run 'quorate certs node {}{force}' (or 'certs client')", dir_and_name(dir))
 }

@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         PoisonError, RwLock, RwLockWriteGuard,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -89,6 +89,8 @@ pub(crate) struct Environment<const N: usize> {
     names: [&'static str; N],
     /// The offset up to which disk space is allocated for the file.
     reserved: AtomicU64,
+    /// The size of the map.
+    mapped: AtomicUsize,
 }
 
 impl<const N: usize> Opened<N> {
@@ -155,7 +157,8 @@ impl<const N: usize> Opened<N> {
     /// The end of the last page that was ever used, in bytes.
     fn used_bytes(&self) -> u64 {
         let pages = self.env.info().last_page_number as u64 + 1;
-        pages * rustix::param::page_size() as u64
+        // A file keeps the page size of the machine that has created it.
+        pages * u64::from(self.env.unnamed_database_stat().page_size)
     }
 }
 
@@ -235,9 +238,19 @@ impl<const N: usize> Environment<N> {
     }
 
     fn of(opened: Opened<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
+        let mapped = opened.env.info().map_size.into();
         let (opened, reserved) = (RwLock::new(Some(opened)), AtomicU64::new(0));
         let (long_reads, is_writable) = (RwLock::default(), false.into());
-        Self { opened, long_reads, is_writable, path: path.to_owned(), limits, names, reserved }
+        Self {
+            opened,
+            long_reads,
+            is_writable,
+            path: path.to_owned(),
+            limits,
+            names,
+            reserved,
+            mapped,
+        }
     }
 
     /// Whether the environment is open for writing.
@@ -254,7 +267,8 @@ impl<const N: usize> Environment<N> {
         if !self.is_writable() {
             // Close it first, because a path cannot be open twice.
             *exclusive = None;
-            *exclusive = Some(Opened::open(&self.path, self.limits, self.names)?);
+            let opened = exclusive.insert(Opened::open(&self.path, self.limits, self.names)?);
+            self.mapped.store(opened.env.info().map_size, Ordering::Relaxed);
             self.is_writable.store(true, Ordering::Release);
         }
         Ok(())
@@ -270,10 +284,9 @@ impl<const N: usize> Environment<N> {
         }
     }
 
-    /// The current size of the map, in bytes.
-    #[cfg(test)]
+    /// The size of the map, in bytes. This never waits.
     pub(crate) fn map_bytes(&self) -> usize {
-        self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size)).unwrap()
+        self.mapped.load(Ordering::Relaxed)
     }
 
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is closed.
@@ -429,7 +442,7 @@ impl<const N: usize> Environment<N> {
         // SAFETY: resizing is sound while this process has no transaction in the environment. All transactions hold
         // `opened` shared, and it is held exclusively here.
         let resized = unsafe { opened.env.resize(bytes) };
-        resized.map_err(|error| {
+        resized.map(|()| self.mapped.store(bytes, Ordering::Relaxed)).map_err(|error| {
             // LMDB has unmapped the old map and has no new one.
             *exclusive = None;
             self.wrap(error)
@@ -540,6 +553,15 @@ fn disk_full(error: &heed::Error) -> bool {
 fn grown(bytes: usize) -> usize {
     let step = usize::try_from(16_u64 << 30).unwrap_or(usize::MAX);
     bytes.saturating_add(bytes.min(step))
+}
+
+/// The address space of this process, in bytes. That is 128 TiB on most servers, and 512 GiB on a Raspberry Pi.
+pub(crate) fn address_space() -> usize {
+    // Linux puts the stacks into the upper half of the address space.
+    let local = 0_u8;
+    let all = std::ptr::from_ref(std::hint::black_box(&local)).addr().checked_next_power_of_two();
+    let limit = rustix::process::getrlimit(rustix::process::Resource::As).current;
+    all.into_iter().chain(limit.and_then(|limit| limit.try_into().ok())).min().unwrap_or(usize::MAX)
 }
 
 /// Map sizes are multiples of 64 KiB, which every page size divides.

@@ -37,6 +37,8 @@ pub struct Server {
     endpoint: quinn::Endpoint,
     shared: Arc<Shared>,
     tasks: TaskTracker,
+    /// Held while the node derives new credentials from those in use, so that no change undoes another.
+    pub(crate) renewal: std::sync::Mutex<()>,
 }
 
 impl Server {
@@ -71,7 +73,7 @@ impl Server {
         });
         let tasks = TaskTracker::new();
         tasks.spawn(accept(endpoint.clone(), Arc::clone(&shared), tasks.clone()));
-        Self { endpoint, shared, tasks }
+        Self { endpoint, shared, tasks, renewal: Default::default() }
     }
 
     /// The address on which the server listens.

@@ -258,6 +258,7 @@ impl Node {
         core.membership.hold_elections();
         duplicates::wait(&core.cx, &advertise).await;
         let server = early.unwrap_or_else(serve);
+        certificates::follow_revocations(&core.cx, &server);
         spawn_tasks(&core);
         let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
         if let Err(error) = become_member(&node.core, &identity, &advertise).await {

@@ -57,6 +57,25 @@ pub struct NewField {
     pub kind: FieldType,
 }
 
+impl NewField {
+    /// Divides fields among commands of about 32 KiB, because other changes of metadata wait behind each command.
+    pub fn in_commands(fields: impl IntoIterator<Item = Self>) -> Vec<Vec<Self>> {
+        let (mut commands, mut bytes) = (Vec::<Vec<Self>>::new(), 0);
+        for field in fields {
+            let size = field.measurement.len() + field.field.len();
+            bytes += size;
+            match commands.last_mut() {
+                Some(last) if bytes <= 32 << 10 => last.push(field),
+                _ => {
+                    commands.push(vec![field]);
+                    bytes = size;
+                }
+            }
+        }
+        commands
+    }
+}
+
 /// What a node has accepted for a group that is being truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consent {

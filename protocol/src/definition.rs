@@ -1,7 +1,8 @@
 //! What the cluster stores for its gateways: users, continuous queries and subscriptions.
 //!
 //! Nodes keep these beside their cluster map, and give them no meaning. Gateways check the users, and one gateway at a time
-//! [runs](Runs) the queries and the subscriptions.
+//! [runs](Runs) the queries and the subscriptions. The records of [certificates](Certificate) are kept in the same list, and
+//! nodes do act on those.
 //!
 //! Invariants: the cluster never stores a password, and a hash leaves the nodes only in a backup. The id of a query or a
 //! subscription is never given again, and ids ascend in the order of creation.
@@ -40,6 +41,8 @@ pub enum Definition {
         /// The policy.
         policy: PolicyId,
     },
+    /// A certificate that was issued or revoked.
+    Certificate(Certificate),
 }
 
 /// Identifies a definition.
@@ -52,6 +55,19 @@ pub enum DefinitionKey {
     Job(u64),
     /// The note about the copies of this policy.
     StatedCopies(PolicyId),
+    /// The certificate with this serial number.
+    Certificate(Vec<u8>),
+}
+
+/// What the cluster knows of a certificate, so that an admin can revoke it by name and without the CA.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// Its serial number, big-endian and without leading zeros.
+    pub serial: Vec<u8>,
+    /// The name of its holder, or an empty text if that is unknown.
+    pub name: String,
+    /// Whether nodes refuse it. This is never taken back.
+    pub is_revoked: bool,
 }
 
 /// A sender who logs in with a name and a password.
@@ -158,14 +174,15 @@ impl Definition {
             Self::Query(ContinuousQuery { id, .. })
             | Self::Subscription(Subscription { id, .. }) => DefinitionKey::Job(*id),
             Self::StatedCopies { policy, .. } => DefinitionKey::StatedCopies(*policy),
+            Self::Certificate(it) => DefinitionKey::Certificate(it.serial.clone()),
         }
     }
 
-    /// The database that it belongs to. A user belongs to none.
+    /// The database that it belongs to. Users and certificates belong to none.
     #[must_use]
     pub const fn database(&self) -> Option<DatabaseId> {
         match self {
-            Self::User(_) => None,
+            Self::User(_) | Self::Certificate(_) => None,
             Self::Query(ContinuousQuery { database, .. })
             | Self::Subscription(Subscription { database, .. })
             | Self::StatedCopies { database, .. } => Some(*database),
@@ -176,6 +193,12 @@ impl Definition {
     #[must_use]
     pub const fn as_user(&self) -> Option<&User> {
         if let Self::User(user) = self { Some(user) } else { None }
+    }
+
+    /// The certificate, if this is one.
+    #[must_use]
+    pub const fn as_certificate(&self) -> Option<&Certificate> {
+        if let Self::Certificate(certificate) = self { Some(certificate) } else { None }
     }
 
     /// The continuous query, if this is one.

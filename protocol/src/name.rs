@@ -41,10 +41,11 @@ pub fn is_valid(name: &str) -> bool {
     is_label(name) && !name.contains(['/', '\\']) && !name.contains(RESTORING)
 }
 
-/// A name as one word of a shell, for the commands that messages suggest.
+/// A name or a path as one word of a shell, for the commands that messages suggest.
 #[must_use]
 pub fn shell_word(name: &str) -> Cow<'_, str> {
-    if !name.is_empty() && name.bytes().all(|byte| is_plain_byte(byte) || byte == b'@') {
+    if !name.is_empty() && name.bytes().all(|byte| is_plain_byte(byte) || b"@/+:,".contains(&byte))
+    {
         return name.into();
     }
     // Messages put commands in single quotes, so double ones are easier to read where they are safe.

@@ -69,7 +69,13 @@ impl Metadata {
             grants: map.grants.clone(),
             tokens: map.tokens.clone(),
             schemas: map.schemas.iter().filter(|it| it.inventory.is_none()).cloned().collect(),
-            definitions: map.definitions.iter().map(|it| map.runs.resumable(it)).collect(),
+            // A restored cluster may have another CA.
+            definitions: map
+                .definitions
+                .iter()
+                .filter(|it| it.as_certificate().is_none())
+                .map(|it| map.runs.resumable(it))
+                .collect(),
         }
     }
 }

@@ -4,11 +4,13 @@
 
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, LineOptions};
 use quorate_gateway::GatewayConfig;
 use quorate_protocol::definition::Edit;
 use quorate_tests::harness::{
+    cluster::Cluster,
     limit::simulated,
+    observe::{create_database, leader, wait_for, wait_until},
     ql::{notices, put, ql, try_ql},
 };
 use tokio::time::sleep;
@@ -148,6 +150,73 @@ fn a_backfill_writes_the_past_and_a_failure_is_shown_until_it_is_made_up_for() {
             let error = try_ql(&client, &text).await.unwrap_err();
             assert!(error.contains(words), "{error}");
         }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn another_gateway_has_the_turn_within_30_seconds_of_a_death() {
+    simulated(async {
+        let (mut cluster, client) = one_node(5104).await;
+        ql(&client, &format!("{LONG}; {MINUTELY}")).await;
+        let runner = async || {
+            let known = client.admin().definitions().await.unwrap();
+            known.runs.turn_at(known.now_ns).map(|turn| turn.runner)
+        };
+        let mut dying = cluster.client().await;
+        let mut gateways = vec![gateway(&dying, GatewayConfig::default()).await];
+        // The deaths fall at different times between two renewals.
+        for tenths in [50, 61, 72] {
+            wait_until("a gateway has the turn", async || runner().await.is_some()).await;
+            let (dead, next) = (runner().await, cluster.client().await);
+            gateways.push(gateway(&next, GatewayConfig::default()).await);
+            sleep(Duration::from_millis(100 * tenths)).await;
+            // Without its client, a gateway can neither renew its turn nor give it up.
+            std::mem::replace(&mut dying, next).close().await;
+            wait_for("a takeover", MINUTE / 2, async || {
+                runner().await.filter(|now| Some(*now) != dead).ok_or("there is none".to_owned())
+            })
+            .await;
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn queries_that_hang_delay_only_those_that_read_their_results() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 5105).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        ql(&client, "CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 3").await;
+        create_database(&client, "single", 1).await;
+        let start = next_round(&client).await;
+        let query = |name: &str, source: &str| {
+            format!(
+                "CREATE CONTINUOUS QUERY {name} ON metrics BEGIN SELECT sum(v) AS v INTO long.{name} FROM {source} GROUP BY time(1m) END"
+            )
+        };
+        for number in 0..40 {
+            ql(&client, &query(&format!("slow{number}"), "single..m")).await;
+        }
+        ql(&client, &format!("{}; {}", query("after", "long.slow0"), query("quick", "m"))).await;
+        put(&client, "default", &minutes(start, 1)).await.unwrap();
+        let line = format!("m v=1i {start}000000000");
+        client.write_lines("single", line, &LineOptions::default()).await.unwrap();
+        let _gateway = gateway(&client, GatewayConfig::default()).await;
+        // The slow queries must read a shard of this node, which falls silent just before they are due.
+        let leader = leader(&client, &cluster.ids()).await;
+        let silent = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+        let until = |second: u64| {
+            Duration::from_nanos(second * 1_000_000_000 - client.env().clock.wall_ns())
+        };
+        sleep(until(start + 59)).await;
+        cluster.isolate(silent);
+        sleep(until(start + 66)).await;
+        assert_eq!([values(&client, "quick").await, values(&client, "slow0").await], ["1", ""]);
+        cluster.rejoin(silent);
+        sleep(MINUTE).await;
+        assert_eq!([values(&client, "slow39").await, values(&client, "after").await], ["1", "1"]);
         cluster.finish().await;
     });
 }

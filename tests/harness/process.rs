@@ -44,6 +44,9 @@ pub fn isolated(program: impl AsRef<OsStr>) -> Command {
     command
         .env_remove("QUORATE_CONNECT")
         .env_remove("QUORATE_CERTS")
+        .env_remove("QUORATE_INVITE")
+        .env_remove("QUORATE_INVITE_FILE")
+        .env_remove("QUORATE_DIR")
         .env_remove("CLICOLOR_FORCE")
         .kill_on_drop(true);
     command

@@ -293,7 +293,19 @@ module.exports = {
     );
   },
 
-  async "all views fit a phone, and follow dark mode"({ page }) {
+  async "an empty result names a mistyped field or measurement"({ page, url }) {
+    await page.goto(`${url}#${ROOMS}`);
+    await run(page, 'SELECT mean("temprature") AS t, floor FROM room WHERE time > 0');
+    await sees(page, "#result", "room has no field temprature.");
+    await sees(page, "#result", "temperature");
+    await run(page, "SELECT * FROM rom");
+    await sees(page, "#result", "There is no measurement rom.");
+    await run(page, "SELECT mean(temperature) AS t FROM room WHERE time < 0");
+    await sees(page, "#result", "nothing matched it");
+  },
+
+  async "all views fit a phone, and follow dark mode"({ page, url }) {
+    await page.goto(`${url}#${ROOMS}`);
     await page.setViewportSize({ width: 360, height: 740 });
     await page.emulateMedia({ colorScheme: "dark" });
     for (const [view, place, expected] of [
@@ -339,7 +351,10 @@ module.exports = {
     await page.locator("#cluster-notice button").click();
     await enter(page, admin);
     await sees(page, "#nodes tr", "n1" + "up" + "leader");
-    await page.getByRole("button", { name: "Forget token" }).click();
+    const forget = page.getByRole("button", { name: "Forget token" });
+    await page.setViewportSize({ width: 360, height: 740 });
+    assert.ok(await forget.evaluate((it) => it.scrollWidth <= it.clientWidth && it.getBoundingClientRect().right <= 360));
+    await forget.click();
     await sees(page, "#token-dialog", "Enter a token");
     assert.equal(await page.locator("#overview").isVisible(), false);
     assert.ok(

@@ -24,7 +24,8 @@ impl Authority {
         if self.roots.len() > 1 {
             return Err(IssueError::Rollover { cas: self.roots.len() });
         }
-        let mut next = Self::ephemeral(&self.cluster, self.config.clone(), now)?;
+        let mut next =
+            Self::with_key(&self.cluster, self.config.clone(), now, crate::key::generate()?)?;
         next.pem.push_str(&self.pem);
         next.roots.extend(self.roots);
         let list = next.take_over_list(dir, now)?;

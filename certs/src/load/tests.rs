@@ -63,15 +63,19 @@ fn a_missing_file_says_which_and_how_to_make_it() {
         let error = fixture.refused();
         let (dir, node) = (fixture.dir.path(), fixture.node());
         assert!(matches!(error, LoadError::Missing { .. }));
-        assert_eq!(
-            error.to_string(),
-            format!(
-                "missing {}/{name}: run 'quorate certs node --dir {} --name n1 --force' (or 'certs client')",
-                node.display(),
+        let advice = match name {
+            CA_CERT => "copy ca.crt from the CA's directory, or from any node".to_owned(),
+            _ => format!(
+                "run 'quorate certs node --dir {} --name n1 --force' (or 'certs client')",
                 dir.display()
-            )
-        );
+            ),
+        };
+        assert_eq!(error.to_string(), format!("missing {}/{name}: {advice}", node.display()));
     }
+    let host = tempfile::tempdir().unwrap();
+    let requested = crate::request(host.path(), "ops", &[], Existing::Refuse).unwrap();
+    let advice = Credentials::load(&requested, now()).unwrap_err().to_string();
+    assert!(advice.contains("copy ops/tls.crt and ops/ca.crt"), "{advice}");
     let nowhere = Credentials::load(Path::new("nowhere"), now()).unwrap_err();
     assert_eq!(
         nowhere.to_string(),

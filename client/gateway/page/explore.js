@@ -15,6 +15,7 @@ import { milliseconds, spanOf, windowFor } from "./range.js";
 import { showAnswer, showNotice } from "./result.js";
 import { complete, newestRange } from "./schema.js";
 import { showToolbar } from "./toolbar.js";
+import { unknownNames } from "./unknown.js";
 
 const editor = byId("editor", HTMLFormElement);
 const text = byId("statement", HTMLTextAreaElement);
@@ -87,7 +88,13 @@ async function run(state, signal) {
   if (!question.q) return showNotice(welcome(state), state);
   const answer = await query(question, signal);
   signal.throwIfAborted();
-  if (!answer.series.length) return showNotice(nothingFound(state), state);
+  if (!answer.series.length) {
+    // The names are only a help, so a failure to list them must not hide the empty result.
+    const mistakes = await unknownNames(state.db, question.q).catch(() => []);
+    signal.throwIfAborted();
+    const sentences = mistakes.map((sentence) => element("p", {}, sentence));
+    return showNotice(mistakes.length ? notice("empty", "No rows", ...sentences) : nothingFound(state), state);
+  }
   showAnswer(answer, state, followsRange(question.q) ? span : null, performance.now() - begun);
 }
 

@@ -3,7 +3,7 @@
 //! Gateways compete for a *turn* in the metadata. The one that has it renews it every few seconds, and records its progress
 //! with the same command. `runner` keeps one task for each definition. `query` is the task of a continuous query, `late` tells
 //! it of late points, `compute` executes its runs, and `ranges` holds its backlog. `forward` is the task of a subscription,
-//! and `destination` sends its writes.
+//! `queue` holds its writes, and `destination` sends them.
 //!
 //! Invariants: a gateway starts no run after its turn may have ended, and counts that time from before it asked. A cluster
 //! without queries and subscriptions gets no command from here.
@@ -13,6 +13,7 @@ mod destination;
 mod forward;
 mod late;
 mod query;
+mod queue;
 mod ranges;
 mod runner;
 

@@ -57,6 +57,7 @@ const FILES: &[Asset] = embed![
     "tip.js",
     "token.js",
     "toolbar.js",
+    "unknown.js",
     "usage.js",
     "views.css",
 ];

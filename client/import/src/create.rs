@@ -14,9 +14,6 @@ use crate::{
     plan::{Policy, Schema},
 };
 
-/// Bytes of names in one command. Other changes of metadata wait behind it.
-const COMMAND_BYTES: usize = 32 << 10;
-
 pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
@@ -49,7 +46,9 @@ async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Er
         let known = map.schema_named(name, Some(&own.name)).unwrap_or_default();
         known.field(&new.measurement, &new.field).is_none()
     };
-    for fields in commands(policy.fields.iter().filter(|new| is_missing(&map, new))) {
+    for fields in
+        NewField::in_commands(policy.fields.iter().filter(|new| is_missing(&map, new)).cloned())
+    {
         let change = Change::register_fields(&map, database.id, own.id, fields);
         if let Outcome::Partly { detail, .. } = client.admin().change_metadata(change).await? {
             // The check has passed, so senders have added fields since.
@@ -63,21 +62,4 @@ async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Er
         }
     }
     Ok(())
-}
-
-/// Divides fields into commands of a limited size.
-fn commands<'a>(fields: impl Iterator<Item = &'a NewField>) -> Vec<Vec<NewField>> {
-    let (mut commands, mut bytes) = (Vec::<Vec<NewField>>::new(), 0);
-    for field in fields {
-        let size = field.measurement.len() + field.field.len();
-        match commands.last_mut() {
-            Some(last) if bytes + size <= COMMAND_BYTES => last.push(field.clone()),
-            _ => {
-                commands.push(vec![field.clone()]);
-                bytes = 0;
-            }
-        }
-        bytes += size;
-    }
-    commands
 }

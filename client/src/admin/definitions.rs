@@ -9,7 +9,9 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    definition::{ContinuousQuery, Definition, Edit, PasswordHash, Runs, Subscription, User},
+    definition::{
+        Certificate, ContinuousQuery, Definition, Edit, PasswordHash, Runs, Subscription, User,
+    },
     id::MetaIndex,
     message::{CheckPassword, ListDefinitions},
 };
@@ -31,7 +33,7 @@ pub struct Definitions {
     pub now_ns: u64,
     /// Whether the client has the role admin, and so may run queries and subscriptions.
     pub is_admin: bool,
-    /// Users by name, and then queries and subscriptions in the order of their creation.
+    /// Users by name, and then queries and subscriptions in the order of their creation. Certificates come last.
     pub list: Vec<Definition>,
     /// Which gateway runs them, and how far they are.
     pub runs: Runs,
@@ -43,6 +45,11 @@ impl Definitions {
     /// The users, by name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.list.iter().filter_map(Definition::as_user)
+    }
+
+    /// The certificates that were recorded or revoked, by serial number.
+    pub fn certificates(&self) -> impl Iterator<Item = &Certificate> {
+        self.list.iter().filter_map(Definition::as_certificate)
     }
 
     /// The continuous queries, oldest first.
@@ -63,7 +70,7 @@ impl Definitions {
 }
 
 impl Admin<'_> {
-    /// Changes a user, a continuous query or a subscription.
+    /// Changes a user, a continuous query, a subscription, or the record of a certificate.
     ///
     /// # Errors
     /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].

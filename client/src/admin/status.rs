@@ -45,6 +45,12 @@ impl Admin<'_> {
         survey(self, timeout.saturating_sub(begun.elapsed())).await
     }
 
+    /// The minor version of the protocol that a node speaks. `None` while the client has no connection to the node.
+    #[must_use]
+    pub fn minor_version(self, node: NodeId) -> Option<u16> {
+        self.core.pool.up().iter().find(|it| it.node() == node).map(|it| it.welcome().minor)
+    }
+
     /// Returns the status of one node.
     ///
     /// # Errors

@@ -4,7 +4,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use quorate_certs::{Credentials, Folder};
+use quorate_certs::{Credentials, Folder, Invitation};
 use quorate_transport::{certificates, connection::Dialer, env::Env};
 use tokio::{runtime::Handle, time::Instant};
 
@@ -21,6 +21,7 @@ use crate::{
 enum CredentialSource {
     Directory(PathBuf),
     Loaded(Box<Credentials>),
+    Invited(Invitation),
 }
 
 /// Collects the settings of a client; [`Self::connect`] creates it, or [`Self::connect_lazy`].
@@ -88,6 +89,23 @@ impl ClientBuilder {
     /// [`Client::set_credentials`].
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.identity = Some(CredentialSource::Loaded(Box::new(credentials)));
+        self
+    }
+
+    /// Takes the seeds and the credentials from the output of `quorate invite --client`, in place of [`Self::seeds`] and
+    /// [`Self::certificates`].
+    ///
+    /// ```no_run
+    /// use quorate_client::{Client, certs::Invitation};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = Client::builder().invitation(Invitation::read("app.invite".as_ref())?).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn invitation(mut self, invitation: Invitation) -> Self {
+        self.seeds.extend_from_slice(&invitation.seeds);
+        self.identity = Some(CredentialSource::Invited(invitation));
         self
     }
 
@@ -188,6 +206,11 @@ impl ClientBuilder {
         let (credentials, loaded) = match identity {
             None => return Err(SetupError::NoCertificates.into()),
             Some(CredentialSource::Loaded(credentials)) => (*credentials, None),
+            Some(CredentialSource::Invited(invitation)) => {
+                let credentials =
+                    invitation.credentials(env.unix_time()).map_err(SetupError::Invitation)?;
+                (credentials.with_time(env.certificate_time()), None)
+            }
             Some(CredentialSource::Directory(directory)) => {
                 let time = Some(env.certificate_time());
                 let loaded = Folder::open(&directory, env.unix_time(), time)

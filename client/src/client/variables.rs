@@ -4,6 +4,8 @@
 
 use std::{env, ffi::OsString, path::PathBuf};
 
+use quorate_certs::Invitation;
+
 use super::builder::ClientBuilder;
 use crate::error::SetupError;
 
@@ -16,8 +18,18 @@ impl ClientBuilder {
     /// [`Self::connect_lazy`].
     ///
     /// # Errors
-    /// [`SetupError::Variable`] if a variable is missing.
+    /// [`SetupError::Variable`] if a variable is missing, and [`SetupError::Invitation`] if an invitation is unreadable.
     pub fn from_env() -> Result<Self, SetupError> {
+        let get = |name| env::var_os(name).filter(|value| !value.is_empty());
+        if get(CERTS).is_none()
+            && let Some(mut invitation) = Invitation::from_env()?
+        {
+            if let Some(seeds) = get(CONNECT) {
+                invitation.seeds =
+                    seeds.to_string_lossy().split(',').map(|it| it.trim().to_owned()).collect();
+            }
+            return Ok(Self::new().invitation(invitation));
+        }
         Self::new().variables(|name| env::var_os(name))
     }
 
@@ -27,7 +39,7 @@ impl ClientBuilder {
             let fault = "is not set";
             value.ok_or(SetupError::Variable { name, fault, wanted })
         };
-        let wanted = "HOST:PORT[,HOST:PORT...], nodes of the cluster";
+        let wanted = "HOST:PORT[,HOST:PORT...], nodes of the cluster, or set QUORATE_INVITE_FILE";
         let seeds = get(CONNECT, wanted)?.into_string();
         let fault = "is not text";
         let seeds = seeds.map_err(|_| SetupError::Variable { name: CONNECT, fault, wanted })?;

@@ -20,6 +20,9 @@ pub enum SetupError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Certificates(#[from] LoadError),
+    /// The invitation cannot be used.
+    #[error(transparent)]
+    Invitation(#[from] quorate_certs::InvitationError),
     /// The budget is 0 bytes.
     #[error("budget_bytes is 0; nothing could be written, 64 MiB is the default")]
     NoBudget,

@@ -108,6 +108,12 @@ fn fates(
     out: &mut Routed,
 ) -> Option<Vec<Fate>> {
     let known = schema.measurement(measurement.name());
+    // A policy without a list of its own sees the entry of its database. The field may then belong to another policy.
+    let is_shared = || {
+        let shared = database.schema().measurement(measurement.name());
+        database.policies.len() > 1
+            && known.zip(shared).is_some_and(|(own, shared)| std::ptr::eq(own, shared))
+    };
     // The new fields of this measurement start at this index.
     let first_new = out.new_fields.len();
     let mut fates: Option<Vec<Fate>> = None;
@@ -137,7 +143,7 @@ fn fates(
                 shard: None,
                 code: Code::TypeConflict,
                 certainty: Certainty::Definite,
-                detail: conflict(database, measurement, field, column.kind()),
+                detail: conflict((database, is_shared()), measurement, field, column.kind()),
             }),
             Some(_) => {}
             None => {
@@ -158,7 +164,7 @@ fn fates(
 
 /// Describes a type conflict, and names the command that ends it.
 fn conflict(
-    database: &Database,
+    (database, is_shared): (&Database, bool),
     measurement: &MeasurementBuilder,
     field: &Field,
     given: FieldType,
@@ -171,11 +177,14 @@ fn conflict(
     };
     let words = [(&*database.name, "DB"), (&*of, "MEASUREMENT"), (&*name, "FIELD")];
     let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
-    format!(
-        "field {name:?} of {of:?} is {}, not {}; 'quorate drop-field {words}' deletes its values in all policies, and frees its type",
-        field.kind.name(),
-        given.name()
-    )
+    let advice = if is_shared {
+        "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
+    } else {
+        format!(
+            "'quorate drop-field {words}' deletes its values in all policies, and frees its type"
+        )
+    };
+    format!("field {name:?} of {of:?} is {}, not {}; {advice}", field.kind.name(), given.name())
 }
 
 struct Router<'a> {
@@ -403,8 +412,12 @@ mod tests {
         );
         database.name = "-db".to_owned();
         let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
-        let text = conflict(&database, &batch.measurements()[0], &field, FieldType::Integer);
+        let text =
+            conflict((&database, false), &batch.measurements()[0], &field, FieldType::Integer);
         assert!(text.contains("'quorate drop-field DB m FIELD'"), "{text}");
+        database.policies.push(Arc::clone(&database.policies[0]));
+        let text = &run(&database, &batch, 1).refused[0].detail;
+        assert!(text.contains("upgrade") && !text.contains("drop-field"), "{text}");
     }
 
     #[test]

@@ -42,6 +42,7 @@ fn node(status: &Snapshot, node: &Node) -> Value {
         "role": answer.map(|answer| answer.role.name()),
         "lag": status.survey.lag(node.id),
         "version": answer.map(|answer| answer.version.clone()),
+        "protocol": status.survey.protocol(node.id),
         "poisoned": answer.map(|answer| answer.poisoned),
         "meta_index": answer.map(|answer| answer.meta_index),
         "log_index": answer.map(|answer| answer.log_index),

@@ -59,6 +59,7 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     warnings.extend(replicas_behind(status));
     warnings.extend(status.survey.joining.iter().map(|name| format!("{name} is still joining")));
     warnings.extend(status.uncompared_line());
+    warnings.extend(status.survey.unfinished_upgrade());
 
     let errors = errors.into_iter().map(|text| (Severity::Error, text));
     errors.chain(warnings.into_iter().map(|text| (Severity::Warning, text))).collect()

@@ -19,10 +19,16 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{Replicas, words::count};
+use crate::{
+    Replicas,
+    words::{count, first_few},
+};
 
 /// Timeout for a node to report its status.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a survey waits for its own connections to the nodes that have answered another node.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The status of every member; none for a member that did not answer.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +47,8 @@ pub struct Survey {
     pub joining: BTreeSet<String>,
     /// The memory of each node that reports it.
     pub memory: BTreeMap<NodeId, MemoryUse>,
+    /// The minor version of the protocol, for each node that the client reaches itself.
+    pub minors: BTreeMap<NodeId, u16>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -57,7 +65,9 @@ impl Survey {
         match client.admin().cluster_status(timeout).await {
             Ok(report) => {
                 let map = caught_up(client, report.meta_index, timeout).await;
-                Self::of_report(map, report)
+                let (mut survey, replicas) = Self::of_report(map, report);
+                survey.minors = minors(client, survey.answers().map(|it| it.node).collect()).await;
+                (survey, replicas)
             }
             Err(error) => {
                 let map = client.map();
@@ -147,6 +157,31 @@ impl Survey {
         self.answers().flat_map(|node| node.queues.iter().map(move |queue| (node.node, queue)))
     }
 
+    /// The protocol of a node, such as `1.4`.
+    pub fn protocol(&self, id: NodeId) -> Option<String> {
+        self.minors.get(&id).map(|minor| format!("1.{minor}"))
+    }
+
+    /// Says that an upgrade is unfinished, if the nodes that answered differ in their version or their protocol.
+    pub fn unfinished_upgrade(&self) -> Option<String> {
+        let numbers = |node: &NodeStatus| {
+            Vec::from_iter(node.version.split('.').map(|it| it.parse::<u32>().ok()))
+        };
+        let (version, minor) = (self.answers().map(numbers).max()?, self.minors.values().max());
+        let is_older = |node: &&NodeStatus| {
+            numbers(node) < version
+                || self.minors.get(&node.node).is_some_and(|own| Some(own) < minor)
+        };
+        let older =
+            Vec::from_iter(self.answers().filter(is_older).map(|node| self.name(node.node)));
+        (!older.is_empty()).then(|| {
+            format!(
+                "the upgrade is unfinished, so new features are refused; upgrade {}",
+                first_few(&older, 3)
+            )
+        })
+    }
+
     /// The sum over all queues.
     pub fn hints(&self) -> QueueStatus {
         let mut sum = QueueStatus::default();
@@ -216,6 +251,15 @@ impl Survey {
         }));
         all
     }
+}
+
+/// A node tells its protocol only in the greeting of a connection.
+async fn minors(client: &Client, nodes: Vec<NodeId>) -> BTreeMap<NodeId, u16> {
+    let (admin, deadline) = (client.admin(), Instant::now() + CONNECT_TIMEOUT);
+    for node in nodes.iter().filter(|node| admin.minor_version(**node).is_none()) {
+        let _ = timeout_at(deadline, admin.node_status(*node, CONNECT_TIMEOUT)).await;
+    }
+    nodes.into_iter().filter_map(|node| Some((node, admin.minor_version(node)?))).collect()
 }
 
 /// Waits until the client's map has reached this index, and returns it. After the timeout it returns the older map.

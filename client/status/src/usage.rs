@@ -6,7 +6,9 @@
 use quorate_client::admin::{DatabaseUsage, Figure, MeasurementUsage};
 use serde_json::{Value, json};
 
-use crate::words::{count, first_few, grouped, shell_word};
+use quorate_protocol::name::shell_word;
+
+use crate::words::{count, first_few, grouped};
 
 /// A tag with at least this many values is pointed out, if it makes most series of its measurement.
 const MANY_VALUES: u64 = 10_000;
@@ -130,7 +132,7 @@ mod tests {
     fn a_suggested_command_names_exactly_its_series_or_is_left_out() {
         assert_eq!(
             deletion("m", b"-it's $(x)", "größe".as_bytes()).unwrap(),
-            r"quorate delete m --measurement='-it'\''s $(x)' --tag 'größe=~.' --dry-run"
+            r#"quorate delete m --measurement='-it'\''s $(x)' --tag "größe=~." --dry-run"#
         );
         for (measurement, tag) in [(&b"a\x1b"[..], &b"id"[..]), (b"a", b"\xff"), (b"a", b"x=y")] {
             assert_eq!(deletion("m", measurement, tag), None);

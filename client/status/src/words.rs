@@ -31,12 +31,10 @@ pub fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
     }
 }
 
-/// Quotes a word for a POSIX shell, if it needs that.
+/// The released path of [`quorate_protocol::name::shell_word`].
+#[doc(hidden)]
 pub fn shell_word(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+:,@".contains(c)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    quorate_protocol::name::shell_word(word).into_owned()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::{block_on, fail::Fail};
 /// Measure how fast a cluster takes writes, and the limits of this machine
 #[derive(Debug, Subcommand)]
 pub(crate) enum Bench {
-    Write(write::Write),
+    Write(Box<write::Write>),
     Limits(limits::Limits),
     #[command(hide = true)]
     Peer(peer::Peer),

@@ -1,7 +1,7 @@
 //! `quorate certs`: creates, signs and shows certificates; `renew`, `revoke` and `rollover` have files of their
 //! own.
 //!
-//! Invariant: nothing is overwritten without `--force`. These commands need no cluster.
+//! Invariant: nothing is overwritten without `--force`. Only `revoke` can talk to a cluster.
 
 use std::path::PathBuf;
 
@@ -34,7 +34,7 @@ With a CA that stays offline, each host creates its own key, and only the reques
 
 While the cluster runs:
   quorate certs renew --dir pki --name n1        a new certificate and key
-  quorate certs revoke --dir pki --name app      lock a certificate out
+  quorate certs revoke --dir pki --name app      lock a certificate out; without --dir, nothing needs copying
   quorate certs rollover --dir pki               a new CA, in three steps: see its --help
 Copy the changed directories to the machines that use them. Nodes and clients notice the change and
 need no restart.
@@ -247,13 +247,13 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
             sign.common.made("certificate of", &name, &made)
         }
         Certs::Renew(renew) => renew::run(renew, now),
-        Certs::Revoke(revoke) => revoke::run(revoke, now),
+        Certs::Revoke(revoke) => revoke::run(revoke, env),
         Certs::Rollover(rollover) => rollover::run(rollover, now),
         Certs::Show(show) => print(show, now),
     }
 }
 
-fn roles(given: &[Role]) -> Roles {
+pub(crate) fn roles(given: &[Role]) -> Roles {
     if given.is_empty() { Roles::default() } else { given.iter().copied().collect() }
 }
 

@@ -1,8 +1,8 @@
 //! The arguments of every command that talks to a cluster: where it is, and which certificate to use.
 //!
 //! Invariants: the certificate files are checked before anything is dialled, so that a wrong path gets a clear
-//! error. The cluster of `quorate dev` is used only if no flag and no variable names any part of another cluster, and
-//! the user is always told.
+//! error. A cluster of this machine is used only if no flag and no variable names any part of another cluster. That is
+//! the one of `QUORATE_DIR`, or else of a running `quorate dev`, of which the user is always told, or else of `/etc/quorate`.
 
 use std::{
     path::PathBuf,
@@ -11,15 +11,15 @@ use std::{
 };
 
 use clap::Args;
-use quorate_certs::{Credentials, UnixTime};
-use quorate_client::{Client, ClientConfig, Env};
+use quorate_certs::{Credentials, Invitation, UnixTime, invitation};
+use quorate_client::{Client, ClientBuilder, ClientConfig, Env};
 use quorate_protocol::{
     consistency::Level,
     map::{ClusterMap, Database},
 };
 use tokio::time::{Instant, timeout_at};
 
-use crate::{dev::directory, fail::Fail, tell};
+use crate::{dev::directory, fail::Fail, host::Host, tell};
 
 pub(crate) const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
 pub(crate) const CERTS_VARIABLE: &str = "QUORATE_CERTS";
@@ -30,12 +30,15 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 /// The flags that name a cluster and a client certificate.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Seeds {
-    /// Addresses of nodes; one that answers is enough [default: the cluster of 'quorate dev']
+    /// Addresses of nodes; one that answers is enough [default: the cluster of this machine]
     #[arg(long, env = CONNECT_VARIABLE, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub(crate) connect: Vec<String>,
     /// Directory of a client certificate, as created by 'quorate certs client'
     #[arg(long, env = CERTS_VARIABLE, value_name = "DIR")]
     certs: Option<PathBuf>,
+    /// File with the output of 'quorate invite --client', in place of --connect and --certs [env: QUORATE_INVITE_FILE]
+    #[arg(long, value_name = "FILE")]
+    invite: Option<PathBuf>,
 }
 
 /// The flags of a command that talks to a cluster and prints a result.
@@ -51,8 +54,20 @@ pub(crate) struct Connect {
 /// The cluster that a command uses, with its checked certificate.
 struct Target {
     seeds: Vec<String>,
-    certs: PathBuf,
+    /// `None` for an invitation.
+    certs: Option<PathBuf>,
     credentials: Credentials,
+}
+
+impl Target {
+    fn client(self, env: &Env, config: ClientConfig) -> ClientBuilder {
+        let client = Client::builder().seeds(self.seeds).config(config).env(env.clone());
+        match self.certs {
+            // A long command can outlive its certificate, so the client watches the directory.
+            Some(certs) => client.certificates(certs),
+            None => client.credentials(self.credentials),
+        }
+    }
 }
 
 impl Connect {
@@ -63,15 +78,13 @@ impl Connect {
 
     /// Connects with this configuration, and warns of expiring certificates and foreign seeds.
     pub(crate) async fn open_with(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
-        let Target { seeds, certs, credentials } = self.seeds.target(env)?;
+        let target = self.seeds.target(env)?;
         if let Some(soon) =
-            credentials.expires_soon(env.unix_time(), config.certificates.warn_before)
+            target.credentials.expires_soon(env.unix_time(), config.certificates.warn_before)
         {
             tell(&format!("warning: {soon}"));
         }
-        // A long command can outlive its certificate, so the client watches the directory.
-        let client = Client::builder().seeds(seeds).certificates(certs);
-        let client = client.config(config).env(env.clone()).connect().await?;
+        let client = target.client(env, config).connect().await?;
         if let foreign @ [_, ..] = client.admin().foreign_seeds() {
             tell(&format!(
                 "warning: {} belongs to another cluster of the same name and is not used; 'quorate status \
@@ -89,7 +102,8 @@ impl Connect {
         env: &Env,
         database: &str,
     ) -> Result<(Client, Arc<ClusterMap>), Fail> {
-        let creates = directory::owns_certificates(&self.seeds.target(env)?.certs);
+        let creates =
+            self.seeds.target(env)?.certs.as_deref().is_some_and(directory::owns_certificates);
         self.open_database(env, database, creates).await
     }
 
@@ -140,25 +154,37 @@ impl Connect {
 impl Seeds {
     /// Returns a client at once; it keeps connecting in the background.
     pub(crate) fn open_lazy(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
-        let Target { seeds, certs, .. } = self.target(env)?;
-        let client = Client::builder().seeds(seeds).certificates(certs);
-        Ok(client.config(config).env(env.clone()).connect_lazy()?)
+        Ok(self.target(env)?.client(env, config).connect_lazy()?)
     }
 
     /// Whether a flag or a variable names a cluster or a certificate.
-    pub(crate) const fn are_given(&self) -> bool {
-        !self.connect.is_empty() || self.certs.is_some()
+    pub(crate) fn are_given(&self) -> bool {
+        let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let is_invited = self.invite.is_some()
+            || [invitation::VARIABLE, invitation::FILE_VARIABLE].into_iter().any(is_set);
+        !self.connect.is_empty() || self.certs.is_some() || is_invited
     }
 
-    /// Checks the flags and the certificate without dialling.
-    pub(crate) fn check(&self, env: &Env) -> Result<(), Fail> {
-        self.target(env).map(drop)
+    /// Checks the flags and the certificate without dialling, and returns the credentials.
+    pub(crate) fn check(&self, env: &Env) -> Result<Credentials, Fail> {
+        Ok(self.target(env)?.credentials)
     }
 
     fn target(&self, env: &Env) -> Result<Target, Fail> {
-        let (seeds, certs) = if self.are_given() { self.given()? } else { dev_cluster()? };
+        let invitation = match (&self.invite, &self.certs) {
+            (Some(file), _) => Invitation::read(file).map(Some),
+            (None, None) => Invitation::from_env(),
+            (None, Some(_)) => Ok(None),
+        };
+        if let Some(invitation) = invitation.map_err(Fail::failed)? {
+            let credentials = invitation.credentials(unix_time(env)).map_err(Fail::failed)?;
+            let seeds =
+                if self.connect.is_empty() { invitation.seeds } else { self.connect.clone() };
+            return Ok(Target { seeds, certs: None, credentials });
+        }
+        let (seeds, certs) = if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok(Target { seeds, certs, credentials })
+        Ok(Target { seeds, certs: Some(certs), credentials })
     }
 
     fn given(&self) -> Result<(Vec<String>, PathBuf), Fail> {
@@ -181,15 +207,19 @@ impl Seeds {
     }
 }
 
-/// The addresses and the certificate of the running `quorate dev`.
-fn dev_cluster() -> Result<(Vec<String>, PathBuf), Fail> {
+/// The addresses and the certificate of the cluster of this machine.
+fn local_cluster() -> Result<(Vec<String>, PathBuf), Fail> {
     static NOTE: Once = Once::new();
-    let Some(cluster) = directory::find_running()? else {
-        return Err(Fail::usage(
-            "no cluster given, and 'quorate dev' is not running in its default directory: start \
-             'quorate dev', or name a cluster with --connect HOST:PORT and --certs DIR (or \
-             QUORATE_CONNECT and QUORATE_CERTS)",
-        ));
+    let host = Host::from_env()?;
+    let dev = if host.is_named { None } else { directory::find_running()? };
+    let Some(cluster) = dev else {
+        return host.cluster()?.ok_or_else(|| {
+            Fail::usage(
+                "no cluster given, and 'quorate dev' is not running in its default directory: start \
+                 'quorate dev', or name a cluster with --connect HOST:PORT and --certs DIR (or \
+                 QUORATE_CONNECT and QUORATE_CERTS), with --invite FILE, or with QUORATE_DIR",
+            )
+        });
     };
     NOTE.call_once(|| {
         tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));

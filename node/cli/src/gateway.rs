@@ -66,7 +66,8 @@ need the role write, and queries the role read.
 Once it listens, it prints one line to standard output; \"connected\" says whether a node has answered:
   {\"ready\":true,\"addr\":\"127.0.0.1:8086\",\"tls\":false,\"connected\":true}
 
-All limits are settings of a TOML file; flags override it. Print all settings with their meaning:
+All limits are settings of a TOML file. Variables such as QUORATE__QUERY__MAX_ROWS override the file,
+and flags override both. Print all settings with their meaning:
   quorate gateway --print-config
 
 Changed certificates take effect without a restart: on SIGHUP, or within 30 s.";

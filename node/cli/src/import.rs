@@ -85,7 +85,7 @@ pub(crate) struct FromInflux {
     /// Replace characters that Quorate does not allow in names with '_'
     #[arg(long)]
     fix_names: bool,
-    /// The user of InfluxDB; INFLUX_PASSWORD has the password
+    /// The user of InfluxDB; INFLUX_PASSWORD has the password, or INFLUX_PASSWORD_FILE names its file
     #[arg(long, env = "INFLUX_USERNAME", value_name = "NAME")]
     username: Option<String>,
     /// For HTTPS, trust the CA or the self-signed certificate in this PEM file [default: the system's roots]
@@ -170,7 +170,8 @@ fn default_state() -> Option<PathBuf> {
 
 pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fail> {
     let influx = Influx::new(&args.url, args.ca.as_deref()).map_err(Fail::usage)?;
-    let influx = influx.credentials(args.username.clone(), env::var(PASSWORD_VARIABLE).ok());
+    let influx =
+        influx.credentials(args.username.clone(), crate::secret::from_env(PASSWORD_VARIABLE)?);
     let import = async |client: &Client| {
         let stop = stop_signal(false)?;
         tokio::select! {

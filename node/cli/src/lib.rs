@@ -26,6 +26,7 @@ mod grants;
 mod help;
 mod hints;
 mod hints_import;
+mod host;
 mod http;
 mod import;
 #[doc(hidden)]
@@ -45,6 +46,7 @@ mod repair;
 mod restore;
 mod rp;
 mod schema;
+mod secret;
 mod series;
 mod serving;
 mod shard;
@@ -59,10 +61,11 @@ mod verify_report;
 mod write;
 pub mod writers;
 
-use std::{future::Future, pin::Pin, process::ExitCode};
+use std::{future::Future, pin::Pin, process::ExitCode, sync::LazyLock};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_client::Env;
+use quorate_protocol::hello::MINOR;
 use tracing_subscriber::EnvFilter;
 
 use fail::Fail;
@@ -76,7 +79,12 @@ Start a node on this machine; it prints what to try next:
 Watch three nodes survive a crash, in less than a minute:
   quorate demo
 
-Set up three nodes by hand, as you would on three hosts:
+Set up a cluster of several hosts:
+  quorate init --advertise 10.0.0.1                     on the first
+  quorate invite n2 --advertise 10.0.0.2 > n2.invite    on the first, for each other host
+  quorate join n2.invite                                on that host
+
+Set up three nodes by hand on this machine:
   quorate certs ca --dir pki
   quorate certs node --dir pki --name n1          (and n2, n3)
   quorate certs client --dir pki --name me --role admin
@@ -92,9 +100,12 @@ Set up three nodes by hand, as you would on three hosts:
 Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
 Output to a terminal has colours, unless NO_COLOR is set.";
 
+static VERSION: LazyLock<String> =
+    LazyLock::new(|| format!("{} (protocol 1.{MINOR})", env!("CARGO_PKG_VERSION")));
+
 /// Quorate: a replicated time-series database.
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version, after_help = EXAMPLES)]
+#[command(name = "quorate", version = VERSION.as_str(), after_help = EXAMPLES)]
 struct Cli {
     /// Filter for the log on standard error, for example 'info' or 'quorate_node=debug' [env: RUST_LOG]
     #[arg(long, global = true, value_name = "FILTER", display_order = 900)]
@@ -107,6 +118,10 @@ struct Cli {
 enum Command {
     Dev(dev::Dev),
     Demo(demo::Demo),
+    Init(host::init::Init),
+    Invite(host::invite::Invite),
+    Join(host::join::Join),
+    Container(host::container::Container),
     #[command(subcommand)]
     Certs(certs::Certs),
     Node(node::NodeArgs),
@@ -188,6 +203,10 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Man(command) => manual::man(&command, Cli::command()),
         Command::Dev(command) => block_on(dev::run(command, env)),
         Command::Demo(command) => block_on(demo::run(command, env)),
+        Command::Init(command) => block_on(host::init::run(command, env)),
+        Command::Invite(command) => block_on(host::invite::run(command, env)),
+        Command::Join(command) => block_on(host::join::run(command, env)),
+        Command::Container(command) => block_on(host::container::run(command, env)),
         Command::Node(command) => block_on(node::run(command)),
         Command::Gateway(command) => block_on(gateway::run(command, env)),
         Command::Status(command) => block_on(status::run(command, env)),

@@ -9,6 +9,7 @@ pub(crate) mod notify;
 pub(crate) mod print;
 mod reference;
 pub(crate) mod settings;
+mod variables;
 
 use std::{future::Future, net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc};
 
@@ -45,7 +46,8 @@ stays in that cluster and looks for the others at the addresses of --join too. W
 prints one line to standard output:
   {\"ready\":true,\"id\":1,\"name\":\"n1\",\"addr\":\"127.0.0.1:7100\"}
 
-All limits are settings of a TOML file; flags override it. Print all settings with their meaning:
+All limits are settings of a TOML file. Variables such as QUORATE__HANDOFF__MAX_BYTES override the file,
+and flags override both. Print all settings with their meaning:
   quorate node --print-config
 
 For example:
@@ -74,10 +76,10 @@ A node also loads changed certificates and ca.crl without a restart: on SIGHUP, 
 #[command(after_help = EXAMPLES)]
 pub(crate) struct NodeArgs {
     /// Directory for this node's data; created if missing
-    #[arg(long, value_name = "DIR", required_unless_present_any = ["config", "print_config"])]
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// UDP address to listen on; port 0 takes a free port
-    #[arg(long, value_name = "IP:PORT", required_unless_present_any = ["config", "print_config"])]
+    #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
     /// Directory of this node's certificate, as created by 'quorate certs node'
     #[arg(
@@ -112,6 +114,20 @@ pub(crate) struct NodeArgs {
 impl NodeArgs {
     /// The settings of the configuration file, overridden by the flags.
     fn settings_on(&self, machine: Option<Machine>) -> Result<Settings, Fail> {
+        let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let needed = [
+            (self.data.is_some(), "--data DIR", "QUORATE__DATA"),
+            (self.listen.is_some(), "--listen IP:PORT", "QUORATE__LISTEN"),
+        ];
+        if let Some((_, flag, name)) =
+            needed.into_iter().find(|(is_given, _, name)| !is_given && !is_set(*name))
+            && self.serving.config.is_none()
+            && !self.serving.print_config
+        {
+            return Err(Fail::usage(format!(
+                "{flag} is missing; give it, or --config FILE, or set {name}"
+            )));
+        }
         let memory = Memory::new(self.serving.memory, machine);
         let read = |text: &str| settings::read(text, memory, self.gateway.is_some());
         let Settings { node: mut config, mut hosted, memory } =

@@ -55,7 +55,7 @@ pub(crate) struct Ql {
     /// The database of statements that name none
     #[arg(value_name = "DB")]
     database: Option<String>,
-    /// Statements, separated by semicolons [default: standard input, or a prompt on a terminal]
+    /// Statements, separated by semicolons or one on each line [default: standard input, or a prompt on a terminal]
     #[arg(value_name = "INFLUXQL")]
     text: Option<String>,
     /// The retention policy of statements that name none [default: the database's default one; all for deletions]
@@ -106,7 +106,9 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
     let (look, limits) = (args.look()?, limits(&args.set)?);
     let bound = Bound::read(args.params.as_deref().unwrap_or("null"));
     let bound = bound.map_err(|error| Fail::usage(format!("--params: {error}")))?;
-    if args.database.as_ref().is_some_and(|first| read(first, &bound).is_ok()) {
+    if args.database.as_ref().is_some_and(|first| {
+        read(first, &bound).is_ok_and(|steps| !matches!(steps[..], [Step::Use(_)]))
+    }) {
         if args.text.is_some() {
             return Err(Fail::usage("name the database first: quorate ql DB 'SELECT ...'"));
         }
@@ -201,6 +203,10 @@ impl Session {
             let statement = match step {
                 Step::Command(command) => &**command,
                 Step::Insert(insert) => match insert.write(&self.client, &self.context).await {
+                    Ok(()) => continue,
+                    Err(fail) => return printer.finish().and(Err(fail)),
+                },
+                Step::Use(name) => match prompt::choose_database(self, name).await {
                     Ok(()) => continue,
                     Err(fail) => return printer.finish().and(Err(fail)),
                 },

@@ -66,7 +66,7 @@ add keys. While a node is down, values that only the node itself knows are null.
   asked       id of the node that was asked and that asked the others, or null
   nodes       [{id, name, addr, zone, member: active|non-voter, state: alive|down,
               reason, role: leader|follower|candidate|learner, lag, version,
-              poisoned, meta_index, log_index, applied_index, fresh_bytes,
+              protocol, poisoned, meta_index, log_index, applied_index, fresh_bytes,
               shard_bytes, journal_bytes, sync_interval_ms, certificate_expires_s,
               memory_limit_bytes, memory_used_bytes, notices: [{kind, detail, stops}]}]
               reason: why the node is down

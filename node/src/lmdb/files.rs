@@ -13,7 +13,7 @@ use std::{
 
 use rustix::{fs::FallocateFlags, io::Errno};
 
-use super::EnvError;
+use super::{EnvError, page};
 use crate::disk::is_full;
 
 /// The file that has all committed data.
@@ -27,7 +27,15 @@ const META_BYTES: u64 = 2 * 4096;
 /// Whether a `data.mdb` is shorter than LMDB's first write to it. A full disk or a crash can leave such a file, and
 /// nothing was ever committed to it.
 pub(crate) fn is_uninitialized(data: &Path) -> bool {
-    fs::metadata(data).is_ok_and(|meta| meta.len() < META_BYTES)
+    let Ok(length) = fs::metadata(data).map(|meta| meta.len()) else { return false };
+    // With larger pages, that write can also end after the first meta page. This page then has no commit.
+    let lacks_second_page = || {
+        let mut bytes = [0; page::META_BYTES];
+        File::open(data).ok()?.read_exact_at(&mut bytes, 0).ok()?;
+        page::Meta::parse(&bytes)
+            .filter(|meta| meta.transaction == 0 && length < 2 * meta.page_bytes as u64)
+    };
+    length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())
 }
 
 /// Removes a `data.mdb` that was never initialised. Returns whether LMDB will create a new one.

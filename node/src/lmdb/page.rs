@@ -12,7 +12,7 @@ pub(super) const HEADER: usize = WORD + 8;
 pub(super) const METAS: usize = 2;
 /// The used part of a meta page: header, magic, version, address, map size, two trees, last page, transaction id.
 pub(super) const META_BYTES: usize = TREES + 2 * TREE + 2 * WORD;
-const TREES: usize = HEADER + 8 + 2 * WORD;
+pub(super) const TREES: usize = HEADER + 8 + 2 * WORD;
 /// A tree is described by a page size, flags, its depth, three counts of pages, its entries and its root.
 const TREE: usize = 8 + 5 * WORD;
 /// A node begins with the size of its value, its flags, and the size of its key.

@@ -22,8 +22,6 @@ use super::{
 };
 use crate::{routing::Snapshot, shard::SeriesRows};
 
-/// The bytes of names in one command. Other changes of metadata wait behind it.
-const COMMAND_BYTES: usize = 32 << 10;
 const COMMAND_MS: u32 = 5_000;
 
 impl Replicas {
@@ -113,17 +111,10 @@ impl Replicas {
     pub(crate) async fn register_fields(
         &self,
         (database, policy): (DatabaseId, PolicyId),
-        mut wanted: Vec<NewField>,
+        wanted: Vec<NewField>,
     ) -> Result<Arc<Snapshot>, Failure> {
         let mut index = self.cx.routing.index();
-        while !wanted.is_empty() {
-            let mut bytes = 0;
-            let fitting = wanted.iter().rev().take_while(|new| {
-                let fits = bytes < COMMAND_BYTES;
-                bytes += new.measurement.len() + new.field.len();
-                fits
-            });
-            let fields = wanted.split_off(wanted.len() - fitting.count());
+        for fields in NewField::in_commands(wanted) {
             let proposed = self
                 .cx
                 .propose(Change::RegisterPolicyFields { database, policy, fields }, COMMAND_MS)

@@ -1,11 +1,12 @@
 //! Replaces the certificates of a running node.
 //!
 //! Invariant: listening and dialling change together. A node that cannot use the new certificates keeps the old
-//! ones. [`follow`] watches the directory, and this file applies what it finds.
+//! ones. [`follow`] watches the directory, and this file applies what it finds. A certificate that the metadata has revoked
+//! is refused from the moment the node serves, whichever files it has.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
-use quorate_certs::{Credentials, Folder};
+use quorate_certs::{Credentials, Folder, Revocations, Serial};
 use quorate_transport::certificates::follow;
 
 use super::Node;
@@ -39,7 +40,38 @@ impl Node {
     }
 }
 
+/// Refuses the certificates that the metadata has revoked, now and until the node is shut down.
+pub(super) fn follow_revocations(cx: &Arc<Context>, server: &Arc<Server>) {
+    let (mut maps, context, server) = (cx.meta.watch(), Arc::clone(cx), Arc::clone(server));
+    let apply = move || {
+        if let Err(error) = update(&context, &server, None) {
+            tracing::error!(%error, "revoked certificates are not refused");
+        }
+    };
+    apply();
+    cx.spawn(async move {
+        while maps.changed().await.is_ok() {
+            apply();
+        }
+    });
+}
+
 fn take(cx: &Context, server: &Server, credentials: Credentials) -> Result<(), rustls::Error> {
+    update(cx, server, Some(credentials))
+}
+
+/// Adds the revocations of the metadata to new credentials, or to those in use.
+fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(), rustls::Error> {
+    let _turn = server.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+    let map = cx.meta.map();
+    let revoked =
+        map.definitions.iter().filter_map(|it| it.as_certificate().filter(|it| it.is_revoked));
+    let revoked = Revocations::from_iter(revoked.map(|it| Serial::new(&it.serial)));
+    let current = cx.pool.dialer().credentials();
+    if new.is_none() && current.revocations().union(&revoked).len() == current.revocations().len() {
+        return Ok(());
+    }
+    let credentials = new.unwrap_or(current).revoking(&revoked);
     server.set_credentials(credentials.clone())?;
     cx.pool.dialer().set_credentials(credentials)
 }

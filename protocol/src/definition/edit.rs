@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PasswordHash;
+use super::{Certificate, PasswordHash};
 use crate::grant::Access;
 
 /// One change of the definitions. Variants and fields are only ever appended.
@@ -110,4 +110,6 @@ pub enum Edit {
         /// The policy.
         policy: String,
     },
+    /// Records a certificate. A revoked one stays revoked, and one that has a name keeps it.
+    RecordCertificate(Certificate),
 }

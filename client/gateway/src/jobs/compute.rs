@@ -40,7 +40,7 @@ use super::{
 };
 
 /// The runs that begin at once, and how long one keeps the next from beginning. A slow run then delays no other query.
-const SLOTS: (usize, Duration) = (4, Duration::from_millis(500));
+const SLOTS: (usize, Duration) = (16, Duration::from_millis(500));
 /// The pause before each step of the work that can wait.
 const IDLE_PAUSE: Duration = Duration::from_millis(2);
 /// The versions of runs that are remembered.

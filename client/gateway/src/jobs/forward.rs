@@ -14,32 +14,25 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use quorate_client::{
     Client,
+    backoff::Backoff,
     subscribe::{Event, StoredBatch, SubscribeOptions},
 };
 use quorate_influxql::admin::without_login;
 use quorate_protocol::definition::{Progress, Subscription};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
-    time::sleep,
-};
+use tokio::{sync::mpsc, time::sleep};
 
 use super::{
     brief,
     destination::{Destination, Failure},
     lock,
     query::Place,
+    queue::{Queue, QueueMemory, Waiting},
 };
 
-/// The bytes of batches that may wait for one destination, in their compact form.
-const QUEUE_BYTES: usize = 4 << 20;
-/// What a waiting batch takes beside its bytes.
-const BATCH_BYTES: usize = 512;
 /// Waiting batches are sent together, until their lines have this many bytes.
 const REQUEST_BYTES: usize = 256 << 10;
 /// The first and the longest pause after a failure.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-
-type Waiting = (StoredBatch, OwnedSemaphorePermit);
 
 /// Records what a subscription drops, and why it fails.
 struct Report {
@@ -64,36 +57,38 @@ impl Report {
     }
 }
 
-/// Runs until it is dropped.
-pub(super) async fn run(
-    client: Client,
+/// Returns the task, which runs until it is dropped.
+pub(super) fn run(
+    (client, memory): (Client, &QueueMemory),
     place: Place,
-    subscription: Subscription,
+    subscription: &Subscription,
     progress: Arc<Mutex<Progress>>,
-) {
-    let groups = subscription.destinations.chunks(if subscription.to_all { 1 } else { usize::MAX });
-    let report = Report { client, progress, failures: Mutex::new(vec![None; groups.len() + 1]) };
-    let (mut queues, mut senders) = (Vec::new(), Vec::new());
-    for (at, urls) in groups.enumerate() {
-        let (queue, waiting) = mpsc::unbounded_channel();
-        queues.push((queue, Arc::new(Semaphore::new(QUEUE_BYTES))));
-        senders.push(send(
-            &report,
-            at,
-            urls.iter().map(|url| Destination::new(url, &place)).collect(),
-            waiting,
-        ));
+) -> impl Future<Output = ()> + use<> {
+    let (mut queues, mut groups) = (Vec::new(), Vec::new());
+    for urls in subscription.destinations.chunks(if subscription.to_all { 1 } else { usize::MAX }) {
+        let (queue, waiting) = memory.queue();
+        queues.push(queue);
+        groups.push((urls.iter().map(|url| Destination::new(url, &place)).collect(), waiting));
     }
-    join(follow(&report, &place, &queues), join_all(senders)).await;
+    let report = Report { client, progress, failures: Mutex::new(vec![None; groups.len() + 1]) };
+    let buffer_bytes = memory.buffer_bytes();
+    async move {
+        let senders = groups
+            .into_iter()
+            .enumerate()
+            .map(|(at, (to, waiting))| send(&report, at, to, waiting));
+        join(follow(&report, &place, &queues, buffer_bytes), join_all(senders)).await;
+    }
 }
 
 async fn follow(
     report: &Report,
     (database, policy): &Place,
-    queues: &[(mpsc::UnboundedSender<Waiting>, Arc<Semaphore>)],
+    queues: &[Queue<StoredBatch>],
+    buffer_bytes: usize,
 ) {
     loop {
-        let options = SubscribeOptions::default().buffer_bytes(QUEUE_BYTES);
+        let options = SubscribeOptions::default().buffer_bytes(buffer_bytes);
         match report.client.subscribe_with(database, Some(policy), options).await {
             Err(error) => report
                 .failure(queues.len(), Some(format!("the writes cannot be followed: {error}"))),
@@ -102,11 +97,9 @@ async fn follow(
                 while let Some(Ok(event)) = subscription.next().await {
                     match event {
                         Event::Batch(batch) => {
-                            let bytes = (batch.bytes().len() + BATCH_BYTES).min(QUEUE_BYTES) as u32;
-                            for (queue, free) in queues {
-                                match Arc::clone(free).try_acquire_many_owned(bytes) {
-                                    Ok(share) => drop(queue.send((batch.clone(), share))),
-                                    Err(_) => report.dropped(1),
+                            for queue in queues {
+                                if queue.push(batch.clone(), batch.bytes().len()).is_none() {
+                                    report.dropped(1);
                                 }
                             }
                         }
@@ -128,7 +121,7 @@ async fn send(
     report: &Report,
     at: usize,
     mut destinations: Vec<Destination>,
-    mut waiting: mpsc::UnboundedReceiver<Waiting>,
+    mut waiting: mpsc::UnboundedReceiver<Waiting<StoredBatch>>,
 ) {
     let mut turns = (0..destinations.len()).cycle();
     while let Some(first) = waiting.recv().await {
@@ -139,7 +132,7 @@ async fn send(
             next = (lines.len() < REQUEST_BYTES).then(|| waiting.try_recv().ok()).flatten();
         }
         let (lines, count) = (Bytes::from(lines), destinations.len());
-        let (mut pause, mut refusals) = (PAUSES.0, 0);
+        let (mut backoff, mut refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0);
         for (attempt, turn) in (1..).zip(turns.by_ref()) {
             let destination = &mut destinations[turn];
             let Err(Failure { why, may_pass }) = destination.send(lines.clone()).await else {
@@ -153,8 +146,7 @@ async fn send(
                 break;
             }
             if attempt % count == 0 {
-                sleep(pause).await;
-                pause = (2 * pause).min(PAUSES.1);
+                sleep(backoff.step()).await;
             }
         }
     }

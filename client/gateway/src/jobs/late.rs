@@ -21,8 +21,8 @@ use super::{
     query::{Place, Query},
 };
 
-/// The bytes of writes that may wait to be looked at.
-const BUFFER_BYTES: usize = 4 << 20;
+/// A point that one owner has may take this long, in ns, to reach a quorum. It is late for the runs of that time too.
+const IN_FLIGHT: i64 = 1_000_000_000;
 /// The batches that are remembered. A duplicate only costs one more run.
 const REMEMBERED: usize = 4_096;
 /// The pause before a policy is followed again.
@@ -44,8 +44,9 @@ impl Reader {
         Self { query, loops, frontier: (i64::MIN, i64::MIN) }
     }
 
-    /// The end of the closed windows that the runs up to `now` cover, whether they have begun or not.
+    /// The end of the closed windows of all runs that may miss a point that arrives now, whether they have begun or not.
     fn frontier(&mut self, now: i64) -> i64 {
+        let now = now.saturating_add(IN_FLIGHT);
         if now >= self.frontier.1 {
             let schedule = &self.query.schedule;
             let (open, covered) = (schedule.window(now), schedule.times(schedule.last_due(now)));
@@ -74,7 +75,7 @@ pub(super) async fn follow(
     computer: Arc<Computer>,
     place: Place,
     readers: Readers,
-    horizon: Duration,
+    (horizon, buffer_bytes): (Duration, usize),
 ) {
     let (client, horizon) =
         (&computer.client, i64::try_from(horizon.as_nanos()).unwrap_or(i64::MAX));
@@ -88,7 +89,7 @@ pub(super) async fn follow(
         }
     };
     loop {
-        let options = SubscribeOptions::default().buffer_bytes(BUFFER_BYTES).remembered(REMEMBERED);
+        let options = SubscribeOptions::default().buffer_bytes(buffer_bytes).remembered(REMEMBERED);
         // The runs of the queries say so if the policy is gone.
         if let Ok(mut subscription) = client.subscribe_with(&place.0, Some(&place.1), options).await
         {

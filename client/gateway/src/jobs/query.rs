@@ -21,8 +21,8 @@ use tokio::{
 
 use super::{brief, compute::Computer, lock, now, ranges::Ranges};
 
-/// A run begins this long after it is due, in ns, so that the last points of its window have reached a quorum.
-const DELAY: i64 = 1_000_000_000;
+/// A run begins this long after it is due, in ns, so that most of the last points of its window have reached a quorum.
+const DELAY: i64 = 100_000_000;
 /// A run that begins later than this, in ns, leaves out the windows whose source has begun to expire.
 const OVERDUE: i64 = 3_600_000_000_000;
 /// How long a late point waits: until a quorum has it, and so that one run takes in many.

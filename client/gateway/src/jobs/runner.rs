@@ -22,6 +22,7 @@ use super::{
     compute::Computer,
     forward, late, lock,
     query::{self, Place, Query},
+    queue::QueueMemory,
 };
 use crate::shared::Shared;
 
@@ -38,6 +39,7 @@ pub(super) struct Runner {
     computer: Arc<Computer>,
     horizon: Duration,
     forwards: bool,
+    memory: QueueMemory,
     jobs: BTreeMap<u64, Job>,
     /// For each policy that queries read, those queries, and the task that follows its writes.
     followers: BTreeMap<Place, (late::Readers, AbortOnDropHandle<()>)>,
@@ -49,6 +51,7 @@ impl Runner {
             computer: Arc::new(Computer::new(shared.store.client().clone(), shared.engine.clone())),
             horizon: Duration::from_secs(shared.config.late_points_s),
             forwards: shared.config.subscriptions,
+            memory: QueueMemory::new(shared.memory_budget.clone()),
             jobs: BTreeMap::new(),
             followers: BTreeMap::new(),
         }
@@ -156,9 +159,9 @@ impl Runner {
         let task = place.map(|place| {
             let client = self.computer.client.clone();
             AbortOnDropHandle::new(tokio::spawn(forward::run(
-                client,
+                (client, &self.memory),
                 place,
-                subscription.clone(),
+                subscription,
                 Arc::clone(&progress),
             )))
         });
@@ -186,7 +189,7 @@ impl Runner {
                     Arc::clone(&self.computer),
                     place,
                     Arc::clone(&readers),
-                    self.horizon,
+                    (self.horizon, self.memory.buffer_bytes()),
                 ));
                 (readers, AbortOnDropHandle::new(task))
             });

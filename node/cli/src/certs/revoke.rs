@@ -1,21 +1,33 @@
-//! `quorate certs revoke`: adds certificates to the list of revoked ones.
+//! `quorate certs revoke`: revokes certificates in the cluster's metadata, or in the list of a CA's directory.
+//!
+//! Invariant: the command never revokes the certificate that it uses itself, so that an admin is left.
 
-use std::path::PathBuf;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
-use quorate_certs::{Authority, Config, Serial, UnixTime};
+use quorate_certs::{Authority, Config, Serial, UnixTime, files::LEAF_CERT, show};
+use quorate_client::{Client, Env};
+use quorate_protocol::definition::{Certificate, Edit};
 use serde_json::json;
 
-use crate::{fail::Fail, output::Output};
+use crate::{connect::Connect, fail::Fail, host::Host, output::Output, tell};
 
 const EXAMPLES: &str = "\
 Examples:
+  quorate certs revoke --name app
+  quorate certs revoke --serial 23:10:ce:53:9a:33:51:96:09:71:0c:28:ac:52:37:1c:14:ec:9f:34
   quorate certs revoke --dir pki --name app
-  quorate certs revoke --dir pki --serial 23:10:ce:53:9a:33:51:96:09:71:0c:28:ac:52:37:1c:14:ec:9f:34
 
-This updates the list of revoked certificates, pki/ca.crl, and its copy in every directory of pki. Copy
-it to all nodes and clients. They load it within 30 s, nodes at once on SIGHUP, and close the
-connections of revoked certificates. To admit the same name again, renew its certificate.
+Without --dir, the cluster records the revocation, and all members refuse the certificate, also those
+that return later. This needs the role admin, but not the CA. --name means every certificate that
+'quorate init' and 'quorate invite' have made under that name. Invite the name again to admit it.
+
+With --dir, the command needs no cluster. It updates the list of revoked certificates, pki/ca.crl, and
+its copy in every directory of pki. Copy it to all nodes and clients. They load it within 30 s, nodes at
+once on SIGHUP. To admit the same name again, renew its certificate.
 
 Use --serial for older certificates that are no longer in the directory because they were renewed. Their
 numbers are in the output of 'quorate certs show'.";
@@ -23,39 +35,111 @@ numbers are in the output of 'quorate certs show'.";
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Revoke {
-    /// Directory of the CA
+    /// Directory of a CA, to revoke in its list and not in the cluster
     #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    dir: Option<PathBuf>,
     /// Name of the node or client; may repeat
     #[arg(long, value_name = "NAME", required_unless_present = "serial")]
     name: Vec<String>,
     /// Serial number in hex; may repeat
     #[arg(long, value_name = "HEX", value_parser = serial)]
     serial: Vec<Serial>,
-    /// Print JSON for scripts
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    connect: Connect,
 }
 
 fn serial(text: &str) -> Result<Serial, String> {
     Serial::parse(text).ok_or_else(|| "not a hexadecimal number".to_owned())
 }
 
-pub(super) fn run(args: &Revoke, now: UnixTime) -> Result<(), Fail> {
-    let ca = Authority::open(&args.dir, Config::default()).map_err(Fail::failed)?;
+pub(super) fn run(args: &Revoke, env: &Env) -> Result<(), Fail> {
+    match &args.dir {
+        Some(dir) => in_list(args, dir, env.unix_time()),
+        None => crate::block_on(
+            args.connect.with(env, async |client| in_cluster(args, client, env).await),
+        ),
+    }
+}
+
+fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
+    let ca = Authority::open(dir, Config::default()).map_err(Fail::failed)?;
     let mut serials = args.serial.clone();
     for name in &args.name {
-        serials.push(ca.serial(&args.dir, name).map_err(Fail::failed)?);
+        serials.push(ca.serial(dir, name).map_err(Fail::failed)?);
     }
-    let listed = ca.revoke(&args.dir, &serials, now).map_err(Fail::failed)?;
+    let listed = ca.revoke(dir, &serials, now).map_err(Fail::failed)?;
+    let list = dir.join(quorate_certs::revocation::CRL);
+    report(args, &serials, listed, &format!("copy {} to all nodes and clients", list.display()))
+}
+
+async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fail> {
+    let (known, pki, now) =
+        (client.admin().definitions().await?, Host::from_env()?.pki(), env.unix_time());
+    let mut wanted = BTreeMap::from_iter(args.serial.iter().map(|serial| (serial.clone(), "")));
+    for name in &args.name {
+        let recorded =
+            known.certificates().filter(|it| it.name == *name).map(|it| Serial::new(&it.serial));
+        // 'certs renew' tells the cluster nothing, so the CA's directory may have a later one.
+        let renewed = show(&pki.join(name).join(LEAF_CERT), now).unwrap_or_default();
+        let serials = Vec::from_iter(
+            recorded.chain(renewed.first().and_then(|it| Serial::parse(&it.serial))),
+        );
+        if serials.is_empty() && known.is_admin {
+            return Err(Fail::failed(format!(
+                "the cluster knows no certificate of {name:?}; give the --serial that 'quorate certs show' prints"
+            )));
+        }
+        wanted.extend(serials.into_iter().map(|serial| (serial, name.as_str())));
+    }
+    let own = args.connect.seeds.check(env)?;
+    if !known.is_admin {
+        return Err(Fail::failed(format!("{} lacks the role admin", own.identity())));
+    }
+    if own.chain().first().and_then(Serial::of).is_some_and(|own| wanted.contains_key(&own)) {
+        return Err(Fail::failed(format!(
+            "this command acts as {}, and would lock itself out; run it on another host, or with another --invite",
+            own.identity()
+        )));
+    }
+    for (serial, name) in &wanted {
+        let revoked = Certificate {
+            serial: serial.bytes().to_vec(),
+            name: (*name).to_owned(),
+            is_revoked: true,
+        };
+        client.admin().define(Edit::RecordCertificate(revoked)).await?;
+    }
+    let serials = Vec::from_iter(wanted.keys().cloned());
+    // The CA then refuses to renew a certificate for the same key.
+    if let Ok(ca) = Authority::open(&pki, Config::default())
+        && let Err(error) = ca.revoke(&pki, &serials, now)
+    {
+        tell(&format!("warning: the CA's own list was not updated: {error}"));
+    }
+    for node in client.map().active_nodes().filter(|node| args.name.contains(&node.name)) {
+        let name = &node.name;
+        tell(&format!(
+            "note: {name} is still a member; invite it again, or run 'quorate node-ctl remove {name}'"
+        ));
+    }
+    let others = known
+        .certificates()
+        .filter(|it| it.is_revoked && !wanted.contains_key(&Serial::new(&it.serial)));
+    report(
+        args,
+        &serials,
+        others.count() + serials.len(),
+        "all members refuse it, and so will those that return later",
+    )
+}
+
+fn report(args: &Revoke, serials: &[Serial], listed: usize, next: &str) -> Result<(), Fail> {
     let serials: Vec<String> = serials.iter().map(Serial::to_string).collect();
     let mut out = Output::new();
-    if args.json {
+    if args.connect.json {
         out.json(&json!({"revoked": serials, "listed": listed}))?;
     } else {
-        let list = args.dir.join(quorate_certs::revocation::CRL);
-        out.line(&format!("revoked {}", serials.join(", ")))?;
-        out.line(&format!("copy {} to all nodes and clients", list.display()))?;
+        out.line(&format!("revoked {}\n{next}", serials.join(", ")))?;
     }
     out.flush()
 }

@@ -4,7 +4,7 @@
 
 use std::{env, net::SocketAddr, path::Path};
 
-use quorate_status::words::shell_word;
+use quorate_protocol::name::shell_word;
 use serde_json::{Value, json};
 
 use super::directory::DevDir;
@@ -78,7 +78,7 @@ impl Banner<'_> {
     }
 
     fn commands(&self) -> [String; 3] {
-        let (quorate, flags) = (shell_word(&program()), self.cluster_flags());
+        let (quorate, flags) = (shell_word(&program()).into_owned(), self.cluster_flags());
         let write = if self.needs_token {
             format!("echo {POINT} | {quorate} write metrics{flags}")
         } else {
@@ -96,7 +96,7 @@ impl Banner<'_> {
         if self.dir.is_default() && !is_set(CONNECT_VARIABLE) && !is_set(CERTS_VARIABLE) {
             return String::new();
         }
-        let certs = shell_word(&self.dir.admin_certs().to_string_lossy());
+        let certs = shell_word(&self.dir.admin_certs().to_string_lossy()).into_owned();
         format!(" --connect {} --certs {certs}", self.cluster.seeds().join(","))
     }
 }

@@ -14,7 +14,7 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-use super::hosted::Hosted;
+use super::{hosted::Hosted, variables};
 use crate::{
     fail::Fail,
     memory::{Memory, MemorySetting, overlay},
@@ -55,7 +55,7 @@ fn rename(table: &mut Table, from: &str, to: &str) {
 }
 
 /// The suffixes that give a setting its unit, and the length of each unit in ns.
-const UNITS: [(&str, u128); 3] =
+pub(super) const UNITS: [(&str, u128); 3] =
     [("_ms", 1_000_000), ("_s", 1_000_000_000), ("_seconds", 1_000_000_000)];
 /// The suffix of a rate, which ends like a duration but is none.
 const RATE: &str = "_per_s";
@@ -65,23 +65,32 @@ const RATE: &str = "_per_s";
 pub(crate) struct Problem {
     /// The number of the line, counted from 1.
     line: usize,
-    message: String,
+    pub(super) message: String,
 }
 
 /// A range of the text, and its replacement.
 type Edit = (Range<usize>, String);
 
-/// Reads the file at this path, and parses it with `read`. Without a path, it parses an empty text.
+/// Reads the file at this path, applies the variables of the environment, and parses the result with `read`. Without a path,
+/// the file counts as empty.
 pub(crate) fn open<T>(
     file: Option<&Path>,
-    read: impl FnOnce(&str) -> Result<T, Problem>,
+    read: impl Fn(&str) -> Result<T, Problem>,
 ) -> Result<T, Fail> {
-    let Some(file) = file else { return read("").map_err(|problem| Fail::usage(problem.message)) };
-    let text = fs::read_to_string(file)
-        .map_err(|error| Fail::failed(format!("cannot read {}: {error}", file.display())))?;
-    read(&text).map_err(|Problem { line, message }| {
-        Fail::usage(format!("{} line {line}: {message}", file.display()))
-    })
+    let (shown, variables) = (file.unwrap_or(Path::new("")).display(), variables::all());
+    let text = file.map(fs::read_to_string).transpose();
+    let text = text
+        .map_err(|error| Fail::failed(format!("cannot read {shown}: {error}")))?
+        .unwrap_or_default();
+    let settings = read(&text).map_err(|Problem { line, message }| match file {
+        Some(_) => Fail::usage(format!("{shown} line {line}: {message}")),
+        None => Fail::usage(message),
+    })?;
+    if variables.is_empty() {
+        return Ok(settings);
+    }
+    let read = |text: &str| read(text).map_err(|problem| problem.message);
+    read(&variables::apply(&text, &variables, |text| read(text).map(drop))?).map_err(Fail::usage)
 }
 
 /// Reads a node's file. `memory` and `has_gateway` say what the flags have set.

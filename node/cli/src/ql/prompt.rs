@@ -102,7 +102,7 @@ async fn run_until_interrupted(
 }
 
 /// Changes to `DB` or `DB.POLICY`. The name of a database that exists may itself have a dot.
-async fn choose_database(session: &mut Session, name: &str) -> Result<(), Fail> {
+pub(super) async fn choose_database(session: &mut Session, name: &str) -> Result<(), Fail> {
     let name = name.replace('"', "");
     let map = session.client.map();
     let (database, policy) = match name.rsplit_once('.') {

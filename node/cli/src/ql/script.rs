@@ -1,6 +1,7 @@
-//! Reads the text of `quorate ql`: InfluxQL, and the `INSERT` of InfluxDB's shell.
+//! Reads the text of `quorate ql`: InfluxQL, and the `INSERT` and `USE` of InfluxDB's shell.
 //!
-//! Invariant: an `INSERT` takes the rest of its line, because line protocol may contain semicolons.
+//! Invariant: an `INSERT` takes the rest of its line, because line protocol may contain semicolons. As in that shell, a line
+//! may end a statement, but only where the text does not parse otherwise.
 
 use quorate_client::{Batch, Client, WriteOptions};
 use quorate_influxql::{Bound, Command, Context, parse_commands};
@@ -15,6 +16,8 @@ pub(super) const NAME_A_DATABASE: &str =
 pub(super) enum Step {
     Command(Box<Command>),
     Insert(Insert),
+    /// `USE DB[.POLICY]`.
+    Use(String),
 }
 
 /// `INSERT [INTO [DB.]POLICY] LINE`.
@@ -30,20 +33,30 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
         Ok(commands) => Ok(Vec::from_iter(commands.into_iter().map(|it| Step::Command(it.into())))),
         Err(error) => Err(Fail::usage(format!("error parsing query: {error}"))),
     };
+    let whole_or_by_line = |text: &str| {
+        let by_line = || text.lines().map(commands).collect::<Result<Vec<_>, _>>();
+        commands(text).or_else(|error| {
+            Ok::<_, Fail>(by_line().or(Err(error))?.into_iter().flatten().collect())
+        })
+    };
     // A line that begins with INSERT may also lie in a comment.
     let steps = commands(text).or_else(|_| {
         let (mut steps, mut pending) = (Vec::new(), String::new());
         for line in text.split_inclusive('\n') {
-            let Some(rest) = after(line, "insert") else {
+            let step = if let Some(rest) = after(line, "insert") {
+                let insert = Insert::new(rest);
+                insert.batch(0)?;
+                Step::Insert(insert)
+            } else if let Some(name) = after(line, "use") {
+                Step::Use(name.trim_end_matches(';').to_owned())
+            } else {
                 pending.push_str(line);
                 continue;
             };
-            steps.extend(commands(&std::mem::take(&mut pending))?);
-            let insert = Insert::new(rest);
-            insert.batch(0)?;
-            steps.push(Step::Insert(insert));
+            steps.extend(whole_or_by_line(&std::mem::take(&mut pending))?);
+            steps.push(step);
         }
-        steps.extend(commands(&pending)?);
+        steps.extend(whole_or_by_line(&pending)?);
         Ok::<_, Fail>(steps)
     })?;
     if steps.is_empty() {
@@ -112,10 +125,11 @@ mod tests {
 
     #[test]
     fn an_insert_may_name_its_place_and_takes_its_line() {
-        let text = "SHOW DATABASES;\ninsert m s=\"a;b\"\nINSERT INTO \"my db\".p m v=1\nINSERT INTO p m v=2\nSHOW USERS";
+        let text = "SHOW DATABASES;\ninsert m s=\"a;b\"\nINSERT INTO \"my db\".p m v=1\nINSERT INTO p m v=2\nSHOW USERS\n-- b\nCREATE DATABASE b\nUSE b;";
         let steps = read(text, &Bound::default()).unwrap();
         let shown = steps.iter().map(|step| match step {
             Step::Command(command) => command.to_string(),
+            Step::Use(name) => format!("use {name}"),
             Step::Insert(it) => format!("{:?} {:?} {}", it.database, it.policy, it.line),
         });
         let expected = [
@@ -124,8 +138,11 @@ mod tests {
             r#"Some("my db") Some("p") m v=1"#,
             r#"None Some("p") m v=2"#,
             "SHOW USERS",
+            "CREATE DATABASE b",
+            "use b",
         ];
         assert_eq!(Vec::from_iter(shown), expected);
+        assert!(read("SHOW USERS\nDELETE FROM m\nWHERE host = 'a'", &Bound::default()).is_err());
         assert!(
             matches!(read("INSERT m", &Bound::default()), Err(Fail::Usage(text)) if text.contains("line protocol"))
         );

@@ -11,7 +11,7 @@ use quorate_status::{PolicyTotals, Severity, Snapshot, problems};
 
 use super::tables::{
     expiry_line, hints_line, late_syncs, memory_line, move_lines, node_table, policy_table,
-    queue_table, title, wrap,
+    protocol_line, queue_table, title, wrap,
 };
 use crate::{
     style::{ERROR, GOOD, HEADING, PLAIN, WARNING},
@@ -192,6 +192,7 @@ fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
     if !late.is_empty() {
         lines.push(format!("syncs after acknowledging: {}", first_few(&late, 2)));
     }
+    lines.extend(protocol_line(status));
     lines.extend(memory_line(status));
     lines.extend(expiry_line(status));
     for line in move_lines(status) {

@@ -9,7 +9,7 @@ use quorate_status::Snapshot;
 
 use super::tables::{
     expiry_line, hints_line, late_syncs, memory_line, move_lines, node_table, policy_table,
-    queue_table, title, wrap,
+    protocol_line, queue_table, title, wrap,
 };
 use crate::table::{WIDTH, count, cut};
 
@@ -20,7 +20,7 @@ pub(super) fn report(status: &Snapshot) -> String {
     let late = late_syncs(status).map(|(node, ms)| {
         fit(&format!("note: {node} acknowledges before it syncs, which it does every {ms} ms"))
     });
-    let last = [memory_line(status), expiry_line(status)];
+    let last = [protocol_line(status), memory_line(status), expiry_line(status)];
     let notes: String = late.chain(last.iter().flatten().map(|line| fit(line))).collect();
     let (title, nodes, shards) = (title(status), nodes(status), shards(status));
     format!("{title}\n\n{nodes}\n{shards}\n{}{notes}", hints(status))
@@ -34,6 +34,7 @@ fn nodes(status: &Snapshot) -> String {
     text.extend(down.map(|(node, why)| fit(&format!("  {}: {why}", survey.name(*node)))));
     text.extend(status.notices().iter().map(|(notice, _)| paragraph(notice)));
     text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));
+    text.extend(survey.unfinished_upgrade().as_deref().map(paragraph));
     text
 }
 

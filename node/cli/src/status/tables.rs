@@ -67,6 +67,20 @@ pub(super) fn queue_table(status: &Snapshot, queues: &[(NodeId, &QueueStatus)]) 
     table
 }
 
+/// The protocol of the nodes, with their names if they differ.
+pub(super) fn protocol_line(status: &Snapshot) -> Option<String> {
+    let (survey, mut speakers) = (&status.survey, std::collections::BTreeMap::<_, Vec<_>>::new());
+    for node in survey.minors.keys() {
+        speakers.entry(survey.protocol(*node)?).or_default().push(survey.name(*node));
+    }
+    let with_names = |(protocol, names): (&String, &Vec<String>)| match speakers.len() {
+        1 => protocol.clone(),
+        _ => format!("{protocol} ({})", crate::table::first_few(names, 2)),
+    };
+    let all = Vec::from_iter(speakers.iter().map(with_names));
+    (!all.is_empty()).then(|| format!("protocol: {}", all.join(", ")))
+}
+
 /// The totals of all hint queues.
 pub(super) fn hints_line(status: &Snapshot) -> String {
     let sum = status.survey.hints();

@@ -420,3 +420,23 @@ fn moves_are_shown_with_what_they_wait_for_and_a_rebalance_is_suggested_when_it_
     assert!(text.contains("moves: 1 move ") && text.contains("waits: its disk is full"), "{text}");
     assert!(!text.contains("would help"), "{text}");
 }
+
+#[test]
+fn an_unfinished_upgrade_names_the_nodes_that_are_left() {
+    let mut status = example();
+    assert_eq!(status.survey.unfinished_upgrade(), None);
+    status.survey.minors =
+        [(1, 4), (2, 3), (3, 4), (4, 4)].map(|(id, minor)| (NodeId(id), minor)).into();
+    let text = report(&status);
+    assert!(text.contains("protocol: 1.3 (storage-2), 1.4 (storage-1, "), "{text}");
+    assert!(
+        text.contains("the upgrade is unfinished") && text.contains("upgrade storage-2\n"),
+        "{text}"
+    );
+    status.survey.minors.clear();
+    status.survey.nodes.get_mut(&NodeId(2)).unwrap().as_mut().unwrap().version =
+        "0.1.10".to_owned();
+    assert!(
+        status.survey.unfinished_upgrade().unwrap().ends_with("storage-1, storage-3, storage-4")
+    );
+}

@@ -193,6 +193,14 @@ fn definition(edit: &Edit) -> Option<String> {
         Edit::DropSubscription { database, policy, name } => {
             format!("drop subscription {name} on {database}.{policy}")
         }
+        Edit::RecordCertificate(it) => {
+            let verb = if it.is_revoked { "revoke" } else { "record" };
+            format!(
+                "{verb} certificate {} of {:?}",
+                quorate_certs::Serial::new(&it.serial),
+                it.name
+            )
+        }
         _ => return None,
     })
 }

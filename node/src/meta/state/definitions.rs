@@ -1,4 +1,5 @@
-//! Stores continuous queries and subscriptions, and the turn of the gateway that runs them. [`super::users`] has the users.
+//! Stores continuous queries and subscriptions, the turn of the gateway that runs them, and the records of certificates.
+//! [`super::users`] has the users.
 //!
 //! Invariants: a definition ends with its database, and a subscription with its policy too. A continuous query outlives
 //! the policies that it names, as in InfluxDB. Every record of progress belongs to a definition.
@@ -9,8 +10,8 @@ use quorate_protocol::{
     change::Outcome,
     code::Code,
     definition::{
-        Backfill, ContinuousQuery, Definition, DefinitionKey, Edit, Progress, Subscription, Turn,
-        User,
+        Backfill, Certificate, ContinuousQuery, Definition, DefinitionKey, Edit, Progress,
+        Subscription, Turn, User,
     },
     grant::granted,
     id::{DatabaseId, PolicyId},
@@ -26,6 +27,7 @@ const MAX_JOBS: usize = 2_000;
 /// The bytes that their texts and destinations may have together, and those of one of them.
 const MAX_BYTES: (usize, usize) = (4 << 20, 64 << 10);
 const MAX_DESTINATIONS: usize = 16;
+const MAX_CERTIFICATES: usize = 10_000;
 /// The longest turn, in ns, so that no gateway can keep the others out for long.
 const MAX_TURN_NS: u64 = 60_000_000_000;
 
@@ -102,8 +104,34 @@ pub(super) fn edit(
             let (database, policy) = policy_id(map, database, policy)?;
             map.define(Definition::StatedCopies { database, policy });
         }
+        Edit::RecordCertificate(certificate) => record(map, certificate.clone())?,
         _ => return Err(refuse(Code::Unsupported, "edit is not implemented")),
     }
+    Ok(())
+}
+
+fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
+    let is_serial = new.serial.len() <= 20 && new.serial.first().is_some_and(|byte| *byte > 0);
+    if !is_serial || !(new.name.is_empty() || name::is_plain(&new.name)) {
+        return Err(refuse(
+            Code::Invalid,
+            "this is no serial number of 1 to 20 bytes, or no valid name",
+        ));
+    }
+    let known = map.definition(&DefinitionKey::Certificate(new.serial.clone()));
+    let recorded = map.definitions.iter().filter_map(|it| it.as_certificate());
+    if let Some(known) = known.and_then(Definition::as_certificate) {
+        new.is_revoked |= known.is_revoked;
+        if !known.name.is_empty() {
+            new.name.clone_from(&known.name);
+        }
+    } else if recorded.count() >= MAX_CERTIFICATES {
+        let detail = format!(
+            "a cluster records {MAX_CERTIFICATES} certificates; revoke others with 'quorate certs revoke --dir'"
+        );
+        return Err(refuse(Code::LimitExceeded, detail));
+    }
+    map.define(Definition::Certificate(new));
     Ok(())
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct OpenShards {
     /// The directory of the [`markers`].
     marker_directory: PathBuf,
     config: Config,
+    /// The address space for the maps of the open shards. The rest is for their growth, for rewrites and for the heap.
+    address_bytes: usize,
     caches: Caches,
     versions: Arc<VersionCache>,
     /// How far each shard's file is purged.
@@ -64,7 +66,18 @@ impl OpenShards {
         let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
         let marks = PurgeMarks::default();
         let versions = VersionCache::new(config.version_bytes());
-        Self { root, marker_directory, config, caches, versions, marks, registry, released }
+        let address_bytes = crate::lmdb::address_space() / 2;
+        Self {
+            root,
+            marker_directory,
+            config,
+            address_bytes,
+            caches,
+            versions,
+            marks,
+            registry,
+            released,
+        }
     }
 
     /// The directory of a shard.
@@ -195,12 +208,13 @@ impl OpenShards {
                 self.check(registry, id)?;
                 continue;
             }
-            match registry.room(limit) {
+            match registry.room(limit, self.address_bytes) {
                 Vacancy::Free => return self.open(registry, id),
                 Vacancy::Close(other) => self.close_unpinned(registry, other),
                 Vacancy::Taken if may_wait => {
                     let is_full = |registry: &Registry| {
-                        registry.get(id).is_none() && registry.room(limit) == Vacancy::Taken
+                        registry.get(id).is_none()
+                            && registry.room(limit, self.address_bytes) == Vacancy::Taken
                     };
                     drop(self.wait_while(registry, Duration::MAX, is_full));
                 }

@@ -155,7 +155,8 @@ impl Registry {
     /// Picks the least recently used shard if the pool is full, with two exceptions for writable shards. Few of them
     /// stay open, because each takes memory and file descriptors. And within their quarter of the pool they are closed last, so that a
     /// read of many shards does not cost folds their series caches.
-    pub(super) fn room(&self, limit: usize) -> Vacancy {
+    /// The pool also makes way while its maps take more than `address_bytes`, but never waits for that.
+    pub(super) fn room(&self, limit: usize, address_bytes: usize) -> Vacancy {
         let writable = self.open.values().filter(|entry| entry.is_writable()).count();
         let unpinned = self.open.iter().filter(|(_, entry)| !entry.is_pinned());
         if writable >= MIN_WRITABLE.max(limit / 4) {
@@ -163,6 +164,11 @@ impl Registry {
             if let Some((id, _)) = candidates.min_by_key(|(_, entry)| entry.used) {
                 return Vacancy::Close(*id);
             }
+        }
+        if self.shards().map(|shard| shard.env.map_bytes()).sum::<usize>() > address_bytes
+            && let Some((id, _)) = unpinned.clone().min_by_key(|(_, entry)| entry.used)
+        {
+            return Vacancy::Close(*id);
         }
         if self.open.len() + self.claimed.values().filter(|takes| **takes).count() < limit {
             return Vacancy::Free;

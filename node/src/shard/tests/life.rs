@@ -15,6 +15,20 @@ use crate::{
 };
 
 #[test]
+fn shards_whose_maps_exceed_the_address_space_take_turns() {
+    let dir = scratch();
+    let map_bytes = crate::lmdb::address_space() as u64 / 64;
+    let store = open(Config { map_bytes, ..Config::default() }, dir.path());
+    let mut journal = Journal::default();
+    for shard in (1..=70).map(ShardId) {
+        journal.append(&store, shard, batch(shard, 1, &[cell(0, 1, 0, 1)]));
+        fold(&store, shard).unwrap();
+    }
+    assert!(store.stats().open <= 33);
+    assert_content(&scan(&store, ShardId(1)), &journal.content(ShardId(1)));
+}
+
+#[test]
 fn two_hundred_shards_share_eight_environments() {
     let dir = scratch();
     let config = Config { max_open_shards: 8, ..Config::default() };

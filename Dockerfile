@@ -1,0 +1,26 @@
+# The image of Quorate. See docs/operating/containers.md.
+ARG BUILD_IMAGE=rust:1-bookworm
+ARG BASE_IMAGE=debian:bookworm-slim
+
+FROM ${BUILD_IMAGE} AS build
+WORKDIR /source
+COPY . .
+RUN cargo build --release --locked && strip -o /quorate target/release/quorate
+
+FROM ${BASE_IMAGE}
+# Health checks use curl, also those of Compose files for InfluxDB. Subscriptions and imports over HTTPS need the roots.
+RUN apt-get update \
+ && apt-get install -y --no-install-recommends ca-certificates curl \
+ && rm -rf /var/lib/apt/lists/* \
+ && groupadd --gid 1500 quorate \
+ && useradd --uid 1500 --gid 1500 --no-create-home quorate \
+ && install -d -o 1500 -g 1500 /var/lib/influxdb /invitations
+COPY --from=build /quorate /usr/local/bin/quorate
+# The volume is where InfluxDB's image has it, so that a Compose file needs no other change.
+ENV QUORATE_DIR=/var/lib/influxdb/quorate QUORATE_UID=1500
+VOLUME /var/lib/influxdb
+USER 1500:1500
+EXPOSE 8086 7100/udp
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["curl", "-fsS", "--noproxy", "*", "http://127.0.0.1:7180/health"]
+ENTRYPOINT ["quorate"]
+CMD ["container"]

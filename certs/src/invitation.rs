@@ -1,0 +1,155 @@
+//! Invitations: one line of text with an identity, its key, and the addresses of its cluster.
+//!
+//! Invariants: no error and no `Debug` output has any part of an invitation. A line that was changed on its way is refused.
+//! `SPEC.md`, section 2, has the format.
+
+use std::{
+    fmt, fs,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject};
+
+use crate::{Credentials, Identity, identity::parse_der, load::MAX_FILE, validity::Validity};
+
+/// The environment variable that may hold an invitation.
+pub const VARIABLE: &str = "QUORATE_INVITE";
+/// The environment variable that may name the file of an invitation.
+pub const FILE_VARIABLE: &str = "QUORATE_INVITE_FILE";
+
+const PREFIX: &str = "quorate-invite-1.";
+const CHECKSUM_BYTES: usize = 8;
+
+/// Everything that a node or a client needs to reach a cluster. It is a secret, because it has the private key.
+#[derive(Clone)]
+pub struct Invitation {
+    /// The addresses of nodes, as `HOST:PORT`.
+    pub seeds: Vec<String>,
+    /// For a node, the address at which the others will dial it.
+    pub advertise: Option<String>,
+    // These are the texts of `ca.crt`, `tls.crt` and `tls.key`.
+    pub(crate) ca: String,
+    pub(crate) certificate: String,
+    pub(crate) key: String,
+}
+
+impl Invitation {
+    /// Reads the output of `quorate invite`. Line breaks, spaces and the encodings of Windows do no harm.
+    ///
+    /// # Errors
+    /// If the text is no invitation, or not all of one.
+    pub fn parse(text: &[u8]) -> Result<Self, InvitationError> {
+        let text = Vec::from_iter(text.iter().copied().filter(u8::is_ascii_graphic));
+        let encoded = text.strip_prefix(PREFIX.as_bytes()).ok_or(InvitationError::Foreign)?;
+        let decode = || {
+            let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+            let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+            digest(&SHA256, body).as_ref().starts_with(checksum).then_some(())?;
+            postcard::from_bytes(body).ok()
+        };
+        let (seeds, advertise, ca, certificate, key) = decode().ok_or(InvitationError::Damaged)?;
+        Ok(Self { seeds, advertise, ca, certificate, key })
+    }
+
+    /// Reads an invitation from a file, which may be a pipe.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or as [`Self::parse`].
+    pub fn read(file: &Path) -> Result<Self, InvitationError> {
+        if file.to_string_lossy().contains(PREFIX) {
+            return Err(InvitationError::InPlaceOfFile);
+        }
+        let mut text = Vec::new();
+        let read = fs::File::open(file).and_then(|it| it.take(MAX_FILE).read_to_end(&mut text));
+        read.map_err(|source| InvitationError::Unreadable { file: file.to_owned(), source })?;
+        Self::parse(&text)
+    }
+
+    /// The invitation in [`VARIABLE`], or else in the file of [`FILE_VARIABLE`]. `None` if neither is set.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn from_env() -> Result<Option<Self>, InvitationError> {
+        let get = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        let given = get(VARIABLE).map(|text| Self::parse(text.as_encoded_bytes()));
+        given.or_else(|| Some(Self::read(get(FILE_VARIABLE)?.as_ref()))).transpose()
+    }
+
+    /// The invitation as one line. Whoever reads it can act under its name.
+    #[must_use]
+    pub fn reveal(&self) -> String {
+        let Self { seeds, advertise, ca, certificate, key } = self;
+        // Encoding strings into a vector cannot fail.
+        let mut bytes =
+            postcard::to_stdvec(&(seeds, advertise, ca, certificate, key)).unwrap_or_default();
+        bytes.extend(digest(&SHA256, &bytes).as_ref().iter().take(CHECKSUM_BYTES));
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// The credentials of the invited node or client.
+    ///
+    /// # Errors
+    /// If peers would refuse them at this time.
+    pub fn credentials(&self, now: UnixTime) -> Result<Credentials, InvitationError> {
+        let chain = certificates(&self.certificate);
+        let parts = || {
+            let (leaf, key) =
+                (chain.first()?, PrivateKeyDer::from_pem_slice(self.key.as_bytes()).ok()?);
+            Some((
+                Identity::from_certificate(leaf).ok()?,
+                Validity::of(&parse_der(leaf).ok()?),
+                key,
+            ))
+        };
+        let (identity, validity, key) = parts().ok_or(InvitationError::Damaged)?;
+        let credentials =
+            Credentials::new(identity, validity.not_after, chain, key, &certificates(&self.ca))?;
+        credentials.verify_own(now)?;
+        Ok(credentials)
+    }
+}
+
+pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
+}
+
+impl fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Invitation").field("seeds", &self.seeds).finish_non_exhaustive()
+    }
+}
+
+/// Why an invitation cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvitationError {
+    /// Its file cannot be read.
+    #[error("cannot read the invitation {}: {source}", file.display())]
+    Unreadable {
+        /// The path of the file.
+        file: PathBuf,
+        /// The I/O error.
+        source: io::Error,
+    },
+    /// An invitation was given as the name of a file.
+    #[error(
+        "an invitation is a secret, and other users can read a command line; save it in a file, and give the name of that file"
+    )]
+    InPlaceOfFile,
+    /// The text is something else.
+    #[error(
+        "this is no invitation; save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
+    )]
+    Foreign,
+    /// The text was cut or changed.
+    #[error("the invitation was cut or changed; copy all of it again")]
+    Damaged,
+    /// Peers would refuse its certificate.
+    #[error(
+        "the invitation cannot be used ({0}); check this machine's clock, or make another with 'quorate invite'"
+    )]
+    NotAccepted(#[from] rustls::Error),
+}

@@ -1,0 +1,222 @@
+//! The directory of a host that `quorate init`, `join` or `container` has set up, and how other commands find its cluster.
+//!
+//! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
+//! listens, `service` starts it, and `container` does all of that as the entry point of the image.
+//!
+//! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
+//! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
+
+mod addresses;
+pub(crate) mod container;
+pub(crate) mod init;
+pub(crate) mod invite;
+pub(crate) mod join;
+mod service;
+
+use std::{
+    env,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+use quorate_certs::Config;
+use quorate_client::{Client, Env};
+use quorate_node::disk::{self, SystemDisk};
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize};
+
+use crate::{fail::Fail, node::directories::has_identity};
+
+const DIR_VARIABLE: &str = "QUORATE_DIR";
+/// The directory that the systemd unit reads.
+const SYSTEM_DIR: &str = "/etc/quorate";
+const RECORD: &str = "host.json";
+/// The name of the first admin, of its directory, and of the first token.
+const ADMIN: &str = "admin";
+
+/// The certificates of these commands last as long as their CA.
+fn lasting() -> Config {
+    let config = Config::default();
+    Config { leaf_validity_days: config.ca_validity_days, ..config }
+}
+
+/// The content of `host.json`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Record {
+    /// The name of the node.
+    name: String,
+    /// The nodes of its invitation. It is empty on the host that has founded the cluster.
+    seeds: Vec<String>,
+    /// Whether the founding has come to its end.
+    is_finished: bool,
+    /// In a container: whether the cluster is known to have a user or a token.
+    is_closed: bool,
+    /// In a container: the scripts that have run.
+    scripts: Vec<String>,
+}
+
+impl Record {
+    /// The flags that tell the node how to find its cluster.
+    fn start_flags(&self) -> Vec<String> {
+        match &self.seeds[..] {
+            [] => vec!["--bootstrap".to_owned()],
+            seeds => vec!["--join".to_owned(), seeds.join(",")],
+        }
+    }
+}
+
+/// The directory of a host, which need not exist.
+pub(crate) struct Host {
+    dir: PathBuf,
+    /// Whether the user has named the directory.
+    pub(crate) is_named: bool,
+}
+
+impl Host {
+    /// The directory of `QUORATE_DIR`, or else that of the system.
+    pub(crate) fn from_env() -> Result<Self, Fail> {
+        Self::at(env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from))
+    }
+
+    fn at(named: Option<PathBuf>) -> Result<Self, Fail> {
+        let is_named = named.is_some();
+        let dir = named.unwrap_or_else(|| SYSTEM_DIR.into());
+        Ok(Self { dir: std::path::absolute(&dir).map_err(unusable(&dir))?, is_named })
+    }
+
+    fn is_system(&self) -> bool {
+        self.dir == Path::new(SYSTEM_DIR)
+    }
+
+    /// The directory of the CA.
+    pub(crate) fn pki(&self) -> PathBuf {
+        self.dir.join("pki")
+    }
+
+    fn certs(&self) -> PathBuf {
+        self.dir.join("certs")
+    }
+
+    fn config(&self) -> PathBuf {
+        self.dir.join("node.toml")
+    }
+
+    /// A setting of `node.toml` that is a text. The operator may have changed it since the set-up.
+    fn setting(&self, name: &str) -> Option<String> {
+        let table: toml::Table = fs::read_to_string(self.config()).ok()?.parse().ok()?;
+        table.get(name)?.as_str().map(str::to_owned)
+    }
+
+    fn path(&self, setting: &str, of_system: &str, in_dir: &str) -> PathBuf {
+        let default = || if self.is_system() { of_system.into() } else { self.dir.join(in_dir) };
+        self.setting(setting).map_or_else(default, PathBuf::from)
+    }
+
+    fn data(&self) -> PathBuf {
+        self.path("data", "/var/lib/quorate", "data")
+    }
+
+    /// The node lists the other members in this file, which lies outside the data so that it outlives a lost disk.
+    fn cluster_file(&self) -> PathBuf {
+        self.path("cluster_file", "/var/lib/quorate-cluster/cluster.json", "cluster.json")
+    }
+
+    /// Whether a node has ever started here.
+    fn has_run(&self) -> bool {
+        has_identity(&self.data()) || self.cluster_file().exists()
+    }
+
+    fn record(&self) -> Result<Option<Record>, Fail> {
+        let file = self.dir.join(RECORD);
+        match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                Err(Fail::usage(format!(
+                    "this user may not read {}; use sudo, or name a cluster with --invite FILE, or with --connect and --certs",
+                    file.display()
+                )))
+            }
+            read => read.map(Some).map_err(unusable(&file)),
+        }
+    }
+
+    fn save(&self, record: &Record) -> Result<(), Fail> {
+        write(&self.dir.join(RECORD), &serde_json::to_string_pretty(record).map_err(Fail::failed)?)
+    }
+
+    /// Creates and locks the directory, and returns the lock with the record of an earlier set-up.
+    fn lock(&self) -> Result<(File, Option<Record>), Fail> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.dir)
+            .map_err(unusable(&self.dir))?;
+        let lock = File::open(&self.dir).map_err(unusable(&self.dir))?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
+            Fail::failed(format!(
+                "another command is setting up {} ({error}); wait for it",
+                self.dir.display()
+            ))
+        })?;
+        let record = self.record()?;
+        // A freshly mounted disk has `lost+found`.
+        let data =
+            fs::read_dir(self.data()).into_iter().flatten().flatten().map(|entry| entry.path());
+        let others = ["node.toml", "certs", "pki", ADMIN, "run", "identity.json"]
+            .map(|name| self.dir.join(name));
+        let mut files = data.chain(others).chain([self.cluster_file()]);
+        match files.find(|file| record.is_none() && file.exists() && !file.ends_with("lost+found"))
+        {
+            None => Ok((lock, record)),
+            Some(file) => Err(Fail::failed(format!(
+                "{} exists and may belong to another node, so nothing was changed; start that node as before, or choose \
+                 another directory with --dir",
+                file.display()
+            ))),
+        }
+    }
+
+    /// The addresses and the certificate with which commands on this host reach its cluster, if it has one.
+    pub(crate) fn cluster(&self) -> Result<Option<(Vec<String>, PathBuf)>, Fail> {
+        let Some(record) = self.record()? else {
+            let absent = format!(
+                "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up",
+                self.dir.display()
+            );
+            return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
+        };
+        let file = fs::read(self.cluster_file()).unwrap_or_default();
+        let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
+        let members = file["members"].as_array().into_iter().flatten();
+        let mut others =
+            Vec::from_iter(members.filter_map(|it| it["addr"].as_str().map(str::to_owned)));
+        if others.is_empty() {
+            others = record.seeds;
+        }
+        let certs = Some(self.dir.join(ADMIN))
+            .filter(|admin| admin.exists())
+            .unwrap_or_else(|| self.certs());
+        Ok(Some((self.setting("advertise").into_iter().chain(others).collect(), certs)))
+    }
+
+    /// A client that acts as the node itself, and connects in the background.
+    fn client(&self, env: &Env) -> Result<Client, Fail> {
+        let (seeds, _) = self.cluster()?.unwrap_or_default();
+        Ok(Client::builder()
+            .seeds(seeds)
+            .certificates(self.certs())
+            .env(env.clone())
+            .connect_lazy()?)
+    }
+}
+
+fn write(file: &Path, text: &str) -> Result<(), Fail> {
+    disk::replace(&SystemDisk, file, text.as_bytes()).map_err(unusable(file))
+}
+
+fn unusable(path: &Path) -> impl Fn(io::Error) -> Fail {
+    move |error| Fail::failed(format!("cannot use {}: {error}", path.display()))
+}

@@ -1,0 +1,148 @@
+//! Creates the database and the users of a container, and runs its scripts, on a node without a gateway.
+//!
+//! Invariants: a script that has succeeded never runs again, and one that has failed runs at the next start. Once a first
+//! start has ended with a user or a token, the variables change no password.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use quorate_certs::Credentials;
+use quorate_client::{Access, Client, Code, Env};
+use quorate_node::{Node, NodeConfig, NodeEnv, StartMode};
+use quorate_protocol::definition::Edit;
+
+use super::variables::{User, Variables};
+use crate::{
+    fail::Fail,
+    host::{DIR_VARIABLE, Host, Record, init, service::wait_for_member, unusable},
+    tell,
+};
+
+/// The first user must be an admin unless an admin's token exists, so this token exists while the users are created.
+const TOKEN: &str = "first-start";
+
+/// The scripts that have still to run, in the order of their names.
+pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail> {
+    if record.is_finished || !dir.exists() {
+        return Ok(Vec::new());
+    }
+    let files = fs::read_dir(dir)
+        .map_err(unusable(dir))?
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|it| it.is_file());
+    let (mut scripts, others): (Vec<_>, _) =
+        files.partition(|it| it.extension().is_some_and(|it| it == "iql"));
+    for file in others {
+        tell(&format!("warning: {} does not run, because only *.iql files do", file.display()));
+    }
+    scripts.retain(|file| !record.scripts.iter().any(|done| file.ends_with(done)));
+    scripts.sort();
+    Ok(scripts)
+}
+
+pub(super) async fn run(
+    (host, record): (&Host, &mut Record),
+    config: NodeConfig,
+    (variables, scripts): (&Variables, &[PathBuf]),
+    env: &Env,
+) -> Result<(), Fail> {
+    let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
+    let node = Node::start(config, credentials, NodeEnv::system(), StartMode::Bootstrap)
+        .await
+        .map_err(Fail::failed)?;
+    let client = host.client(env)?;
+    let is_closed = async || {
+        Ok::<_, Fail>(client.admin().tokens_if_changed(0, Duration::from_secs(30)).await?.any)
+    };
+    let work = async {
+        wait_for_member(&client, &record.name).await.map_err(Fail::failed)?;
+        if !record.is_finished || !is_closed().await? {
+            init::record_certificates(host, &client, env.unix_time()).await?;
+            create(&client, variables).await?;
+        }
+        for script in scripts {
+            run_script(host, script, variables.database.as_deref()).await?;
+            record
+                .scripts
+                .extend(script.file_name().map(|name| name.to_string_lossy().into_owned()));
+            host.save(record)?;
+        }
+        (record.is_finished, record.is_closed) = (true, is_closed().await?);
+        host.save(record)
+    };
+    let ended = work.await;
+    client.close().await;
+    node.shutdown().await;
+    ended
+}
+
+async fn create(
+    client: &Client,
+    Variables { database, users, .. }: &Variables,
+) -> Result<(), Fail> {
+    let admin = client.admin();
+    if let Some(database) = database {
+        admin.create_database(database).await?;
+    }
+    if users.is_empty() {
+        return Ok(());
+    }
+    init::admin_token(client, TOKEN).await?;
+    for User { name, password: (variable, given), access } in users {
+        let password =
+            given.clone().unwrap_or_else(|| format!("{:032x}", client.env().next_u128()));
+        let hash = admin
+            .hash_password(&password)
+            .await
+            .map_err(|error| Fail::usage(format!("{variable}: {error}")))?;
+        let create = Edit::CreateUser {
+            name: name.clone(),
+            password: Some(hash.clone()),
+            admin: access.is_none(),
+        };
+        match admin.define(create).await {
+            Err(error) if error.code() == Code::AlreadyExists => {
+                admin.define(Edit::SetPassword { name: name.clone(), password: hash }).await?;
+            }
+            created => created?,
+        }
+        if let (Some(database), Some(added)) = (database.clone(), *access) {
+            admin
+                .define(Edit::SetAccess {
+                    name: name.clone(),
+                    database,
+                    removed: Access::NONE,
+                    added,
+                })
+                .await?;
+        }
+        if given.is_none() {
+            tell(&format!("note: {variable} is not set, so the password of {name} is {password}"));
+        }
+    }
+    Ok(admin.revoke_token(TOKEN).await?)
+}
+
+async fn run_script(host: &Host, script: &Path, database: Option<&str>) -> Result<(), Fail> {
+    tell(&format!("note: running {}", script.display()));
+    let mut ql = tokio::process::Command::new(std::env::current_exe().map_err(Fail::failed)?);
+    ql.arg("ql")
+        .args(database.map(|name| ["--", name]).into_iter().flatten())
+        .env_clear()
+        .env(DIR_VARIABLE, &host.dir);
+    ql.stdin(File::open(script).map_err(unusable(script))?)
+        .stdout(Stdio::null())
+        .kill_on_drop(true);
+    if ql.status().await.map_err(Fail::failed)?.success() {
+        return Ok(());
+    }
+    Err(Fail::failed(format!(
+        "{} has failed; correct it, and the next start runs it again",
+        script.display()
+    )))
+}

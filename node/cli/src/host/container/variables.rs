@@ -1,0 +1,91 @@
+//! Reads the variables of InfluxDB's image.
+//!
+//! Invariants: only an explicit `false` turns authentication off. A variable of that image that has no effect here is named
+//! in the log, without its value.
+
+use std::env;
+
+use quorate_client::Access;
+
+use crate::{fail::Fail, secret, tell};
+
+const DATABASE: &str = "INFLUXDB_DB";
+const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
+/// The variables of each user's name and password, and its rights in the database. The admin comes first, and has all rights.
+const USERS: [(&str, &str, Option<Access>); 4] = [
+    ("INFLUXDB_ADMIN_USER", "INFLUXDB_ADMIN_PASSWORD", None),
+    ("INFLUXDB_USER", "INFLUXDB_USER_PASSWORD", Some(Access::ALL)),
+    ("INFLUXDB_READ_USER", "INFLUXDB_READ_USER_PASSWORD", Some(Access::READ)),
+    ("INFLUXDB_WRITE_USER", "INFLUXDB_WRITE_USER_PASSWORD", Some(Access::WRITE)),
+];
+
+pub(super) struct Variables {
+    pub(super) database: Option<String>,
+    pub(super) users: Vec<User>,
+    pub(super) is_open: bool,
+}
+
+pub(super) struct User {
+    pub(super) name: String,
+    /// The variable of the password, and its value.
+    pub(super) password: (&'static str, Option<String>),
+    /// `None` for an admin.
+    pub(super) access: Option<Access>,
+}
+
+impl Variables {
+    pub(super) fn read() -> Result<Self, Fail> {
+        let mut users = Vec::new();
+        for (name, password, access) in USERS {
+            if let Some(name) = secret::from_env(name)? {
+                users.push(User {
+                    name,
+                    password: (password, secret::from_env(password)?),
+                    access,
+                });
+            }
+        }
+        let is_open = match secret::from_env(AUTHENTICATION)?.map(|it| it.to_lowercase()).as_deref()
+        {
+            Some("false" | "f" | "0") => true,
+            Some("true" | "t" | "1") => false,
+            Some(other) => {
+                return Err(Fail::usage(format!(
+                    "{AUTHENTICATION} is {other:?}; set it to true or false"
+                )));
+            }
+            None if users.is_empty() => false,
+            None => {
+                tell(&format!(
+                    "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"
+                ));
+                false
+            }
+        };
+        let known = USERS
+            .iter()
+            .flat_map(|(name, password, _)| [*name, *password])
+            .chain([DATABASE, AUTHENTICATION]);
+        let is_ignored = |name: &String| {
+            name.starts_with("INFLUXDB_")
+                && !known.clone().any(|known| known == name.trim_end_matches("_FILE"))
+        };
+        let ignored = Vec::from_iter(
+            env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ignored),
+        );
+        if !ignored.is_empty() {
+            tell(&format!(
+                "warning: these variables have no effect: {}; see 'quorate container --help'",
+                ignored.join(", ")
+            ));
+        }
+        Ok(Self { database: secret::from_env(DATABASE)?, users, is_open })
+    }
+}
+
+pub(super) fn nobody_can_log_in() -> Fail {
+    Fail::usage(format!(
+        "there is no user and no token, so nobody could log in; set INFLUXDB_ADMIN_USER and INFLUXDB_ADMIN_PASSWORD, or set \
+         {AUTHENTICATION}=false to let everybody who reaches the port do everything"
+    ))
+}

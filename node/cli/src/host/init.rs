@@ -1,0 +1,182 @@
+//! `quorate init`: founds a cluster on this host.
+//!
+//! Invariants: the same command continues after an interruption, and changes nothing after its end. Once the node has run, no
+//! CA is created. The CA's directory holds no other key than its own, so it can be moved away.
+
+use std::path::Path;
+
+use clap::Args;
+use quorate_certs::{
+    Authority, Bearer, Credentials, Existing, Role, UnixTime,
+    authority::DEFAULT_CLUSTER,
+    files::{CA_CERT, CA_KEY},
+};
+use quorate_client::{Access, Client, Code, Env, TokenRights};
+use quorate_protocol::name;
+use serde_json::json;
+
+use super::{
+    ADMIN, Host, Record,
+    addresses::{Advertised, Place},
+    invite::record_certificate,
+    lasting,
+};
+use crate::{fail::Fail, output::Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  sudo quorate init --advertise 10.0.0.1
+  quorate init --advertise db1.example.org --dir ~/quorate      without root and systemd
+
+This creates the CA, the certificates of the node and of an admin, and the configuration. It starts the
+node with a gateway for HTTPS, and prints the page's address and a first token. 'quorate invite' then
+adds further hosts. If the command is interrupted, repeat it.
+
+Other commands on this host find the cluster without flags. After --dir, set QUORATE_DIR for them.";
+
+/// Found a cluster on this host, and start its first node
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Init {
+    /// Name or IP address at which clients and other hosts reach this one; the default port is 7100
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse)]
+    advertise: Advertised,
+    /// Name of this node
+    #[arg(long, value_name = "NAME", default_value = "n1", value_parser = plain_name)]
+    name: String,
+    /// Name of the cluster
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_CLUSTER, value_parser = plain_name)]
+    cluster: String,
+    /// Further DNS name or IP address of the gateway, for its certificate; may repeat
+    #[arg(long, value_name = "NAME")]
+    san: Vec<String>,
+    #[command(flatten)]
+    place: Place,
+    /// Print JSON for scripts
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn plain_name(text: &str) -> Result<String, &'static str> {
+    name::is_plain(text)
+        .then(|| text.to_owned())
+        .ok_or("use 1 to 64 letters, digits, '.', '_' and '-'")
+}
+
+pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
+    let host = Host::at(args.place.dir.clone())?;
+    host.check_service()?;
+    let (_lock, earlier) = host.lock()?;
+    let mut record = founder(&host, earlier, &args.name)?;
+    let configuration = args.place.configuration(&host, &args.advertise)?;
+    host.save(&record)?;
+    host.configure(configuration)?;
+    certify(&host, (&args.cluster, &args.name), &args.advertise.names(&args.san), env.unix_time())?;
+    let client = host.client(&env)?;
+    let finish = async {
+        host.start(&record, &client).await?;
+        if record.is_finished {
+            return report(&args, &host, None);
+        }
+        record_certificates(&host, &client, env.unix_time()).await?;
+        // The set-up counts as finished only when the user has the secret.
+        report(&args, &host, Some(&admin_token(&client, ADMIN).await?))?;
+        record.is_finished = true;
+        host.save(&record)
+    };
+    let ended = finish.await;
+    client.close().await;
+    ended
+}
+
+/// The record of the founder of this name. A host that has been anything else, or has lost its data, is refused.
+pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Result<Record, Fail> {
+    match earlier.filter(|it| {
+        host.has_run() || it.is_finished || (!it.seeds.is_empty() && host.certs().exists())
+    }) {
+        Some(Record { name, .. }) if !host.has_run() => Err(Fail::failed(format!(
+            "this host was set up as node {name}, whose data is gone; to return to its cluster, invite it again and run 'quorate \
+             join FILE --replace'; to found a new cluster, first delete {}",
+            host.dir.display()
+        ))),
+        None if name == ADMIN => {
+            Err(Fail::usage("the first admin is called admin; choose another --name"))
+        }
+        None => Ok(Record { name: name.to_owned(), ..Record::default() }),
+        Some(record) if record.seeds.is_empty() && record.name == name => Ok(record),
+        Some(record) => Err(Fail::failed(format!(
+            "this host is node {} of a cluster, so nothing was changed; see 'quorate status'",
+            record.name
+        ))),
+    }
+}
+
+/// Creates the CA and the certificates of the node and the admin, unless the node has run with them.
+pub(super) fn certify(
+    host: &Host,
+    (cluster, name): (&str, &str),
+    sans: &[String],
+    now: UnixTime,
+) -> Result<(), Fail> {
+    if host.has_run() {
+        return Ok(());
+    }
+    let pki = host.pki();
+    let ca = match pki.join(CA_CERT).exists() {
+        true => Authority::open(&pki, lasting()),
+        false => Authority::create(&pki, cluster, lasting(), now, Existing::Replace),
+    };
+    let ca = ca.map_err(Fail::failed)?;
+    let issue = |name, holder, dir: &Path| ca.invite(&pki, name, holder, now)?.install(dir);
+    issue(ADMIN, (Bearer::Client(Role::Admin.into()), &[]), &host.dir.join(ADMIN))
+        .map_err(Fail::failed)?;
+    issue(name, (Bearer::Node, sans), &host.certs()).map_err(Fail::failed)
+}
+
+/// Tells the cluster of the certificates of [`certify`].
+pub(super) async fn record_certificates(
+    host: &Host,
+    client: &Client,
+    now: UnixTime,
+) -> Result<(), Fail> {
+    for dir in [host.certs(), host.dir.join(ADMIN)] {
+        record_certificate(client, &Credentials::load(&dir, now).map_err(Fail::failed)?).await?;
+    }
+    Ok(())
+}
+
+/// Creates a token with all rights, in the place of one whose secret an interrupted run has lost.
+pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, Fail> {
+    let (admin, rights) = (client.admin(), TokenRights::default().admin(true).all(Access::ALL));
+    let secret = match admin.create_token(name, &rights).await {
+        Err(error) if error.code() == Code::AlreadyExists => {
+            admin.revoke_token(name).await?;
+            admin.create_token(name, &rights).await
+        }
+        created => created,
+    };
+    Ok(secret?.reveal().to_owned())
+}
+
+fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
+    let (mut out, pki) = (Output::new(), host.pki());
+    if args.json {
+        let (addr, ca) = (args.advertise.address(), host.certs().join(CA_CERT));
+        out.json(&json!({"name": args.name, "addr": addr, "gateway": host.setting("gateway"), "ca": ca.to_string_lossy(), "token": token}))?;
+        return out.flush();
+    }
+    out.line(&format!("{} is running.\n\n{}", args.name, host.summary(&args.advertise)))?;
+    out.line(&match token {
+        Some(secret) => format!("  token     {secret}\n\nThe token has all rights, and nobody can show it again."),
+        None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token.".to_owned(),
+    })?;
+    if pki.join(CA_KEY).exists() {
+        out.line(&format!(
+            "The CA's key is {}. Whoever has it can join the cluster. Keep a copy of\nits directory in a safe place. You can \
+             also move it away: only 'quorate invite --ca DIR' needs it.",
+            pki.join(CA_KEY).display()
+        ))?;
+    }
+    out.line("\nNext, for each further host:\n  quorate invite n2 --advertise HOST > n2.invite")?;
+    out.flush()
+}

@@ -1,0 +1,130 @@
+//! `quorate invite`: prints an invitation for a host, an application or an operator.
+//!
+//! Invariants: standard output has only the invitation. The cluster learns of the certificate before anybody has its key, so
+//! that it can be revoked by name; if that fails, a warning says so.
+
+use std::{io::stdout, path::PathBuf};
+
+use clap::Args;
+use quorate_certs::{Authority, Bearer, Credentials, Role, Serial, files::CA_KEY};
+use quorate_client::{Client, Env, Error};
+use quorate_protocol::definition::{Certificate, Edit};
+use rustix::fs::{FileType, Mode, fchmod, fstat};
+use serde_json::json;
+
+use super::{Host, addresses::Advertised, init::plain_name, lasting};
+use crate::{certs::roles, connect::Connect, fail::Fail, output::Output, tell};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate invite n2 --advertise 10.0.0.2 > n2.invite      then, on that host: quorate join n2.invite
+  quorate invite --client app > app.invite                an application that reads and writes
+  quorate invite --client ops --role admin > ops.invite   an operator
+
+An invitation is one line with a certificate, its key and the cluster's addresses. It is a secret, it is
+made for one name, and it lasts ten years, or until the CA ends. 'quorate certs revoke --name NAME' ends it.
+
+Commands take a client's invitation with --invite FILE. They and the client library also find it in the
+file that QUORATE_INVITE_FILE names, or in QUORATE_INVITE itself.";
+
+/// Print an invitation for a further host, an application or an operator
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Invite {
+    /// Name of the node or client: letters, digits, '.', '_' and '-'
+    #[arg(value_parser = plain_name)]
+    name: String,
+    /// Name or IP address at which clients and other hosts reach the new node; the default port is 7100
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse, required_unless_present = "client")]
+    advertise: Option<Advertised>,
+    /// Further DNS name or IP address of the node's gateway, for its certificate; may repeat
+    #[arg(long, value_name = "NAME")]
+    san: Vec<String>,
+    /// Invite an application or an operator, and not a node
+    #[arg(long, conflicts_with_all = ["advertise", "san"])]
+    client: bool,
+    /// What the client may do: admin, write or read; may repeat [default: write and read]
+    #[arg(long, value_name = "ROLE", conflicts_with = "advertise")]
+    role: Vec<Role>,
+    /// Directory of the CA [default: the one that 'quorate init' has created on this host]
+    #[arg(long, value_name = "DIR")]
+    ca: Option<PathBuf>,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
+    let own = args.connect.seeds.check(&env)?;
+    let pki = args.ca.clone().map_or_else(|| Host::from_env().map(|host| host.pki()), Ok)?;
+    if !pki.join(CA_KEY).exists() {
+        return Err(Fail::failed(format!(
+            "the CA's key is not in {}; run this on the host of 'quorate init', or name the CA's directory with --ca",
+            pki.display()
+        )));
+    }
+    let ca = Authority::open(&pki, lasting()).map_err(Fail::failed)?;
+    let (name, now) = (&args.name, env.unix_time());
+    let invite = async |client: &Client| {
+        let (bearer, sans) = match &args.advertise {
+            Some(advertised) => (Bearer::Node, advertised.names(&args.san)),
+            None => (Bearer::Client(roles(&args.role)), Vec::new()),
+        };
+        let (map, advertise) = (client.map(), args.advertise.as_ref().map(Advertised::address));
+        if let Some(other) =
+            map.active_nodes().find(|it| Some(&it.addr) == advertise.as_ref() && it.name != *name)
+        {
+            return Err(Fail::failed(format!(
+                "{} is the address of {}; advertise that of the new host",
+                other.addr, other.name
+            )));
+        }
+        let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
+        invitation.seeds = map.active_nodes().map(|node| node.addr.clone()).collect();
+        invitation.advertise = advertise;
+        let credentials = invitation.credentials(now).map_err(Fail::failed)?;
+        own.still_accepts(credentials.chain()).map_err(|_| {
+            Fail::failed(format!(
+                "the cluster does not trust the CA in {}; name its own with --ca",
+                pki.display()
+            ))
+        })?;
+        // A new certificate may be what a cluster without a leader needs, so this must not stop the command.
+        if let Err(error) = record_certificate(client, &credentials).await {
+            tell(&format!(
+                "warning: the cluster has not recorded the certificate, so revoking it needs its serial number or this host: {error}"
+            ));
+        }
+        Ok(invitation.reveal())
+    };
+    let line = args.connect.with(&env, invite).await?;
+    // The shell has created the file of a redirection for everybody to read.
+    if fstat(stdout()).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file()) {
+        let _ = fchmod(stdout(), Mode::RUSR | Mode::WUSR);
+    }
+    let mut out = Output::new();
+    if args.connect.json {
+        out.json(&json!({"name": name, "invitation": line}))?
+    } else {
+        out.line(&line)?
+    }
+    out.flush()?;
+    let next = if args.client {
+        "set QUORATE_INVITE_FILE to the file"
+    } else {
+        "run 'quorate join FILE' there"
+    };
+    tell(&format!(
+        "note: this invitation is a secret, and is only for {name}. Copy it to its host over a safe channel, and {next}."
+    ));
+    Ok(())
+}
+
+pub(super) async fn record_certificate(
+    client: &Client,
+    credentials: &Credentials,
+) -> Result<(), Error> {
+    let serial = credentials.chain().first().and_then(Serial::of).map(|it| it.bytes().to_vec());
+    let name = credentials.identity().name().to_owned();
+    let certificate = Certificate { serial: serial.unwrap_or_default(), name, is_revoked: false };
+    client.admin().define(Edit::RecordCertificate(certificate)).await
+}

@@ -1,0 +1,157 @@
+//! `quorate join`: makes this host a node of the cluster that has invited it.
+//!
+//! Invariant: an empty directory under a member's name looks like a lost disk, and takes that member's place. So the name must
+//! be free, unless this host has joined under it before, or the user asks to replace the member.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use quorate_certs::Invitation;
+use quorate_client::{Client, ClientConfig, Env};
+
+use super::{
+    Host, Record,
+    addresses::{Advertised, Place},
+};
+use crate::{fail::Fail, output::Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  sudo quorate join n2.invite
+  quorate join n2.invite --dir ~/quorate        without root and systemd
+  sudo quorate join n2.invite --replace         on a new machine, for a host that is gone
+
+'quorate invite' makes the invitation. The command installs its certificate, writes the configuration,
+starts the node with a gateway for HTTPS, and returns when the node is a healthy member. If the command
+is interrupted, repeat it. With a new invitation for the same name, it renews the node's certificate.
+
+Other commands on this host find the cluster without flags. After --dir, set QUORATE_DIR for them.";
+
+/// Make this host a node of the cluster that has invited it
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Join {
+    /// File of the invitation, or - for standard input [default: QUORATE_INVITE, or the file in QUORATE_INVITE_FILE]
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Take the place of the member of this name, whose data is gone
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    place: Place,
+}
+
+/// A node's invitation that was checked.
+pub(super) struct Invited {
+    invitation: Invitation,
+    name: String,
+    pub(super) advertised: Advertised,
+}
+
+impl Invited {
+    pub(super) fn read(file: Option<&Path>, env: &Env) -> Result<Self, Fail> {
+        let file =
+            file.map(|file| if file == Path::new("-") { Path::new("/dev/stdin") } else { file });
+        let invitation =
+            file.map_or_else(Invitation::from_env, |file| Invitation::read(file).map(Some));
+        let invitation = invitation.map_err(Fail::failed)?;
+        let invitation = invitation
+            .ok_or_else(|| Fail::usage("name the file that 'quorate invite' has made"))?;
+        let name = invitation
+            .credentials(env.unix_time())
+            .map_err(Fail::failed)?
+            .identity()
+            .name()
+            .to_owned();
+        let Some(advertised) =
+            invitation.advertise.as_deref().and_then(|it| Advertised::parse(it).ok())
+        else {
+            return Err(Fail::failed(format!(
+                "this invitation is for the client {name}; make one for a host with 'quorate invite NAME --advertise HOST'"
+            )));
+        };
+        Ok(Self { invitation, name, advertised })
+    }
+
+    /// Checks that this host may have the name, and installs the certificate.
+    pub(super) async fn accept(
+        &self,
+        host: &Host,
+        earlier: Option<Record>,
+        replace: bool,
+        env: &Env,
+    ) -> Result<Record, Fail> {
+        let (name, seeds) = (self.name.clone(), self.invitation.seeds.clone());
+        let record = earlier.filter(|_| host.has_run()).unwrap_or(Record {
+            name,
+            seeds,
+            ..Record::default()
+        });
+        if record.name != self.name {
+            return Err(Fail::failed(format!(
+                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed",
+                record.name, self.name
+            )));
+        }
+        // Only a member writes the cluster file.
+        if !host.cluster_file().exists() {
+            let client = Client::builder()
+                .invitation(self.invitation.clone())
+                .env(env.clone())
+                .connect()
+                .await?;
+            let checked = self.check_name(host, &client, replace).await;
+            client.close().await;
+            checked?;
+        }
+        host.save(&record)?;
+        self.invitation.install(&host.certs()).map_err(Fail::failed)?;
+        Ok(record)
+    }
+
+    async fn check_name(&self, host: &Host, client: &Client, replace: bool) -> Result<(), Fail> {
+        if !replace {
+            client.current_map(ClientConfig::default().connect_timeout).await?;
+        }
+        let (map, name) = (client.map(), &self.name);
+        let member = map.active_nodes().find(|node| node.name == *name);
+        match member {
+            Some(node) if replace || (host.has_run() && node.addr == self.advertised.address()) => {
+                Ok(())
+            }
+            Some(node) => Err(Fail::failed(format!(
+                "{name} is already a member, at {}, and an invitation is for one host; invite this host under another name, \
+                 or add --replace if the data of {name} is gone for good",
+                node.addr
+            ))),
+            None if map.nodes.iter().any(|node| node.name == *name) => Err(Fail::failed(format!(
+                "{name} is a former member, whose name cannot be used again; invite this host under another name"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+pub(crate) async fn run(args: Join, env: Env) -> Result<(), Fail> {
+    let invited = Invited::read(args.file.as_deref(), &env)?;
+    let host = Host::at(args.place.dir.clone())?;
+    host.check_service()?;
+    let (_lock, earlier) = host.lock()?;
+    let configuration = args.place.configuration(&host, &invited.advertised)?;
+    let record = invited.accept(&host, earlier, args.replace, &env).await?;
+    host.configure(configuration)?;
+    let client = host.client(&env)?;
+    let started = host.start(&record, &client).await;
+    let members = client.map().active_nodes().count();
+    client.close().await;
+    started?;
+    let mut out = Output::new();
+    out.line(&format!(
+        "{} is a healthy member, one of {members}.\n\n{}\n",
+        record.name,
+        host.summary(&invited.advertised)
+    ))?;
+    out.line("The invitation is a secret, and is no longer needed: delete all its copies.")?;
+    out.line("\nNext:\n  quorate status --wait replicated")?;
+    out.flush()
+}

@@ -1,0 +1,204 @@
+//! Starts the node of a host, under systemd or as a background process, and waits until it is a healthy member.
+//!
+//! Invariants: a node that runs already is left running. A wait says what it waits for, and where the node's log is.
+
+use std::{
+    fs::{self, File},
+    net::{SocketAddr, TcpStream, UdpSocket},
+    os::unix::{fs::PermissionsExt, process::CommandExt},
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use quorate_client::Client;
+use quorate_protocol::name::shell_word;
+use quorate_status::Survey;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Host, Record, addresses::Advertised, unusable, write};
+use crate::{fail::Fail, node::hosted::local_address, tell};
+
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(200);
+const TELL_EVERY: Duration = Duration::from_secs(10);
+
+fn quoted(path: &Path) -> String {
+    shell_word(&path.to_string_lossy()).into_owned()
+}
+
+/// Runs a tool of the system to its end.
+fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
+    let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    match ended.map_err(unusable(Path::new(program)))? {
+        ended if ended.status.success() => Ok(()),
+        ended => Err(Fail::failed(format!(
+            "{program} has failed: {}",
+            String::from_utf8_lossy(&ended.stderr).trim()
+        ))),
+    }
+}
+
+impl Host {
+    /// Refuses to set up the system's directory where its service could not be started.
+    pub(super) fn check_service(&self) -> Result<(), Fail> {
+        let obstacle = if !self.is_system() {
+            return Ok(());
+        } else if !Path::new("/run/systemd/system").exists() {
+            "systemd does not run here; use"
+        } else if !rustix::process::geteuid().is_root() {
+            "only root can set up the service; use sudo, or"
+        } else if tool("systemctl", &["cat", "quorate"])
+            .and_then(|()| tool("id", &["quorate"]))
+            .is_err()
+        {
+            "the unit quorate.service or the user quorate is missing; install the package, or use"
+        } else {
+            return Ok(());
+        };
+        Err(Fail::failed(format!(
+            "{obstacle} --dir DIR to keep everything in a directory of your own"
+        )))
+    }
+
+    /// Starts the node unless it runs, and returns when it and its gateway work.
+    pub(super) async fn start(&self, record: &Record, client: &Client) -> Result<(), Fail> {
+        let flags = record.start_flags();
+        let mut child =
+            if self.is_system() { self.start_unit(&flags)? } else { self.spawn(&flags)? };
+        let log = match self.is_system() {
+            true => "'journalctl -u quorate'".to_owned(),
+            false => self.dir.join("node.log").display().to_string(),
+        };
+        let has_failed = async {
+            while child.as_mut().and_then(|it| it.try_wait().ok()?).is_none_or(|it| it.success()) {
+                sleep(POLL).await;
+            }
+        };
+        let serves = async {
+            wait_for_member(client, &record.name).await?;
+            let gateway = self.setting("gateway").and_then(|it| it.parse().ok()).map(local_address);
+            let opened = async {
+                while gateway.is_some_and(|addr| TcpStream::connect_timeout(&addr, POLL).is_err()) {
+                    sleep(POLL / 4).await;
+                }
+            };
+            timeout(TELL_EVERY, opened).await.map_err(|_| "its gateway does not listen".to_owned())
+        };
+        let ended = tokio::select! {
+            () = has_failed => Err("it has stopped".to_owned()),
+            ended = serves => ended,
+        };
+        ended.map_err(|why| {
+            Fail::failed(format!(
+                "{} is not ready: {why}; see {log}, and then repeat this command",
+                record.name
+            ))
+        })
+    }
+
+    /// Returns the process of `systemctl`, which ends when the node is ready or has failed.
+    fn start_unit(&self, flags: &[String]) -> Result<Option<Child>, Fail> {
+        let start = self.dir.join("start");
+        if !start.exists() || !self.has_run() {
+            write(&start, &format!("QUORATE_START={}\n", flags.join(" ")))?;
+        }
+        let [dir, certs, config] =
+            [&self.dir, &self.certs(), &self.config()].map(|it| it.display().to_string());
+        tool("chown", &["root:quorate", &dir, &config])?;
+        tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
+        tool("chown", &["-R", "quorate:", &certs])?;
+        // A node that runs already loads the certificates at once.
+        let _ = tool("systemctl", &["reload", "--no-block", "quorate"]);
+        let mut command = Command::new("systemctl");
+        command.args(["enable", "--now", "--quiet", "quorate"]).stdin(Stdio::null());
+        command.spawn().map(Some).map_err(unusable(Path::new("systemctl")))
+    }
+
+    /// Writes the script that runs the node, and starts it in the background unless the node's port is taken.
+    fn spawn(&self, flags: &[String]) -> Result<Option<Child>, Fail> {
+        let (script, log) = (self.dir.join("run"), self.dir.join("node.log"));
+        let program = std::env::current_exe().map_err(unusable(Path::new("this program")))?;
+        let [program, config, certs] = [program, self.config(), self.certs()].map(|it| quoted(&it));
+        let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
+        write(
+            &script,
+            &format!(
+                "#!/bin/sh\n# Runs the node in the foreground.\nexec {program} node --config {config} --certs {certs} {flags}\n"
+            ),
+        )?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))
+            .map_err(unusable(&script))?;
+        let listen = self.setting("listen").and_then(|it| it.parse::<SocketAddr>().ok());
+        if listen.is_some_and(|addr| {
+            UdpSocket::bind(addr).is_err_and(|it| it.kind() == std::io::ErrorKind::AddrInUse)
+        }) {
+            return Ok(None);
+        }
+        let open = || File::options().create(true).append(true).open(&log).map_err(unusable(&log));
+        let mut command = Command::new("/bin/sh");
+        command
+            .arg(&script)
+            .current_dir(&self.dir)
+            .stdin(Stdio::null())
+            .stdout(open()?)
+            .stderr(open()?);
+        // In a process group of its own, the node outlives Ctrl-C and the terminal.
+        let child = command.process_group(0).spawn().map_err(unusable(&script))?;
+        write(&self.dir.join("node.pid"), &format!("{}\n", child.id()))?;
+        Ok(Some(child))
+    }
+
+    /// The lines that say where the page is, and how to reach and control the node.
+    pub(super) fn summary(&self, advertised: &Advertised) -> String {
+        let port = self.setting("gateway").and_then(|it| it.parse::<SocketAddr>().ok());
+        let page = port.map(|it| format!("  page      https://{}/\n", advertised.at(it.port())));
+        let ca = self.certs().join("ca.crt");
+        let mut text = format!(
+            "{}  trust     {}, in senders and browsers",
+            page.unwrap_or_default(),
+            ca.display()
+        );
+        if !self.is_system() {
+            let [dir, pid, run] = ["", "node.pid", "run"]
+                .map(|name| quoted(self.dir.join(name).components().as_path()));
+            text += &format!(
+                "\n  commands  export QUORATE_DIR={dir}\n  stop      kill $(cat {pid})\n  start     {run}, for example after a reboot"
+            );
+        }
+        text
+    }
+}
+
+/// Waits until the node of this name answers, follows a leader, has finished joining, and can do its work.
+pub(super) async fn wait_for_member(client: &Client, name: &str) -> Result<(), String> {
+    let (begun, mut told) = (Instant::now(), Instant::now());
+    loop {
+        let survey = Survey::take(client).await;
+        let node = survey.map.active_nodes().find(|node| node.name == name);
+        let notices = node.and_then(|node| survey.notices.get(&node.id));
+        let missing = match node.and_then(|node| survey.answer(node.id)) {
+            None => {
+                "it does not answer as a member yet; UDP must be open between all nodes, in both directions"
+            }
+            Some(status) if status.leader.is_none() => {
+                "it sees no leader; more than half of the nodes must be up"
+            }
+            Some(_) if survey.joining.contains(name) => "it is catching up with the metadata",
+            Some(_) => {
+                match notices.into_iter().flatten().find(|it| it.stops || it.kind == "address") {
+                    Some(notice) => &notice.detail,
+                    None => return Ok(()),
+                }
+            }
+        };
+        if begun.elapsed() >= TIME_LIMIT {
+            return Err(missing.to_owned());
+        }
+        if told.elapsed() >= TELL_EVERY {
+            tell(&format!("note: waiting for {name}: {missing}"));
+            told = Instant::now();
+        }
+        sleep(POLL).await;
+    }
+}

@@ -1,0 +1,114 @@
+# Three nodes, and Grafana with Quorate as a data source and a dashboard of the cluster. See docs/operating/containers.md.
+#
+#   QUORATE_PASSWORD=... docker compose up
+#
+# The user is `admin`, in Quorate and in Grafana.
+name: quorate
+
+x-node: &node
+  image: quorate
+  pull_policy: never
+  restart: unless-stopped
+  stop_grace_period: 30s
+
+x-invited: &invited
+  <<: *node
+  depends_on:
+    invite: { condition: service_completed_successfully }
+
+services:
+  n1:
+    <<: *node
+    build: ../..
+    command: [container, --advertise, n1]
+    environment:
+      INFLUXDB_DB: metrics
+      INFLUXDB_HTTP_AUTH_ENABLED: "true"
+      INFLUXDB_ADMIN_USER: admin
+      INFLUXDB_ADMIN_PASSWORD_FILE: /run/secrets/password
+    secrets: [password]
+    volumes: ["n1:/var/lib/influxdb"]
+    ports: ["127.0.0.1:8086:8086"]
+
+  # This runs with the CA of n1, and ends when both invitations exist. It must not wait for n1 to be healthy, because after a
+  # restart n1 needs one of the others for that.
+  invite:
+    <<: *node
+    restart: "no"
+    healthcheck: { disable: true }
+    depends_on: [n1]
+    entrypoint: [sh, -c]
+    command:
+      - |
+        for name in n2 n3; do
+          until [ -s /invitations/$$name ]; do quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1; done
+        done
+    volumes: ["n1:/var/lib/influxdb", "invitations:/invitations"]
+
+  n2:
+    <<: *invited
+    command: [container, --join, /invitations/n2]
+    volumes: ["n2:/var/lib/influxdb", "invitations:/invitations:ro"]
+    ports: ["127.0.0.1:8087:8086"]
+
+  n3:
+    <<: *invited
+    command: [container, --join, /invitations/n3]
+    volumes: ["n3:/var/lib/influxdb", "invitations:/invitations:ro"]
+    ports: ["127.0.0.1:8088:8086"]
+
+  # The dashboard shows the nodes' own metrics, which must stay readable while the cluster is down.
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    restart: unless-stopped
+    command: [--config.file=/etc/prometheus/quorate.yml, --storage.tsdb.path=/prometheus]
+    configs: [{ source: scrapes, target: /etc/prometheus/quorate.yml }]
+    secrets: [password]
+    volumes: ["prometheus:/prometheus"]
+
+  grafana:
+    image: grafana/grafana:12.1.0
+    restart: unless-stopped
+    environment:
+      GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/password
+    configs:
+      - { source: sources, target: /etc/grafana/provisioning/datasources/quorate.yml }
+      - { source: dashboards, target: /etc/grafana/provisioning/dashboards/quorate.yml }
+      - { source: dashboard, target: /etc/grafana/dashboards/quorate.json }
+    secrets: [password]
+    volumes: ["grafana:/var/lib/grafana"]
+    ports: ["127.0.0.1:3000:3000"]
+
+secrets:
+  password: { environment: QUORATE_PASSWORD }
+
+volumes: { n1: {}, n2: {}, n3: {}, invitations: {}, prometheus: {}, grafana: {} }
+
+configs:
+  scrapes:
+    content: |
+      scrape_configs:
+        - job_name: quorate
+          scrape_interval: 5s
+          basic_auth: { username: admin, password_file: /run/secrets/password }
+          static_configs: [{ targets: ["n1:8086", "n2:8086", "n3:8086"] }]
+  sources:
+    content: |
+      apiVersion: 1
+      datasources:
+        - name: Quorate
+          type: influxdb
+          url: http://n1:8086
+          user: admin
+          isDefault: true
+          jsonData: { dbName: metrics, httpMode: POST }
+          secureJsonData: { password: "$$__file{/run/secrets/password}" }
+        - name: Prometheus
+          type: prometheus
+          url: http://prometheus:9090
+  dashboards:
+    content: |
+      apiVersion: 1
+      providers: [{ name: Quorate, type: file, options: { path: /etc/grafana/dashboards } }]
+  dashboard:
+    file: grafana-dashboard.json
