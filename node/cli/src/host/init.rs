@@ -172,8 +172,8 @@ fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
     })?;
     if pki.join(CA_KEY).exists() {
         out.line(&format!(
-            "The CA's key is {}. Whoever has it can join the cluster. Keep a copy of\nits directory in a safe place. You can \
-             also move it away: only 'quorate invite --ca DIR' needs it.",
+            "The CA's key is {}.\nWhoever has it can join the cluster. Keep a copy of its directory in a safe place.\nYou can \
+             also move the directory away: only 'quorate invite --ca DIR' needs it.",
             pki.join(CA_KEY).display()
         ))?;
     }

@@ -64,16 +64,25 @@ impl Host {
     /// Starts the node unless it runs, and returns when it and its gateway work.
     pub(super) async fn start(&self, record: &Record, client: &Client) -> Result<(), Fail> {
         let flags = record.start_flags();
-        let mut child =
-            if self.is_system() { self.start_unit(&flags)? } else { self.spawn(&flags)? };
+        let mut child = if self.is_system() {
+            Some(self.start_unit(&flags)?)
+        } else {
+            self.write_script(&flags)?;
+            None
+        };
         let log = match self.is_system() {
             true => "'journalctl -u quorate'".to_owned(),
             false => self.dir.join("node.log").display().to_string(),
         };
         let has_failed = async {
             while child.as_mut().and_then(|it| it.try_wait().ok()?).is_none_or(|it| it.success()) {
+                // The node that has the port may be stopping, so this is tried again.
+                if child.is_none() {
+                    child = self.spawn()?;
+                }
                 sleep(POLL).await;
             }
+            Ok::<_, Fail>("it has stopped".to_owned())
         };
         let serves = async {
             wait_for_member(client, &record.name).await?;
@@ -86,7 +95,8 @@ impl Host {
             timeout(TELL_EVERY, opened).await.map_err(|_| "its gateway does not listen".to_owned())
         };
         let ended = tokio::select! {
-            () = has_failed => Err("it has stopped".to_owned()),
+            biased;
+            why = has_failed => Err(why?),
             ended = serves => ended,
         };
         ended.map_err(|why| {
@@ -98,7 +108,7 @@ impl Host {
     }
 
     /// Returns the process of `systemctl`, which ends when the node is ready or has failed.
-    fn start_unit(&self, flags: &[String]) -> Result<Option<Child>, Fail> {
+    fn start_unit(&self, flags: &[String]) -> Result<Child, Fail> {
         let start = self.dir.join("start");
         if !start.exists() || !self.has_run() {
             write(&start, &format!("QUORATE_START={}\n", flags.join(" ")))?;
@@ -112,12 +122,12 @@ impl Host {
         let _ = tool("systemctl", &["reload", "--no-block", "quorate"]);
         let mut command = Command::new("systemctl");
         command.args(["enable", "--now", "--quiet", "quorate"]).stdin(Stdio::null());
-        command.spawn().map(Some).map_err(unusable(Path::new("systemctl")))
+        command.spawn().map_err(unusable(Path::new("systemctl")))
     }
 
-    /// Writes the script that runs the node, and starts it in the background unless the node's port is taken.
-    fn spawn(&self, flags: &[String]) -> Result<Option<Child>, Fail> {
-        let (script, log) = (self.dir.join("run"), self.dir.join("node.log"));
+    /// Writes the script that runs the node.
+    fn write_script(&self, flags: &[String]) -> Result<(), Fail> {
+        let script = self.dir.join("run");
         let program = std::env::current_exe().map_err(unusable(Path::new("this program")))?;
         let [program, config, certs] = [program, self.config(), self.certs()].map(|it| quoted(&it));
         let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
@@ -127,8 +137,12 @@ impl Host {
                 "#!/bin/sh\n# Runs the node in the foreground.\nexec {program} node --config {config} --certs {certs} {flags}\n"
             ),
         )?;
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))
-            .map_err(unusable(&script))?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).map_err(unusable(&script))
+    }
+
+    /// Starts that script in the background, unless the node's port is taken.
+    fn spawn(&self) -> Result<Option<Child>, Fail> {
+        let (script, log) = (self.dir.join("run"), self.dir.join("node.log"));
         let listen = self.setting("listen").and_then(|it| it.parse::<SocketAddr>().ok());
         if listen.is_some_and(|addr| {
             UdpSocket::bind(addr).is_err_and(|it| it.kind() == std::io::ErrorKind::AddrInUse)
