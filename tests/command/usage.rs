@@ -149,8 +149,8 @@ fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
         assert_eq!(first[..3], ["http", "10,000", "10,000"], "{shown}");
         assert_eq!(first[5..], ["request_id", "10,000,", "zone", "1"], "{shown}");
         let command = shown.lines().last().unwrap().strip_prefix("  quorate ").unwrap();
-        assert_eq!(command, "delete m --measurement http --tag 'request_id=~.' --dry-run");
-        run(&cluster, &command.replace('\'', "").replace(" --dry-run", "")).await;
+        assert_eq!(command, r#"delete m --measurement http --tag "request_id=~." --dry-run"#);
+        run(&cluster, &command.replace('"', "").replace(" --dry-run", "")).await;
         wait_until("the purge", async || {
             let usage = json(&cluster, "usage m").await;
             let is_freed = usage["measurement_count"] == 1;

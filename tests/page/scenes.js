@@ -295,7 +295,7 @@ module.exports = {
 
   async "an empty result names a mistyped field or measurement"({ page, url }) {
     await page.goto(`${url}#${ROOMS}`);
-    await run(page, 'SELECT mean("temprature") AS t, floor FROM room WHERE time > 0');
+    await run(page, 'SELECT mean("temprature") AS t FROM room WHERE time > 0');
     await sees(page, "#result", "room has no field temprature.");
     await sees(page, "#result", "temperature");
     await run(page, "SELECT * FROM rom");
