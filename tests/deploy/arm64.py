@@ -9,7 +9,12 @@ import unittest
 
 from hosts import ROOT, Host, main, wait_until
 
-PI = {"QEMU_LD_PREFIX": "/usr/aarch64-linux-gnu", "QEMU_PAGESIZE": "16384", "QEMU_RESERVED_VA": "512G"}
+# With QEMU's own option for the page size, a file that grows does not appear in its map. LMDB asks `sysconf` for the size.
+LARGE_PAGES = """
+#include <unistd.h>
+long __sysconf(int name);
+long sysconf(int name) { return name == _SC_PAGESIZE ? 16384 : __sysconf(name); }
+"""
 
 
 def dense_passes(host: Host) -> str:
@@ -17,10 +22,17 @@ def dense_passes(host: Host) -> str:
     return host.run("curl -s 127.0.0.1:7180/metrics | grep ^quorate_shard_dense_passes_total || true")
 
 
+def page_sizes(host: Host) -> set[int]:
+    """The page sizes in the headers of a host's LMDB files."""
+    return {int.from_bytes(path.read_bytes()[40:44], "little") for path in host.dir.glob("**/data.mdb")}
+
+
 class Arm64(unittest.TestCase):
     def pi(self, name: str) -> Host:
         host = Host(self, name, os.environ["QUORATE_ARM64"])
-        host.env |= PI
+        library = host.home / "large_pages.so"
+        subprocess.run(["aarch64-linux-gnu-gcc", "-shared", "-fPIC", "-o", library, "-xc", "-"], input=LARGE_PAGES, text=True, check=True)
+        host.env |= {"QEMU_LD_PREFIX": "/usr/aarch64-linux-gnu", "QEMU_RESERVED_VA": "512G", "QEMU_SET_ENV": f"LD_PRELOAD={library}"}
         return host
 
     def test_released_data_opens(self) -> None:
@@ -60,6 +72,8 @@ class Arm64(unittest.TestCase):
             for name in [database, f"copy-{database}"]:
                 for node in ["n1", "n2"]:
                     self.assertEqual(sorted(server.run(f"quorate export {name} --node {node}").splitlines()), sorted(server.run("quorate export a").splitlines()))
+        for host, size in [(pi, 16384), (server, 4096)]:
+            self.assertIn(size, page_sizes(host))
         self.assertEqual(len(pi.run("quorate export a").splitlines()), 20_000)
 
 
