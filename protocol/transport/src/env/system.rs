@@ -41,8 +41,8 @@ pub(super) fn steady_ns() -> u64 {
 /// The time since the first call. Whether it includes suspension depends on the system.
 #[cfg(not(unix))]
 pub(super) fn steady_ns() -> u64 {
-    static BEGIN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-    let since = BEGIN.get_or_init(std::time::Instant::now).elapsed();
+    static BEGIN: OnceLock<Instant> = OnceLock::new();
+    let since = BEGIN.get_or_init(Instant::now).elapsed();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
