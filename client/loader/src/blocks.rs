@@ -14,7 +14,7 @@ use crate::{
     read::ParsedBatch,
     rejects::Rejects,
     report::Report,
-    send::Sender,
+    send::{InFlight, Sender},
 };
 
 /// A batch is sent when it has this many bytes of text, even if it has few lines.
@@ -39,7 +39,8 @@ impl BlockLoader {
     /// # Errors
     /// If the rejects file cannot be created.
     pub fn open(client: Option<&Client>, options: &LoadOptions) -> Result<Self, Error> {
-        let mut sender = Sender::new(options, options.parsing(), Rejects::open(options)?, 1);
+        let mut sender =
+            Sender::new(options, options.parsing(), Rejects::open(options)?, InFlight::One);
         sender.start(client);
         Ok(Self { lines: sender.batch_size.get(), sender, filling: Default::default() })
     }

@@ -17,12 +17,9 @@ use crate::{
     read,
     rejects::Rejects,
     report::Report,
-    send::Sender,
+    send::{InFlight, Sender},
     state::{Checkpointer, Opened},
 };
-
-/// Maximum number of batches in flight.
-const IN_FLIGHT: usize = 4;
 
 /// A load whose files are open. [`Self::load`] runs it.
 ///
@@ -79,7 +76,7 @@ impl Loader {
                 (Some(checkpointer), rejects, finished)
             }
         };
-        let mut sender = Sender::new(options, parsing, rejects, IN_FLIGHT);
+        let mut sender = Sender::new(options, parsing, rejects, InFlight::adaptive());
         if let Some(checkpointer) = checkpointer {
             sender.resume(checkpointer);
         }

@@ -4,6 +4,7 @@
 //! is reported if it was rejected or failed. Results count in the order of the input, so there is always a checkpoint
 //! before which everything has been counted and after which nothing has. Of two lines for one point, the later one wins.
 
+mod in_flight;
 mod retry;
 
 use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
@@ -15,6 +16,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+pub(crate) use self::in_flight::InFlight;
 use self::retry::{RetryPolicy, Sent};
 use crate::{
     error::Error,
@@ -47,8 +49,7 @@ pub(crate) struct Sender {
     client: Option<Client>,
     database: String,
     options: Arc<WriteOptions>,
-    /// Maximum number of batches in flight.
-    in_flight: usize,
+    in_flight: InFlight,
     retry: RetryPolicy,
     /// The limit in points per second, if there is one.
     rate: Option<u64>,
@@ -84,7 +85,7 @@ impl Sender {
         options: &LoadOptions,
         parsing: Options,
         rejects: Rejects,
-        in_flight: usize,
+        in_flight: InFlight,
     ) -> Self {
         let write = options.write.clone();
         let mut batch_size = BatchSize::new(options.batch);
@@ -159,10 +160,14 @@ impl Sender {
         self.checkpointer.as_mut().map_or(Ok(()), Checkpointer::finish)
     }
 
+    fn is_full(&self) -> bool {
+        let limit = self.in_flight.limit(self.batch_size.get());
+        self.tasks.len() >= limit || self.begun - self.counted >= limit as u64 * AHEAD
+    }
+
     /// Waits until another batch may be in flight, and sends it. If this is cancelled, the batch was not sent.
     pub(crate) async fn send(&mut self, parsed: ParsedBatch) -> Result<(), Error> {
-        let max_uncounted = self.in_flight as u64 * AHEAD;
-        while self.tasks.len() >= self.in_flight || self.begun - self.counted >= max_uncounted {
+        while self.is_full() {
             let answered = self.tasks.join_next().await;
             self.answered(answered)?;
         }
@@ -224,6 +229,10 @@ impl Sender {
     fn answered(&mut self, next: Option<Result<Answered, JoinError>>) -> Result<(), Error> {
         let Some(next) = next else { return Ok(()) };
         let next = next.map_err(Error::Task)?;
+        if let Some(client) = self.client.as_ref().filter(|_| next.sent.is_some()) {
+            let farthest = client.admin().traffic().iter().map(|node| node.rtt).max();
+            self.in_flight.answered(Instant::now(), farthest.unwrap_or_default());
+        }
         self.held.insert(next.number, next);
         let before = self.counted;
         let mut stopped = None;

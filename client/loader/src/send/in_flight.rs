@@ -1,0 +1,77 @@
+//! Decides how many batches are in flight.
+//!
+//! Invariant: further batches are sent only to cover the time on the network. A slow link or a slow node therefore gets no
+//! longer queue, in which batches would reach their timeout.
+
+use std::{collections::VecDeque, time::Duration};
+
+use tokio::time::Instant;
+
+/// The batches that keep a near node busy.
+const NEAR: usize = 4;
+/// The round trip time from which a node is far.
+const FAR: Duration = Duration::from_millis(10);
+/// The most batches, and the most lines in them once there are more than [`NEAR`].
+const MAX_BATCHES: usize = 16;
+const MAX_LINES: usize = 80_000;
+/// A batch may take this many round trips on a link that loses packets.
+const ROUND_TRIPS: u32 = 3;
+
+/// The limit on the batches in flight.
+pub(crate) enum InFlight {
+    /// One batch at a time.
+    One,
+    /// [`NEAR`] batches, and one more for each answer of the last round trips. These are the times of those answers.
+    Adaptive(VecDeque<Instant>),
+}
+
+impl InFlight {
+    pub(crate) const fn adaptive() -> Self {
+        Self::Adaptive(VecDeque::new())
+    }
+
+    /// The limit for batches of this many lines.
+    pub(super) fn limit(&self, lines: usize) -> usize {
+        match self {
+            Self::One => 1,
+            Self::Adaptive(answers) => {
+                (NEAR + answers.len()).min((MAX_LINES / lines.max(1)).clamp(NEAR, MAX_BATCHES))
+            }
+        }
+    }
+
+    /// Counts an answer. `rtt` is the round trip time to the farthest node.
+    pub(super) fn answered(&mut self, now: Instant, rtt: Duration) {
+        if let Self::Adaptive(answers) = self {
+            answers.retain(|&at| now - at < rtt * ROUND_TRIPS);
+            // Near a node, answers that arrive together say nothing about the network.
+            if rtt >= FAR && answers.len() < MAX_BATCHES {
+                answers.push_back(now);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit after a hundred answers at this interval. Times are in milliseconds.
+    fn limit(mut in_flight: InFlight, interval: u64, rtt: u64, lines: usize) -> usize {
+        let start = Instant::now();
+        for answer in 0..100 {
+            let at = start + Duration::from_millis(answer * interval);
+            in_flight.answered(at, Duration::from_millis(rtt));
+        }
+        in_flight.limit(lines)
+    }
+
+    #[test]
+    fn only_a_long_and_fast_link_gets_many_batches() {
+        assert_eq!(limit(InFlight::adaptive(), 1, 1, 5_000), NEAR, "a near node");
+        assert_eq!(limit(InFlight::adaptive(), 900, 150, 5_000), NEAR + 1, "a slow link");
+        assert_eq!(limit(InFlight::adaptive(), 20, 150, 5_000), MAX_BATCHES);
+        assert_eq!(limit(InFlight::adaptive(), 20, 150, 50_000), NEAR, "large batches");
+        assert_eq!(limit(InFlight::One, 20, 150, 5_000), 1);
+    }
+}
