@@ -6,6 +6,7 @@
 mod access;
 mod addresses;
 mod certificates;
+mod congestion;
 mod hostile;
 mod hosts;
 mod limits;

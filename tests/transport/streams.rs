@@ -16,7 +16,7 @@ use super::world::{
     simulate,
 };
 
-fn scan(frames: i64, bytes: i64) -> Scan {
+pub fn scan(frames: i64, bytes: i64) -> Scan {
     Scan {
         shard: ShardId(1),
         meta_index: MetaIndex(0),

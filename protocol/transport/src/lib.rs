@@ -2,13 +2,14 @@
 //!
 //! Reading order: [`connection`] is one connection, a [`lane`] multiplexes requests on one of its streams, and the
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
-//! [`backoff`] spaces out retries, [`rate_limit`] spaces out work, [`certificates`] reloads a certificate directory, and
-//! [`config`] has the settings. Above them, [`image`] moves the file of a shard. Applications use `quorate-client`,
-//! which re-exports the modules that they need.
+//! `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
+//! [`certificates`] reloads a certificate directory, and [`config`] has the settings. Above them, [`image`] moves the file of
+//! a shard. Applications use `quorate-client`, which re-exports the modules that they need.
 
 pub mod backoff;
 pub mod certificates;
 pub mod config;
+mod congestion;
 pub mod connection;
 pub mod env;
 pub mod image;

@@ -90,7 +90,7 @@ pub struct TransportConfig {
     /// side.
     pub stranger_window: u32,
     /// Bytes sent and not yet acknowledged per connection. Default 8 MiB. The congestion
-    /// controller (CUBIC) has no limit of its own.
+    /// controller has no limit of its own.
     pub send_window: u32,
     /// Largest UDP payload that is probed for, in bytes, 1,200 to 65,000. Default 6,000; a size is used only
     /// after a probe has passed. Above 6,500 segmentation offload is off, which costs more than the larger
@@ -221,7 +221,7 @@ impl TransportConfig {
             .mtu_discovery_config(Some(mtu))
             .enable_segmentation_offload(self.segmentation_offload && self.mtu() <= MAX_OFFLOAD_MTU)
             .datagram_receive_buffer_size(None)
-            .congestion_controller_factory(Arc::new(quinn::congestion::CubicConfig::default()));
+            .congestion_controller_factory(Arc::new(crate::congestion::Factory));
         quic
     }
 }
