@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     streams::scan,
-    world::{Node, connect, later, sim_dialer, sim_node, simulate},
+    world::{Node, connect, later, shard, sim_dialer, sim_node, simulate, write_to},
 };
 
 fn link(rtt_ms: u64, loss: f64, mbits_per_s: u64) -> Link {
@@ -102,5 +102,31 @@ fn the_window_follows_a_link_that_changes() {
         sleep(Duration::from_secs(10)).await;
         let rate = download.rate().await;
         assert!(rate > 4.0, "{rate} of 6 Mbit/s on a longer route");
+    });
+}
+
+#[test]
+fn a_small_write_passes_the_bulk_of_its_own_connection() {
+    simulate(6, async |net| {
+        net.set_link(link(50, 0.0, 4));
+        let node = sim_node(&net, 1);
+        let connection = connect(&sim_dialer(&net), &node).await;
+        let write = async |connection: &Connection, bytes| {
+            let (request, start) = (write_to(shard::ECHO, 0), Instant::now());
+            connection
+                .request(&request, vec![0; bytes].into(), later())
+                .await
+                .map(|_| start.elapsed())
+        };
+        for connection in [(); 4].map(|()| Arc::clone(&connection)) {
+            tokio::spawn(async move { while write(&connection, 100_000).await.is_ok() {} });
+        }
+        let mut times = Vec::new();
+        for _ in 0..21 {
+            sleep(Duration::from_millis(300)).await;
+            times.push(write(&connection, 100).await.unwrap());
+        }
+        times.sort();
+        assert!(times[10] <= Duration::from_millis(200), "{times:?}");
     });
 }

@@ -52,7 +52,7 @@ use crate::{
     lane::{
         Abandoned, Class, HeldPermits, LANES, Lane, credited,
         framed::{FrameReader, FrameWriter, StreamError},
-        lane_of,
+        lane_for,
     },
     usage::{ConnectionUsage, NodeTraffic},
 };
@@ -413,7 +413,8 @@ impl Connection {
     }
 
     /// Queues a request on the lane of its class and returns a future for the answer. The request is queued before this
-    /// call returns, so requests leave in call order. Dropping the future abandons the request.
+    /// call returns, so requests leave in call order, except that a small write may pass large ones. Dropping the future
+    /// abandons the request.
     ///
     /// # Errors
     /// The future fails with a [`RequestError`]. It fails with [`NotSent::Full`] if the permit belongs to another
@@ -429,9 +430,10 @@ impl Connection {
         let call = Frame::new(0, request, payload)
             .and_then(|frame| frame.head().map(|_| frame))
             .map_err(|error| RequestError::NotSent(NotSent::Invalid(error.to_string())))
-            .and_then(|frame| match self.lanes.get(lane_of(Class::of(R::OP))) {
-                Some(lane) if fits => lane.submit(frame, permit.held),
-                _ => Err(RequestError::NotSent(NotSent::Full)),
+            .and_then(|frame| match fits {
+                true => lane_for(&self.lanes, Class::of(R::OP), frame.payload.len())
+                    .submit(frame, permit.held),
+                false => Err(RequestError::NotSent(NotSent::Full)),
             });
         self.state.request_started.notify_one();
         async move {

@@ -25,12 +25,24 @@ use framed::{FrameReader, FrameWriter, StreamError};
 pub(crate) use table::Abandoned;
 use table::Table;
 
-/// The index into [`LANES`] of the lane that carries a class.
-pub(crate) const fn lane_of(class: Class) -> usize {
+/// A write of at most this many bytes is small.
+const SMALL_BYTES: usize = 4 << 10;
+/// A lane carries a bulk load if its open requests have more bytes than this.
+const BULK_BYTES: usize = 32 << 10;
+/// Small writes use the control lane only while it has fewer open requests than this, so that they cannot fill it.
+const FEW_REQUESTS: usize = 8;
+
+/// The lane for a request of this class and size. A small write passes a bulk load on the control lane. The order of
+/// writes on the wire does not matter, because their versions decide between them.
+pub(crate) fn lane_for(lanes: &[Arc<Lane>; LANES.len()], class: Class, bytes: usize) -> &Arc<Lane> {
+    let [control, write, drain] = lanes;
+    let is_behind_bulk =
+        || bytes <= SMALL_BYTES && write.with(|table| table.open_bytes()) > BULK_BYTES;
     match class {
-        Class::Control | Class::Read => 0,
-        Class::Write => 1,
-        Class::Drain | Class::Repair => 2,
+        Class::Control | Class::Read => control,
+        Class::Write if is_behind_bulk() && control.open() < FEW_REQUESTS => control,
+        Class::Write => write,
+        Class::Drain | Class::Repair => drain,
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) enum Abandoned {
 struct Open {
     /// `None` once the caller has abandoned the request.
     answer: Option<Answer>,
+    payload_bytes: usize,
     _held: HeldPermits,
 }
 
@@ -48,6 +49,8 @@ pub(super) struct Table {
     queue: BTreeMap<u64, Frame>,
     cancels: VecDeque<u64>,
     open: BTreeMap<u64, Open>,
+    /// The payloads of all open requests together.
+    open_bytes: usize,
     failed: Option<Lost>,
 }
 
@@ -63,8 +66,9 @@ impl Table {
         }
         self.last += 1;
         frame.id = self.last;
+        let open = Open { answer: Some(answer), payload_bytes: frame.payload.len(), _held: held };
+        self.open_bytes += open.payload_bytes;
         self.queue.insert(self.last, frame);
-        let open = Open { answer: Some(answer), _held: held };
         self.open.insert(self.last, open);
         Ok(self.last)
     }
@@ -86,7 +90,7 @@ impl Table {
     pub(super) fn answered(&mut self, frame: Frame) -> Result<(Answer, Frame), StreamError> {
         // Answers on lanes are single frames, to requests that were sent.
         let expected = !frame.more() && !self.queue.contains_key(&frame.id);
-        let open = expected.then(|| self.open.remove(&frame.id)).flatten();
+        let open = expected.then(|| self.close(frame.id)).flatten();
         let open = open.ok_or(StreamError::UnexpectedId(frame.id))?;
         let answer = open.answer.unwrap_or_else(|| oneshot::channel().0);
         Ok((answer, frame))
@@ -94,7 +98,7 @@ impl Table {
 
     pub(super) fn abandon(&mut self, id: u64) -> Abandoned {
         if self.queue.remove(&id).is_some() {
-            self.open.remove(&id);
+            self.close(id);
             return Abandoned::Unsent;
         }
         match self.open.get_mut(&id).and_then(|open| open.answer.take()) {
@@ -106,8 +110,16 @@ impl Table {
         }
     }
 
+    fn close(&mut self, id: u64) -> Option<Open> {
+        self.open.remove(&id).inspect(|open| self.open_bytes -= open.payload_bytes)
+    }
+
     pub(super) fn open(&self) -> usize {
         self.open.len()
+    }
+
+    pub(super) const fn open_bytes(&self) -> usize {
+        self.open_bytes
     }
 
     /// Fails all requests. Dropping the returned guard notifies their callers and releases their permits.
@@ -115,6 +127,7 @@ impl Table {
         let first = self.failed.get_or_insert_with(|| lost.clone()).clone();
         let queue = std::mem::take(&mut self.queue);
         self.cancels.clear();
+        self.open_bytes = 0;
         Failing { open: std::mem::take(&mut self.open), queue, lost: first }
     }
 }
