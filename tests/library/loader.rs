@@ -2,14 +2,17 @@
 
 use std::{
     fs,
+    pin::pin,
     sync::{Arc, Mutex, OnceLock},
+    time::Duration,
 };
 
 use quorate_client::Query;
 use quorate_loader::{
     CsvOptions, Error, Event, Interrupter, LoadOptions, Loader, Precision, Source,
 };
-use quorate_tests::harness::{cluster::Cluster, limit::real};
+use quorate_tests::harness::{cluster::Cluster, limit::real, net::Link};
+use tokio::time::timeout;
 
 /// The cluster lives in real time, because the loader reads on threads that a paused clock would not wait for.
 #[test]
@@ -111,5 +114,25 @@ pump flow=3 2
             let series = client.aggregate(query, 0).await.unwrap().next().await.unwrap().unwrap();
             assert_eq!(series.fields[0].windows[0].1.count, count, "{policy}");
         }
+    });
+}
+
+#[test]
+fn a_load_over_a_long_link_keeps_more_than_four_batches_in_flight() {
+    real(async {
+        let mut cluster = Cluster::simulated(1, 1).await;
+        let client = cluster.client().await;
+        client.admin().create_database("far").await.unwrap();
+        cluster.net().set_link(Link { latency: Duration::from_millis(50), ..Link::default() });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, (0..200).map(|n| format!("m v={n} {n}\n")).collect::<String>()).unwrap();
+        let loader = Loader::open(Source::file(file.path()), &LoadOptions::new("far").batch(1));
+        let (mut load, mut most) = (pin!(loader.unwrap().load(&client)), 0);
+        while timeout(Duration::from_millis(10), &mut load).await.map(Result::unwrap).is_err() {
+            let connection = client.admin().usage().peers[0].connection;
+            most = most.max(connection.unwrap_or_default().requests);
+        }
+        assert!(most >= 8, "{most} requests at once");
+        cluster.finish().await;
     });
 }

@@ -8,10 +8,10 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 /// The batches that keep a near node busy.
-const NEAR: usize = 4;
-/// The round trip time from which a node is far.
-const FAR: Duration = Duration::from_millis(10);
-/// The most batches, and the most lines in them once there are more than [`NEAR`].
+const MIN_BATCHES: usize = 4;
+/// The round trip time from which further batches are sent.
+const LONG_RTT: Duration = Duration::from_millis(10);
+/// The most batches, and the most lines in them once there are more than [`MIN_BATCHES`].
 const MAX_BATCHES: usize = 16;
 const MAX_LINES: usize = 80_000;
 /// A batch may take this many round trips on a link that loses packets.
@@ -21,7 +21,7 @@ const ROUND_TRIPS: u32 = 3;
 pub(crate) enum InFlight {
     /// One batch at a time.
     One,
-    /// [`NEAR`] batches, and one more for each answer of the last round trips. These are the times of those answers.
+    /// [`MIN_BATCHES`] batches, and one more for each answer of the last round trips. These are the times of those answers.
     Adaptive(VecDeque<Instant>),
 }
 
@@ -34,9 +34,8 @@ impl InFlight {
     pub(super) fn limit(&self, lines: usize) -> usize {
         match self {
             Self::One => 1,
-            Self::Adaptive(answers) => {
-                (NEAR + answers.len()).min((MAX_LINES / lines.max(1)).clamp(NEAR, MAX_BATCHES))
-            }
+            Self::Adaptive(answers) => (MIN_BATCHES + answers.len())
+                .min((MAX_LINES / lines.max(1)).clamp(MIN_BATCHES, MAX_BATCHES)),
         }
     }
 
@@ -45,7 +44,7 @@ impl InFlight {
         if let Self::Adaptive(answers) = self {
             answers.retain(|&at| now - at < rtt * ROUND_TRIPS);
             // Near a node, answers that arrive together say nothing about the network.
-            if rtt >= FAR && answers.len() < MAX_BATCHES {
+            if rtt >= LONG_RTT && answers.len() < MAX_BATCHES {
                 answers.push_back(now);
             }
         }
@@ -68,10 +67,10 @@ mod tests {
 
     #[test]
     fn only_a_long_and_fast_link_gets_many_batches() {
-        assert_eq!(limit(InFlight::adaptive(), 1, 1, 5_000), NEAR, "a near node");
-        assert_eq!(limit(InFlight::adaptive(), 900, 150, 5_000), NEAR + 1, "a slow link");
+        assert_eq!(limit(InFlight::adaptive(), 1, 1, 5_000), MIN_BATCHES, "a near node");
+        assert_eq!(limit(InFlight::adaptive(), 900, 150, 5_000), MIN_BATCHES + 1, "a slow link");
         assert_eq!(limit(InFlight::adaptive(), 20, 150, 5_000), MAX_BATCHES);
-        assert_eq!(limit(InFlight::adaptive(), 20, 150, 50_000), NEAR, "large batches");
+        assert_eq!(limit(InFlight::adaptive(), 20, 150, 50_000), MIN_BATCHES, "large batches");
         assert_eq!(limit(InFlight::One, 20, 150, 5_000), 1);
     }
 }
