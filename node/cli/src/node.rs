@@ -230,7 +230,8 @@ async fn run_once(
     (mut stop, hangups): (Pin<&mut impl Future<Output = ()>>, &mut Signal),
     is_first: bool,
 ) -> Result<Option<Addresses>, Fail> {
-    let world = NodeEnv { writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
+    let env = settings.hosted.env();
+    let world = NodeEnv { env: env.clone(), writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
     // clap requires --certs unless --print-config is given, which never gets here.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
     directories::check(&settings.node.data, &certs)?;
@@ -246,7 +247,7 @@ async fn run_once(
     if let Some(http) = http {
         http.watch(Subject::Node(node.view()));
     }
-    let gateway = match settings.hosted.start(node.addr(), &certs).await {
+    let gateway = match settings.hosted.start(node.addr(), &certs, env).await {
         Ok(gateway) => gateway,
         Err(why) => {
             node.shutdown().await;

@@ -4,6 +4,7 @@
 //! whole cluster can therefore run in one process, under a paused clock and from one seed. Monotonic time is always
 //! `tokio::time::Instant`, which a test can pause. Applications use [`Env::system`]; simulations build their own.
 
+mod local;
 mod system;
 mod time;
 
@@ -69,6 +70,13 @@ impl Env {
             entropy: Arc::new(system::SystemEntropy),
             sockets: Arc::new(system::SystemSockets),
         }
+    }
+
+    /// The same environment, whose sockets hand datagrams to each other in memory. It is for a node and a client that
+    /// share a process and the system's network. Both must use clones of the result.
+    #[must_use]
+    pub fn with_local_delivery(self) -> Self {
+        Self { sockets: Arc::new(local::LocalSockets::new(self.sockets)), ..self }
     }
 
     /// A QUIC endpoint at `addr` that dials, and also listens if `server` is given. Must be called

@@ -87,6 +87,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
+#[inline]
 const fn is_small(layout: Layout) -> bool {
     layout.size() <= SMALL_BYTES
 }

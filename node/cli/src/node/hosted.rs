@@ -1,7 +1,7 @@
 //! `quorate node --gateway`: a gateway in the process of a node.
 //!
 //! Invariants: the gateway is an ordinary application of the cluster, with its own client and the node's certificate.
-//! It starts when the node serves, and finishes its requests before the node stops. The node's library does not know the
+//! Its packets for this node travel through memory. It starts when the node serves, and finishes its requests before the node stops. The node's library does not know the
 //! gateway, so its settings are defined here; they share the node's configuration file.
 
 use std::{
@@ -13,6 +13,7 @@ use std::{
 use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
+use quorate_transport::env::Env;
 use serde::{Deserialize, Serialize};
 
 use crate::{fail::Fail, files};
@@ -58,11 +59,17 @@ impl Hosted {
         names.filter(|(_, same)| !same).map(|(name, _)| name.to_owned()).collect()
     }
 
+    /// The environment that the node and its gateway share.
+    pub(super) fn env(&self) -> Env {
+        if self.gateway.is_some() { Env::system().with_local_delivery() } else { Env::system() }
+    }
+
     /// Starts the gateway, if one is configured, for the node at this address.
     pub(super) async fn start(
         &self,
         node: SocketAddr,
         certs: &Path,
+        env: Env,
     ) -> Result<Option<Gateway>, Fail> {
         let Some(addr) = self.gateway else { return Ok(None) };
         let mut config = self.gateway_settings.clone();
@@ -70,7 +77,7 @@ impl Hosted {
         let client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
         let client = Client::builder().seed(local_address(node).to_string()).config(client);
         // Like the node, the client watches the directory for renewed certificates.
-        let client = client.certificates(certs).connect_lazy()?;
+        let client = client.certificates(certs).env(env).connect_lazy()?;
         Gateway::start(client, addr, config).await.map(Some).map_err(refused)
     }
 }
