@@ -18,6 +18,7 @@ mod header;
 mod intern;
 mod layout;
 mod measurement;
+mod misses;
 mod presence;
 mod series;
 mod store;

@@ -151,10 +151,22 @@ pub const fn least_len(count: usize) -> usize {
 /// # Errors
 /// The bytes end too early or break a rule of the encoding.
 pub fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, DecodeError> {
+    let mut out = Vec::new();
+    decode_into(reader, count, &mut out)?;
+    Ok(out)
+}
+
+/// Like [`decode`], but replaces the content of `out`.
+pub(crate) fn decode_into(
+    reader: &mut Reader<'_>,
+    count: usize,
+    out: &mut Vec<i64>,
+) -> Result<(), DecodeError> {
     if least_len(count) > reader.remaining() {
         return Err(DecodeError::Truncated);
     }
-    let mut out = Vec::with_capacity(count);
+    out.clear();
+    out.reserve_exact(count);
     let mut last = 0_i64;
     let mut left = count;
     while left > 0 {
@@ -168,23 +180,23 @@ pub fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, DecodeE
         let step = if head & DELTA == 0 { None } else { Some(reader.zigzag()?) };
         let bytes = bits(reader, len - usize::from(step.is_some()), width)?;
         if let Some(unpack) = short::unpacker(width).filter(|_| len == CHUNK) {
-            unpack(&mut out, bytes, first, step);
+            unpack(out, bytes, first, step);
         } else if let Some(step) = step {
             out.push(first);
             let from = out.len();
-            unpack(&mut out, bytes, len - 1, Frame { base: step, width });
+            unpack(out, bytes, len - 1, Frame { base: step, width });
             let mut number = first;
             for delta in &mut out[from..] {
                 number = number.wrapping_add(*delta);
                 *delta = number;
             }
         } else {
-            unpack(&mut out, bytes, len, Frame { base: first, width });
+            unpack(out, bytes, len, Frame { base: first, width });
         }
         last = out.last().copied().unwrap_or(last);
         left -= len;
     }
-    Ok(out)
+    Ok(())
 }
 
 /// Passes over `count` numbers that [`decode`] would read, and refuses what it refuses.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     EncodedBatch, SeriesTags,
-    known::{KnownSeries, Section, ShardSlot},
+    known::{KnownSeries, ShardSlot},
     measurement::{self, Budget, Extent, Times, UNORDERED},
 };
 use crate::{
@@ -103,18 +103,23 @@ fn measurement<'a>(
     let (name, series) = measurement::begin(&mut reader, budget)?;
     let place =
         home.map_or(ShardSlot::default(), |(home, _)| ShardSlot::new(home.shards, home.index));
-    if let Some(section) = Section::find(block, &reader, series)
-        && let Some(key_bytes) = known.find(&section, place)
+    let section = known.section(block, &reader, series);
+    if let Some(section) = &section
+        && let Some(key_bytes) = known.find(section, place)
     {
         measurement::tag_count(&mut reader, series, budget)?;
         budget.spend_keys(key_bytes)?;
         reader = Reader::new(section.behind(block));
     } else {
-        let begin = reader.clone();
-        let tags = SeriesTags::decode(&mut reader, name, series, budget)?;
-        check_shard(&tags, place)?;
-        if let Some(section) = Section::find(block, &begin, series) {
-            known.add(&section, place, tags.key_bytes());
+        let key_bytes = if place == ShardSlot::default() {
+            SeriesTags::check(&mut reader, name, series, budget)?
+        } else {
+            let tags = SeriesTags::decode(&mut reader, name, series, budget)?;
+            check_shard(&tags, place)?;
+            tags.key_bytes()
+        };
+        if let Some(section) = &section {
+            known.add(section, place, key_bytes);
         }
     }
     let Times { times, range, .. } = Times::decode(&mut reader, series, budget)?;
@@ -143,9 +148,6 @@ fn measurement<'a>(
 
 /// Refuses a series of another shard. The only shard of a group has all series, so their keys are not needed.
 fn check_shard(tags: &SeriesTags<'_>, place: ShardSlot) -> Result<(), PartError> {
-    if place == ShardSlot::default() {
-        return Ok(());
-    }
     let Some(stray) = tags.hashes().into_iter().position(|hash| !place.has(hash)) else {
         return Ok(());
     };

@@ -13,6 +13,7 @@ use std::{
 use crate::batch::{
     DecodeError,
     codec::{Reader, packed},
+    misses::Misses,
 };
 
 /// Fewer series are checked sooner than found.
@@ -102,13 +103,25 @@ struct Entries {
 pub struct KnownSeries {
     headroom: usize,
     entries: Mutex<Entries>,
+    misses: Misses<4096>,
 }
 
 impl KnownSeries {
     /// Remembers nothing yet, and never more than `headroom` bytes; with 0 nothing at all.
     #[must_use]
     pub fn new(headroom: usize) -> Self {
-        Self { headroom, entries: Mutex::default() }
+        Self { headroom, entries: Mutex::default(), misses: Misses::default() }
+    }
+
+    /// Like [`Section::find`], unless the section is unlikely to be known now or later.
+    pub(super) fn section<'a>(
+        &self,
+        block: &'a [u8],
+        reader: &Reader<'a>,
+        series: usize,
+    ) -> Option<Section<'a>> {
+        let is_tried = series >= LEAST_SERIES && self.misses.is_worth_trying();
+        is_tried.then(|| Section::find(block, reader, series))?
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -119,7 +132,8 @@ impl KnownSeries {
     /// What the keys of the section take, if its bytes are known.
     pub(super) fn find(&self, section: &Section<'_>, place: ShardSlot) -> Option<usize> {
         let entry = self.entries().by_sum.get(&(section.sum, place)).cloned()?;
-        (*entry.bytes == *section.bytes).then_some(entry.key_bytes)
+        (*entry.bytes == *section.bytes).then(|| self.misses.reset())?;
+        Some(entry.key_bytes)
     }
 
     /// Remembers a section that was checked for this place.

@@ -29,7 +29,7 @@ pub struct SeriesTags<'a> {
     key_bytes: usize,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Tag<'a> {
     key: &'a [u8],
     /// The first value is empty, and stands for a series without this tag.
@@ -39,16 +39,22 @@ struct Tag<'a> {
 }
 
 impl<'a> Tag<'a> {
-    fn decode(reader: &mut Reader<'a>, series: usize) -> Result<Self, DecodeError> {
-        let key = reader.bytes()?;
+    /// Replaces this tag with the one that follows it, and keeps its buffers.
+    fn read_next(&mut self, reader: &mut Reader<'a>, series: usize) -> Result<(), DecodeError> {
+        let Self { key, dictionary, indices } = self;
+        let before = std::mem::replace(key, reader.bytes()?);
         if !key::is_escaped_tag_key(key) {
             return Err(DecodeError::Invalid("a tag key is not escaped"));
+        }
+        if before >= *key {
+            return Err(DecodeError::Invalid("tag keys do not ascend"));
         }
         let count = reader.count(2)?;
         if count == 0 || count > series {
             return Err(DecodeError::Invalid("impossible dictionary size"));
         }
-        let mut dictionary: Vec<&[u8]> = Vec::with_capacity(count + 1);
+        dictionary.clear();
+        dictionary.reserve_exact(count + 1);
         dictionary.push(&[]);
         for _ in 0..count {
             let value = reader.bytes()?;
@@ -57,13 +63,29 @@ impl<'a> Tag<'a> {
             }
             dictionary.push(value);
         }
-        let indices = packed::decode(reader, series)?;
+        packed::decode_into(reader, series, indices)?;
         // The sign of either number shows an index that is out of range.
         let signs = |signs: i64, index: &i64| signs | index | (count as i64).wrapping_sub(*index);
         if indices.iter().fold(0, signs) < 0 {
             return Err(DecodeError::Invalid("a dictionary index is out of range"));
         }
-        Ok(Self { key, dictionary, indices })
+        Ok(())
+    }
+
+    /// Adds the number of each series' value to its sum. `numbers` is a buffer.
+    #[inline]
+    fn add_to(
+        &self,
+        sums: &mut [u128],
+        numbers: &mut Vec<u128>,
+        mut number: impl FnMut(&[u8], &[u8]) -> u128,
+    ) {
+        numbers.clear();
+        numbers.push(0);
+        numbers.extend(self.dictionary[1..].iter().map(|value| number(self.key, value)));
+        for (sum, index) in sums.iter_mut().zip(&self.indices) {
+            *sum = sum.wrapping_add(numbers[*index as usize]);
+        }
     }
 
     /// Appends the tag with this value as it stands in a key.
@@ -85,18 +107,51 @@ impl<'a> SeriesTags<'a> {
         series: usize,
         budget: &mut Budget,
     ) -> Result<Self, DecodeError> {
-        let count = tag_count(reader, series, budget)?;
-        let tags = (0..count).map(|_| Tag::decode(reader, series)).collect::<Result<_, _>>()?;
-        let mut read = Self { name, tags, series, key_bytes: 0 };
-        if !read.tags.is_sorted_by(|a, b| a.key < b.key) {
-            return Err(DecodeError::Invalid("tag keys do not ascend"));
+        let (read, may_repeat) = Self::read(reader, (name, series), budget, true)?;
+        if may_repeat {
+            read.check_distinct()?;
         }
-        // One pass sums both: the lengths in the low half, which cannot overflow, and hashes in the high half.
-        let sums = read.sums(name.len() as u128, |key, value| {
-            // The address of the key tells the tags apart.
-            let hash = wide_hash(value, key.as_ptr().addr() as u64);
-            u128::from(hash) << 64 | (key.len() + value.len() + 2) as u128
-        });
+        Ok(read)
+    }
+
+    /// Like [`Self::decode`], but returns only the length of all keys together.
+    pub(super) fn check(
+        reader: &mut Reader<'a>,
+        name: &'a [u8],
+        series: usize,
+        budget: &mut Budget,
+    ) -> Result<usize, DecodeError> {
+        let mut begin = reader.clone();
+        let (read, may_repeat) = Self::read(reader, (name, series), budget, false)?;
+        if may_repeat {
+            Self::decode(&mut begin, name, series, &mut Budget::new(series))?;
+        }
+        Ok(read.key_bytes)
+    }
+
+    /// Checks all rules but one, and returns whether two series have the same hash. Unless it `keeps` the tags, they all
+    /// pass through one buffer.
+    fn read(
+        reader: &mut Reader<'a>,
+        (name, series): (&'a [u8], usize),
+        budget: &mut Budget,
+        keeps: bool,
+    ) -> Result<(Self, bool), DecodeError> {
+        let mut read = Self { name, tags: Vec::new(), series, key_bytes: 0 };
+        let count = tag_count(reader, series, budget)?;
+        let (mut tag, mut numbers) = (Tag::default(), Vec::new());
+        let mut sums = vec![name.len() as u128; series];
+        for seed in 0..count as u64 {
+            tag.read_next(reader, series)?;
+            // One pass sums both: the lengths in the low half, which cannot overflow, and hashes in the high half.
+            tag.add_to(&mut sums, &mut numbers, |key, value| {
+                u128::from(wide_hash(value, seed)) << 64 | (key.len() + value.len() + 2) as u128
+            });
+            if keeps {
+                let next = Tag { key: tag.key, ..Tag::default() };
+                read.tags.push(std::mem::replace(&mut tag, next));
+            }
+        }
         for len in sums.iter().map(|sum| *sum as u64) {
             if len > MAX_KEY_LEN as u64 {
                 return Err(DecodeError::Invalid("a series key is too long"));
@@ -104,16 +159,13 @@ impl<'a> SeriesTags<'a> {
             budget.spend_keys(len as usize)?;
             read.key_bytes += len as usize;
         }
-        read.check_distinct(sums.iter().map(|sum| (sum >> 64) as u64).collect())?;
-        Ok(read)
+        let mut hashes = Vec::from_iter(sums.iter().map(|sum| (sum >> 64) as u64));
+        hashes.sort_unstable();
+        Ok((read, !hashes.is_sorted_by(|a, b| a < b)))
     }
 
-    /// Refuses a series that occurs twice. Equal series have equal `hashes`.
-    fn check_distinct(&self, mut hashes: Vec<u64>) -> Result<(), DecodeError> {
-        hashes.sort_unstable();
-        if hashes.is_sorted_by(|a, b| a < b) {
-            return Ok(());
-        }
+    /// Refuses a series that occurs twice.
+    fn check_distinct(&self) -> Result<(), DecodeError> {
         // Equal hashes are rare, and equal keys with them; sorting the keys bounds the time.
         let mut keys: Vec<Bytes> = self.keys().into_iter().map(|(key, _)| key).collect();
         keys.sort_unstable();
@@ -139,14 +191,7 @@ impl<'a> SeriesTags<'a> {
     #[inline]
     pub fn sums(&self, start: u128, mut number: impl FnMut(&[u8], &[u8]) -> u128) -> Vec<u128> {
         let (mut sums, mut numbers) = (vec![start; self.series], Vec::new());
-        for Tag { key, dictionary, indices } in &self.tags {
-            numbers.clear();
-            numbers.push(0);
-            numbers.extend(dictionary[1..].iter().map(|value| number(key, value)));
-            for (sum, index) in sums.iter_mut().zip(indices) {
-                *sum = sum.wrapping_add(numbers[*index as usize]);
-            }
-        }
+        self.tags.iter().for_each(|tag| tag.add_to(&mut sums, &mut numbers, &mut number));
         sums
     }
 
@@ -247,6 +292,8 @@ mod tests {
             let read = SeriesTags::decode(&mut Reader::new(&bytes), b"m", series.len(), budget);
             let repeats = (1..keys.len()).any(|at| keys[..at].contains(&keys[at]));
             prop_assert_eq!(read.is_err(), repeats);
+            let checked = SeriesTags::check(&mut Reader::new(&bytes), b"m", series.len(), budget);
+            prop_assert_eq!(checked.ok(), (!repeats).then(|| keys.concat().len()));
             let Ok(read) = read else { return Ok(()) };
             prop_assert_eq!(read.key_bytes(), keys.concat().len());
             for (at, (key, hash)) in read.keys().into_iter().enumerate() {

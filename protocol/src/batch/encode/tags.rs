@@ -13,6 +13,7 @@ use super::write::Scratch;
 use crate::batch::{
     MeasurementBuilder,
     codec::{packed, put_bytes, put_varint},
+    misses::Misses,
     series::TagColumn,
 };
 
@@ -23,7 +24,10 @@ const OVERLAP: usize = 2;
 
 /// Encoded tags of lists of series.
 #[derive(Debug, Default)]
-pub(in crate::batch) struct EncodedTags(Mutex<Kept>);
+pub(in crate::batch) struct EncodedTags {
+    kept: Mutex<Kept>,
+    misses: Misses<256>,
+}
 
 #[derive(Debug, Default)]
 struct Kept {
@@ -43,7 +47,7 @@ impl Clone for EncodedTags {
 impl EncodedTags {
     fn kept(&self) -> MutexGuard<'_, Kept> {
         // Never left half changed: nothing that holds it panics.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(in crate::batch) fn approximate_bytes(&self) -> usize {
@@ -69,10 +73,12 @@ pub(super) fn write(
     list: &[u32],
     scratch: &mut Scratch,
 ) {
-    let Some(encoded) = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES) else {
+    let encoded = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES);
+    let Some(encoded) = encoded.filter(|it| it.misses.is_worth_trying()) else {
         return encode(out, measurement, list, scratch);
     };
     if let Some(bytes) = encoded.kept().lists.get(list) {
+        encoded.misses.reset();
         return out.extend_from_slice(bytes);
     }
     let start = out.len();
