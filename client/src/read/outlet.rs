@@ -1,4 +1,5 @@
-//! Hands the merged series of a query from their task to the application.
+//! Hands the merged series of a query to the application, from a task of their own or from a future that the
+//! application's stream polls.
 //!
 //! Invariants: the limits of a query hold over all its shards together. Series travel in batches, but none stays behind
 //! while the merge waits. At most `read_ahead_bytes` wait for the application, beside the batch that is being filled and
@@ -8,13 +9,14 @@ use std::{
     future::poll_fn,
     mem::take,
     pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll, ready},
+    sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll, Waker, ready},
     time::Duration,
     vec,
 };
 
 use bytes::Bytes;
+use futures_core::future::BoxFuture;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::yield_now,
@@ -25,7 +27,7 @@ use super::query::Query;
 use crate::error::Error;
 
 /// The memory of the series after which a batch is sent, in bytes.
-const BATCH_BYTES: usize = 64 << 10;
+pub(super) const BATCH_BYTES: usize = 64 << 10;
 /// The number of batches that may wait for the application, if `read_ahead_bytes` has room for them.
 const READ_AHEAD: usize = 16;
 /// How long the application may read without yielding, so that the runtime can poll its sockets and timers.
@@ -52,10 +54,20 @@ pub(super) trait Join: Send + 'static {
 /// A batch with its share of `read_ahead_bytes`. `None` marks the regular end of the stream.
 type Message<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
 
+/// A merge without a task. The lock is never taken, and only keeps the streams `Sync`.
+struct Driven(Mutex<BoxFuture<'static, ()>>);
+
+impl std::fmt::Debug for Driven {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Driven").finish_non_exhaustive()
+    }
+}
+
 /// The receiving end of the merged series.
 #[derive(Debug)]
 pub(crate) struct Items<T> {
     receiver: mpsc::Receiver<Message<T>>,
+    merge: Option<Driven>,
     batch: vec::IntoIter<(Bytes, T)>,
     /// Set after the end or an error.
     ended: bool,
@@ -65,7 +77,25 @@ pub(crate) struct Items<T> {
 
 impl<T> Items<T> {
     fn new(receiver: mpsc::Receiver<Message<T>>) -> Self {
-        Self { receiver, batch: Vec::new().into_iter(), ended: false, running_since: None }
+        let batch = Vec::new().into_iter();
+        Self { receiver, merge: None, batch, ended: false, running_since: None }
+    }
+
+    /// Makes this stream poll the merge whenever it has no series left. The first requests are sent at once.
+    pub(super) fn drive(&mut self, merge: impl Future<Output = ()> + Send + 'static) {
+        self.merge = Some(Driven(Mutex::new(Box::pin(merge))));
+        self.poll_merge(&mut Context::from_waker(Waker::noop()));
+    }
+
+    fn poll_merge(&mut self, context: &mut Context<'_>) {
+        self.merge.take_if(|Driven(merge)| {
+            merge
+                .get_mut()
+                .unwrap_or_else(PoisonError::into_inner)
+                .as_mut()
+                .poll(context)
+                .is_ready()
+        });
     }
 
     /// Yields to the runtime if the application has been reading for a whole [`TURN`].
@@ -93,6 +123,9 @@ impl<T> Items<T> {
         let last = loop {
             if let Some(series) = self.batch.next() {
                 return Poll::Ready(Some(Ok(series)));
+            }
+            if self.receiver.is_empty() {
+                self.poll_merge(context);
             }
             match ready!(self.receiver.poll_recv(context)) {
                 Some(Ok(Some((batch, _)))) => self.batch = batch.into_iter(),

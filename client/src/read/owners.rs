@@ -245,4 +245,8 @@ impl<R: Paged> Paging for Owners<R> {
     fn runs_out(&mut self) -> Option<Bytes> {
         self.sources.iter_mut().filter_map(Pages::runs_out).min()
     }
+
+    fn end(&mut self) {
+        self.shard.budget.release(self.shard.level.required(self.shard.owners.len()));
+    }
 }

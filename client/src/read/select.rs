@@ -166,7 +166,10 @@ impl Answers {
         let series = vec![answer.key.clone()];
         let whole = self.comparison.evaluator.selection();
         // The key needs room in the request, and makes the tests of tags needless.
-        let condition = without_tags(&whole.condition, &answer.key)?;
+        let condition = match self.comparison.evaluator.matcher().decide(&answer.key) {
+            Some(true) => Condition::All(Vec::new()),
+            _ => without_tags(&whole.condition, &answer.key)?,
+        };
         let mut selection = Selection { series, condition, from, to, ..whole.clone() };
         if let (Output::Rows { limit, .. }, Content::Rows(rows)) =
             (&mut selection.output, &answer.content)

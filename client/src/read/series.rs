@@ -15,7 +15,7 @@ use tokio::task::coop::consume_budget;
 
 use super::{
     gather::{Gathering, MANY},
-    outlet::{Items, Join, Outlet},
+    outlet::{BATCH_BYTES, Items, Join, Outlet},
     outline,
     plan::Shard,
     query::Query,
@@ -38,6 +38,9 @@ pub(super) trait Paging {
 
     /// The series key after which the reader will need another page. Each page reports it once.
     fn runs_out(&mut self) -> Option<Bytes>;
+
+    /// Leaves the memory of a shard that has ended to the others.
+    fn end(&mut self);
 }
 
 /// Reads one shard, series by series.
@@ -72,9 +75,9 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
     join: J,
     unconfirmed: Option<Error>,
 ) -> Items<J::Item> {
-    let read_ahead = reading.shards.first().and_then(|shard| shard.budget.read_ahead());
-    let (mut outlet, items) =
-        Outlet::new(join, query, read_ahead.unwrap_or(core.config.read_ahead_bytes));
+    let own = reading.shards.first().and_then(|shard| shard.budget.read_ahead());
+    let read_ahead = own.map_or(core.config.read_ahead_bytes, |bytes| bytes.min(BATCH_BYTES));
+    let (mut outlet, mut items) = Outlet::new(join, query, read_ahead);
     if unconfirmed.is_some() {
         outlet.close();
     }
@@ -90,14 +93,20 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
         let result = merge.run(&mut outlet).await;
         outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
-    core.tasks.spawn(async move {
+    let work = async move {
         tokio::select! {
             biased;
             () = cancel.cancelled() => {}
             () = abandoned => {}
             () = work => {}
         }
-    });
+    };
+    // A read with a size of its own is one of many in a server. It gains more from staying in one processor's cache than
+    // from a second thread.
+    match own {
+        Some(_) => items.drive(work),
+        None => drop(core.tasks.spawn(work)),
+    }
     items
 }
 
@@ -211,10 +220,11 @@ impl<R: Reader> Merge<R> {
             if key >= *floor {
                 self.next.push(Reverse((key, index)));
                 self.heads[index] = Some(piece);
-                break;
+                self.ahead.note(reader, index);
+                return Ok(());
             }
         }
-        self.ahead.note(reader, index);
+        reader.paging().end();
         Ok(())
     }
 }
@@ -264,6 +274,8 @@ mod tests {
         fn runs_out(&mut self) -> Option<Bytes> {
             self.last.take()
         }
+
+        fn end(&mut self) {}
     }
 
     impl Reader for FakeReader {

@@ -73,3 +73,24 @@ fn a_finished_shard_is_read_from_one_owner_only_while_the_copies_are_equal() {
         assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 3.0);
     });
 }
+
+#[test]
+fn shards_without_the_measurement_leave_their_memory_to_the_one_that_has_it() {
+    in_world_of(3_953, DAY, async |world| {
+        let other = |day| Point::builder("other").field("n", 1).at(EPOCH - day * DAY).unwrap();
+        let reading = |n: i64| {
+            let point = Point::builder("cpu").tag("host", format!("h{}", n % 20)).field("n", n * n);
+            point.at(EPOCH - DAY + n).unwrap()
+        };
+        world.write_all(&Vec::from_iter((2..40).map(other).chain((0..12_000).map(reading)))).await;
+        let (before, small) = (world.metric(PAGES, ""), world.client.with_read_bytes(2 << 20));
+        let query = Query::builder("db").measurement("cpu").level(Level::One).build().unwrap();
+        let (mut stream, mut count) = (small.query(query).await.unwrap(), 0);
+        while let Some(series) = stream.next().await {
+            count += series.unwrap().1.len();
+        }
+        // With a share of a fortieth, each of the twenty series would be cut, and need a request of its own.
+        let requests = world.metric(PAGES, "") - before;
+        assert!(count == 12_000 && requests < 15.0, "{count} rows in {requests} requests");
+    });
+}

@@ -6,7 +6,13 @@
 //! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
 //! budget.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 use quorate_protocol::select::ANSWER_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -30,18 +36,51 @@ const AMPLE: (usize, usize) = (24 << 20, 2 << 20);
 /// The page budget of one query.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    /// Bytes of an owner's first page.
-    first: u32,
-    /// The maximum size of a page, in bytes.
-    page: u32,
-    /// The bytes after which the answer for a series is cut.
-    cut: u32,
-    /// The same for the series that is being delivered. It is larger, because only one shard has that turn at a time.
-    front_cut: u32,
-    /// The bytes that may wait for the application, if the query has a size of its own.
-    read_ahead: Option<usize>,
+    size: Size,
+    /// Bytes of an owner's first page, if the query has a limit.
+    few: Option<u32>,
+    /// Whether this is the budget for further pieces of the series that is being delivered.
+    is_for_front: bool,
     ahead: Arc<Semaphore>,
     turns: Arc<Semaphore>,
+}
+
+#[derive(Clone, Debug)]
+enum Size {
+    /// Every page may have this many bytes.
+    Pages(usize),
+    Own(Arc<OwnSize>),
+}
+
+/// A size of the whole query. Half of it is for the owners that have not ended. Each has a page, perhaps another one
+/// ahead, and the decoded answer for its next series. An eighth waits for the application. The rest is for the pieces of
+/// the current series, of which about four are on their way at once.
+#[derive(Debug)]
+struct OwnSize {
+    bytes: usize,
+    /// Decoded windows take four times their bytes, so their answers are cut sooner.
+    has_windows: bool,
+    owners: usize,
+    ended: AtomicUsize,
+}
+
+impl OwnSize {
+    fn live(&self) -> usize {
+        self.owners.saturating_sub(self.ended.load(Relaxed)).max(1)
+    }
+
+    /// The memory of each owner.
+    fn share(&self) -> usize {
+        self.bytes / 2 / self.live()
+    }
+
+    /// The bytes after which the answer for a series is cut. Only one shard at a time has the series that is being
+    /// delivered, so that one is cut later.
+    fn cut(&self, is_for_front: bool) -> usize {
+        let (in_share, in_all) = if self.has_windows { (7, 48) } else { (4, 21) };
+        let front = (self.bytes / in_all).min(ANSWER_BYTES);
+        if is_for_front { front } else { front.min(self.share() / in_share) }
+    }
 }
 
 impl Budget {
@@ -52,14 +91,12 @@ impl Budget {
         let page = (bytes / owners / 2).clamp(PAGE.start, PAGE.end);
         let left = bytes.saturating_sub(page.saturating_mul(owners)) / page;
         let ahead = left.max(owners / 16).min(owners);
-        Self::of(page, ahead)
+        Self::of(Size::Pages(page), ahead)
     }
 
-    fn of(page: usize, ahead: usize) -> Self {
-        // Pages have at most 8 MiB.
-        let (page, cut) = (page as u32, ANSWER_BYTES as u32);
+    fn of(size: Size, ahead: usize) -> Self {
         let [ahead, turns] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
-        Self { first: page, page, cut, front_cut: cut, read_ahead: None, ahead, turns }
+        Self { size, few: None, is_for_front: false, ahead, turns }
     }
 
     /// The budget of a selection or a list. All its memory stays within `bytes`, or else its pages within `query_bytes`.
@@ -73,18 +110,27 @@ impl Budget {
         let Some(bytes) = bytes else { return Self::new(query_bytes / 2, owners) };
         let owners = owners.max(1);
         let bytes = bytes.max(LEAST.0 + owners * LEAST.1);
-        // Half is for the owners. Each has a page, perhaps another one ahead, and the decoded answer for its next series.
-        // A page of tiny entries takes four times its bytes, and so do decoded windows.
-        let each = bytes / 2 / owners;
-        // An eighth waits for the application. The rest is for the pieces of the current series, of which about four are
-        // on their way at once.
-        let (in_each, in_all) = if has_windows { (7, 48) } else { (4, 21) };
-        let front_cut = (bytes / in_all).min(ANSWER_BYTES) as u32;
-        Self {
-            cut: u32::try_from(each / in_each).unwrap_or(u32::MAX).min(front_cut),
-            front_cut,
-            read_ahead: Some(bytes / 8),
-            ..Self::of((each / 6).min(PAGE.end), owners.div_ceil(2))
+        let size = OwnSize { bytes, has_windows, owners, ended: AtomicUsize::new(0) };
+        Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
+    }
+
+    fn own(&self) -> Option<&OwnSize> {
+        if let Size::Own(own) = &self.size { Some(own) } else { None }
+    }
+
+    /// Gives the memory of some owners that have ended to the others. Many shards of a query often lack its measurement.
+    pub(crate) fn release(&self, owners: usize) {
+        if let Some(own) = self.own() {
+            own.ended.fetch_add(owners, Relaxed);
+        }
+    }
+
+    /// The maximum size of a page, in bytes.
+    fn page(&self) -> u32 {
+        // A page of tiny entries takes four times its bytes. Pages have at most 8 MiB.
+        match &self.size {
+            Size::Pages(bytes) => *bytes as u32,
+            Size::Own(own) => (own.share() / 6).min(PAGE.end) as u32,
         }
     }
 
@@ -96,50 +142,54 @@ impl Budget {
 
     /// The budget for further pieces of the series that is being delivered.
     pub(crate) fn at_front(&self) -> Self {
-        Self { cut: self.front_cut, ..self.clone() }
+        Self { is_for_front: true, ..self.clone() }
     }
 
     /// Whether every shard has room for a piece of the largest size.
-    pub(crate) const fn is_at_front(&self) -> bool {
-        self.cut == self.front_cut
+    pub(crate) fn is_at_front(&self) -> bool {
+        self.own().is_none_or(|own| own.cut(self.is_for_front) == own.cut(true))
     }
 
     /// The bytes after which the answer for a series is cut, unless that is the usual size.
     pub(crate) fn cut(&self) -> Option<u32> {
-        Some(self.cut).filter(|cut| (*cut as usize) < ANSWER_BYTES)
+        let cut = self.own()?.cut(self.is_for_front);
+        (cut < ANSWER_BYTES).then_some(cut as u32)
     }
 
     /// The bytes that may wait for the application, if the query has a size of its own.
-    pub(crate) const fn read_ahead(&self) -> Option<usize> {
-        self.read_ahead
+    pub(crate) fn read_ahead(&self) -> Option<usize> {
+        self.own().map(|own| own.bytes / 8)
     }
 
     /// Adapts the budget to a limit that the owners are not told. The bytes per item are unknown, so the first page is
     /// small.
     pub(crate) fn for_limit(self, limit: Option<usize>) -> Self {
-        let few = limit.unwrap_or(usize::MAX).saturating_mul(ITEM).max(FEW);
-        Self { first: u32::try_from(few).unwrap_or(u32::MAX).min(self.page), ..self }
+        let few = limit.and_then(|limit| u32::try_from(limit.saturating_mul(ITEM).max(FEW)).ok());
+        Self { few, ..self }
     }
 
     /// Bytes of an owner's first page.
-    pub(crate) const fn first(&self) -> u32 {
-        self.first
+    pub(crate) fn first(&self) -> u32 {
+        self.few.unwrap_or(u32::MAX).min(self.page())
     }
 
     /// The size of the page that follows a page of `bytes`.
     pub(super) fn next(&self, bytes: u32) -> u32 {
-        bytes.saturating_mul(GROWTH).min(self.page)
+        self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(self.page())
     }
 
     /// Whether a page has ended at the maximum size, and not at the query's limit. Only then is the next page worth
     /// reading ahead.
-    pub(super) const fn is_full(&self, bytes: usize) -> bool {
-        bytes >= self.page as usize
+    pub(super) fn is_full(&self, bytes: usize) -> bool {
+        bytes >= self.page() as usize
     }
 
     /// Takes a permit to read a page ahead, if one is free.
     pub(super) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.ahead).try_acquire_owned().ok()
+        // The permits of owners that have ended stay unused, because the pages of the others have grown.
+        let unused = self.own().map_or(0, |own| own.owners.div_ceil(2) - own.live().div_ceil(2));
+        let has_room = self.ahead.available_permits() > unused;
+        has_room.then(|| Arc::clone(&self.ahead).try_acquire_owned().ok())?
     }
 
     /// Waits until another page may be fetched.
@@ -158,16 +208,31 @@ mod tests {
         for (bytes, owners) in [(64 << 20, 1), (64 << 20, 2), (64 << 20, 40), (64 << 20, 128)] {
             let budget = Budget::new(bytes, owners);
             let pages = owners + budget.ahead.available_permits();
-            assert!(budget.page as usize * pages <= bytes, "{owners}: {budget:?}");
+            assert!(budget.page() as usize * pages <= bytes, "{owners}: {budget:?}");
             assert!(budget.ahead.available_permits() >= owners.min(6), "{owners}: {budget:?}");
         }
         // Pages have a minimum size, so memory grows with the number of owners.
         for owners in [300, 3_000] {
             let budget = Budget::new(64 << 20, owners);
-            assert_eq!(budget.page, 256 << 10);
+            assert_eq!(budget.page(), 256 << 10);
             assert_eq!(budget.ahead.available_permits(), owners / 16);
         }
         assert_eq!(Budget::new(1, 2).ahead.available_permits(), 0);
+    }
+
+    #[test]
+    fn owners_that_have_ended_leave_their_memory_to_the_others() {
+        let within = |owners| Budget::within(Some(8 << 20), 0, owners, false);
+        let sizes = |it: &Budget| {
+            let ahead = Vec::from_iter(std::iter::from_fn(|| it.try_reserve()));
+            (it.next(1), it.cut(), ahead.len())
+        };
+        let budget = within(100);
+        assert_eq!(sizes(&budget), (6_990, Some(10_485), 50));
+        budget.release(90);
+        assert_eq!(sizes(&budget), sizes(&within(10)));
+        budget.release(20);
+        assert_eq!(sizes(&budget), sizes(&within(1)));
     }
 
     #[test]

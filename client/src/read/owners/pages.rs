@@ -115,8 +115,10 @@ pub(in crate::read) struct Pages<R: Paged> {
     core: Arc<Core>,
     budget: Budget,
     request: Arc<R>,
-    /// The page to ask for next.
+    /// The page to ask for next, with the sizes of the page before.
     page: Page,
+    /// Whether a page has arrived.
+    has_page: bool,
     /// The unread entries of the current page.
     entries: VecDeque<R::Entry>,
     state: State<R::Entry>,
@@ -144,6 +146,7 @@ impl<R: Paged> Pages<R> {
             budget: shard.budget.clone(),
             request,
             page,
+            has_page: false,
             entries: VecDeque::new(),
             state: State::Idle { is_full: false },
             newest: None,
@@ -232,7 +235,12 @@ impl<R: Paged> Pages<R> {
         OwnerFailure::unreadable(&self.core, self.page.node, what)
     }
 
-    fn fetch(&self) -> Fetch<R::Entry> {
+    fn fetch(&mut self) -> Fetch<R::Entry> {
+        // The budget grows when other shards end, so the sizes are chosen as late as possible.
+        if self.has_page {
+            self.page.bytes = self.budget.next(self.page.bytes);
+        }
+        self.page.cut = self.budget.cut();
         let (core, budget) = (Arc::clone(&self.core), self.budget.clone());
         let (request, page) = (Arc::clone(&self.request), self.page.clone());
         let (sender, parts) = mpsc::unbounded_channel();
@@ -294,8 +302,7 @@ impl<R: Paged> Pages<R> {
             Some(last) => {
                 // The key is a slice of a frame, which must not stay in memory for the key's sake.
                 let last = Bytes::copy_from_slice(&last);
-                self.page.bytes = self.budget.next(self.page.bytes);
-                self.page.after = Some(last.clone());
+                (self.page.after, self.has_page) = (Some(last.clone()), true);
                 let is_full = self.budget.is_full(bytes);
                 self.last = is_full.then_some(last);
                 State::Idle { is_full }
