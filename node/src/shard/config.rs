@@ -146,7 +146,7 @@ pub struct Config {
     /// of their keys.
     pub scan_cache_bytes: usize,
     /// Most memory of a scan for decoded fresh rows, in bytes; default 32 MiB. It comes from `limits.query_bytes`. A
-    /// scan that wants more rows takes them in several rounds, and so decodes recent data more often.
+    /// scan that wants more rows performs overdue folds, and takes the rest in several rounds.
     pub scan_fresh_bytes: usize,
     /// Series whose keys a scan reads one by one, if the index selects no more; default 16,384, some hundred
     /// bytes each. If the index selects more, the scan walks over all keys of the measurement.

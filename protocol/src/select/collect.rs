@@ -143,7 +143,8 @@ impl Collector {
                 }
             }
         }
-        if pick.grid.every() != 0 || names.is_empty() {
+        let is_an_end = matches!(pick.selector, Selector::First | Selector::Last);
+        if !is_an_end || pick.grid.every() != 0 || names.is_empty() {
             return None;
         }
         let mut is_picked = vec![false; names.len()];
@@ -152,11 +153,7 @@ impl Collector {
             return None;
         }
         let times = self.picks.iter().map(|picked| picked.row.times[0]);
-        let edge = match pick.selector {
-            Selector::First => times.max()? + 1,
-            Selector::Last => times.min()?,
-            Selector::Min | Selector::Max => return None,
-        };
+        let edge = if pick.selector == Selector::First { times.max()? + 1 } else { times.min()? };
         Some(Stop { edge, is_cut: false })
     }
 
@@ -279,14 +276,29 @@ fn best_row(column: &Column, range: Range<usize>, selector: Selector) -> Option<
         Selector::Min => Ordering::Less,
         Selector::Max => Ordering::Greater,
     };
-    let beats = |row: usize, best: usize| match &column.values {
-        Values::Float(slots) => slots[row].total_cmp(&slots[best]) == better,
-        Values::Integer(slots) => slots[row].cmp(&slots[best]) == better,
-        values => {
-            values.get(row).zip(values.get(best)).is_some_and(|(a, b)| value_cmp(a, b) == better)
-        }
-    };
-    rows.reduce(|best, row| if beats(row, best) { row } else { best })
+    match &column.values {
+        Values::Float(slots) => best_rank(rows, better, |row| {
+            // These integers have the order of `f64::total_cmp`.
+            let bits = slots[row].to_bits().cast_signed();
+            bits ^ (bits >> 63) & i64::MAX
+        }),
+        Values::Integer(slots) => best_rank(rows, better, |row| slots[row]),
+        values => rows.reduce(|best, row| {
+            let both = values.get(row).zip(values.get(best));
+            if both.is_some_and(|(a, b)| value_cmp(a, b) == better) { row } else { best }
+        }),
+    }
+}
+
+/// The first row with the best rank. Which value is the best so far is hard to predict, so no branch depends on it.
+fn best_rank(
+    mut rows: impl Iterator<Item = usize> + Clone,
+    better: Ordering,
+    rank: impl Fn(usize) -> i64,
+) -> Option<usize> {
+    let ranks = rows.clone().map(&rank);
+    let best = if better.is_lt() { ranks.min() } else { ranks.max() }?;
+    rows.find(|row| rank(*row) == best)
 }
 
 /// The size of a result, by which it is cut.

@@ -8,6 +8,7 @@ mod bits;
 mod columns;
 mod dense;
 mod encode;
+mod excerpt;
 mod group;
 mod integers;
 mod statistics;
@@ -20,6 +21,7 @@ use quorate_protocol::batch::DecodeError;
 
 pub(crate) use self::{
     encode::{Scratch, encode},
+    excerpt::{End, WantedRows},
     group::{RowGroup, Span},
     statistics::{Statistics, Sum},
     timestamps::LastTimes,

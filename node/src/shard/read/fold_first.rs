@@ -1,4 +1,5 @@
-//! Lets repairs and long lists wait for a fold of fresh batches. Other reads do not wait; see [`super::fresh_rows`].
+//! Lets repairs and long lists wait for a fold of fresh batches. Other reads fold only if their rows do not fit into
+//! memory; see [`super::fresh_rows`].
 //!
 //! A repair reads all measurements, which the index of fresh batches does not cover, and it comes back to the same batches
 //! for each range that it compares.
@@ -89,6 +90,17 @@ fn is_fresh(slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     !slot.fresh().within(times.start, times.end, last).is_empty()
 }
 
+/// Like [`fold_towards`], but only while those batches fill a whole fold, and the shard could take one now. Under a flood,
+/// a read would otherwise decode the whole backlog again for each few of its series.
+pub(super) fn fold_overdue(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+    let entries = slot.fresh().within(times.start, times.end, last);
+    let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
+    bytes as u64 >= store.config.fold_bytes
+        && slot.mergeable() < store.config.max_runs
+        && !store.stalls.has(slot.id)
+        && fold_towards(store, slot, times, last)
+}
+
 /// Folds the oldest batches, if one of some times up to the record `last` is still fresh. Returns whether it has folded.
 pub(super) fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     let _waiting = slot.wait();
@@ -161,6 +173,19 @@ mod tests {
             (0..20).for_each(|_| write());
             assert_eq!(read(&store, ScanFilter::default()), 800);
             assert_eq!(store.stats().fresh_bytes == 0, folds);
+        }
+    }
+
+    #[test]
+    fn a_read_of_too_many_fresh_rows_performs_overdue_folds_unless_merges_are_behind() {
+        for (max_runs, runs) in [(64, 20), (3, 3)] {
+            let dir = scratch();
+            let sizes =
+                Config { fold_bytes: 8, fold_limit_bytes: 8, scan_fresh_bytes: 5_000, ..tiny() };
+            let (store, mut write) = store(Config { max_runs, ..sizes }, dir.path());
+            (0..20).for_each(|_| write());
+            assert_eq!(read(&store, ScanFilter::default()), 800);
+            assert_eq!(store.inner.slot(SHARD).unwrap().mergeable(), runs);
         }
     }
 

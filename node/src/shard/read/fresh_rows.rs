@@ -5,8 +5,8 @@
 //! series of every batch, 100,000 series would take fifteen times the memory.
 //!
 //! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
-//! memory. If the wanted rows are more, the read gets only those of the smallest keys, and comes back for the others. It never waits for a fold, unless a single series
-//! has that many rows.
+//! memory. If the wanted rows are more, the read first performs the folds that are overdue. If they still are more, it gets
+//! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use quorate_protocol::{
 
 use super::{
     access::Access,
-    fold_first::{fold_towards, is_much},
+    fold_first::{fold_overdue, fold_towards, is_much},
     fresh_index::{Found, FreshIndex, Round, Series, Shared, rows_of},
     fresh_pieces::{Piece, Pieces, of, time_range, within},
     memory::{CACHE_BYTES, Lease},
@@ -152,13 +152,15 @@ pub(super) struct Collector {
     ceiling: Option<Bytes>,
     /// The most bytes of rows outside the index; `None` once only a fold could have helped.
     most: Option<usize>,
+    /// Whether the rows did not fit, and the read has been folding since.
+    is_folding: bool,
     attempt: Option<Attempt>,
 }
 
 impl Collector {
     pub(super) fn new(access: &Access, round: Round, last: Sequence) -> Self {
         let most = Some(access.store.config.scan_fresh_bytes);
-        Self { round, last, ceiling: None, most, attempt: None }
+        Self { round, last, ceiling: None, most, is_folding: false, attempt: None }
     }
 
     /// Collects the wanted rows. Returns `None` if the turn is over first.
@@ -168,7 +170,16 @@ impl Collector {
         scope: &Scope,
     ) -> Result<Option<FreshRows>, ShardError> {
         let Some(slot) = &access.slot else { return Ok(Some(FreshRows::default())) };
+        let last = self.last;
+        let fold = || fold_overdue(&access.store, slot, &scope.times, last);
         loop {
+            if self.is_folding {
+                self.is_folding = fold();
+                if access.turn.is_over_now() {
+                    return Ok(None);
+                }
+                continue;
+            }
             let mut attempt = match self.attempt.take() {
                 Some(attempt) => attempt,
                 None => self.begin(access, slot, scope)?,
@@ -181,7 +192,9 @@ impl Collector {
                 attempt.lease.hold(leased);
                 self.attempt = Some(attempt);
             } else if let Some(lower) = attempt.lower_ceiling() {
-                self.ceiling = Some(lower);
+                drop(attempt);
+                self.is_folding = fold();
+                self.ceiling = Some(lower).filter(|_| !self.is_folding);
             } else {
                 drop(attempt);
                 let (store, turn) = (&access.store, &access.turn);
@@ -320,9 +333,11 @@ impl Attempt {
     ) {
         let mut wanted = Vec::new();
         for ((key, hash), rows) in outline.series.keys.iter().zip(rows_of(&outline.counts)) {
+            if !is_before(self.next.as_ref(), key) || access.turn.is_abandoned() {
+                continue;
+            }
             let rows = within(&outline.times, rows, &scope.times);
-            let is_due = is_before(self.next.as_ref(), key) && !access.turn.is_abandoned();
-            if !rows.is_empty() && is_due && scope.wants_hashed(key, || *hash) {
+            if !rows.is_empty() && scope.wants_hashed(key, || *hash) {
                 wanted.push((self.position(*hash, key), rows));
             }
         }

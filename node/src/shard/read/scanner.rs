@@ -197,11 +197,7 @@ impl<C: Consumer> Scanner<C> {
         let (collector, fresh) = (fresh.is_none().then(collector), fresh.unwrap_or_default());
         Self {
             walk: Walk::new(&scope, config.scan_series),
-            blocks: Decoded::new(
-                access.store.reads(),
-                config.scan_cache_bytes,
-                scope.needs_versions,
-            ),
+            blocks: Decoded::new(access.store.reads(), config.scan_cache_bytes, &scope),
             environment: None,
             merger: Merger { shard: access.id, consumer, fresh, open: None, damaged: Vec::new() },
             scope,
@@ -231,8 +227,7 @@ impl<C: Consumer> Scanner<C> {
         walk.page(at, scope, |key, id| {
             merger.visit((key, id), &mut reader, (scope, pending), ready)
         })?;
-        metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.decoded);
-        drop(reader);
+        metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.finish());
         at.turn.overdraw(blocks.overdraft());
         Ok(())
     }

@@ -13,6 +13,7 @@ use quorate_protocol::{
 };
 
 use super::filter::{ScanFilter, TagFilter};
+use crate::shard::format::block::{End, WantedRows};
 
 /// What a read wants from a shard.
 #[derive(Clone, Debug)]
@@ -37,6 +38,8 @@ pub(in crate::shard) struct Scope {
     pub(super) may_stop: bool,
     /// Whether the very first row of a series is likely to be enough.
     pub(super) wants_one_row: bool,
+    /// Whether that row is certain to be enough if it has a value in every wanted column.
+    pub(super) takes_first_value: bool,
     /// Whether every row needs its version. Otherwise only rows that share a time do.
     pub(super) needs_versions: bool,
     /// The windows of an aggregation. The statistics of a block that lies within one may replace its rows.
@@ -65,6 +68,7 @@ impl From<ScanFilter> for Scope {
             newest_first: false,
             may_stop: false,
             wants_one_row: false,
+            takes_first_value: false,
             needs_versions: true,
             grid: None,
             page_bytes: filter.page_bytes,
@@ -85,6 +89,12 @@ impl Scope {
             && (self.slice == Slice::ALL || self.slice.contains(hash()))
             && is_among(&self.series, key)
             && self.condition.decide(key) != Some(false)
+    }
+
+    /// The rows of each series that the read needs, unless it has to compare versions.
+    pub(super) fn rows(&self) -> WantedRows {
+        let end = if self.newest_first { End::Newest } else { End::Oldest };
+        WantedRows { times: self.times.clone(), only: self.takes_first_value.then_some(end) }
     }
 
     /// Whether the field with this unescaped name is wanted.

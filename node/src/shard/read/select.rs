@@ -93,6 +93,10 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
         }
         Output::Windows(grid) => (0, Some(grid.clone())),
     };
+    // The evaluator passes over a row that a test of a field rejects, and goes on until each named field has a value.
+    let is_about_one_field = evaluator.fields_to_read().len() == 1
+        && selection.condition.fields().is_empty()
+        && !matches!(&selection.output, Output::Picked(pick) if pick.fields.is_empty());
     let filter = ScanFilter {
         measurement: selection.measurement.clone(),
         fields: evaluator.fields_to_read().to_vec(),
@@ -106,6 +110,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
         newest_first: evaluator.reads_newest_first(),
         may_stop: limit > 0,
         wants_one_row: limit == 1,
+        takes_first_value: limit == 1 && is_about_one_field,
         needs_versions: evaluator.keeps_versions(),
         grid,
         ..filter.into()

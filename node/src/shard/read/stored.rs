@@ -28,7 +28,7 @@ use super::{
 };
 use crate::shard::{
     format::{
-        block::{ColumnHead, LastTimes, RowGroup, Statistics, Sum as Total, View},
+        block::{ColumnHead, LastTimes, RowGroup, Statistics, Sum as Total, View, WantedRows},
         run::BlockKey,
         series::SeriesId,
         state::Run,
@@ -47,17 +47,20 @@ pub(super) struct Decoded {
     cache: Cache,
     /// The blocks of the current series, whose remaining rows a later page needs.
     kept: BTreeMap<BlockKey, RowGroup>,
-    /// Whether all these blocks have their versions.
-    has_versions: bool,
+    /// The rows that all these blocks were cut to. `None` if they are whole, and have their versions.
+    rows: Option<WantedRows>,
+    /// The times that the first run has decoded last.
+    times: LastTimes,
     /// The memory of the largest window, beyond what every read has.
     windows: Lease,
     largest: usize,
 }
 
 impl Decoded {
-    pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, has_versions: bool) -> Self {
+    pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, scope: &Scope) -> Self {
         let (cache, kept) = (Cache::new(cache_bytes, memory.lease()), BTreeMap::new());
-        Self { cache, kept, has_versions, windows: memory.lease(), largest: 0 }
+        let (rows, times) = ((!scope.needs_versions).then(|| scope.rows()), LastTimes::default());
+        Self { cache, kept, rows, times, windows: memory.lease(), largest: 0 }
     }
 
     /// The bytes that the read had to take although there was no room.
@@ -72,7 +75,7 @@ impl Decoded {
 
     /// Makes all blocks have their versions from now on.
     fn decode_versions(&mut self) {
-        if !std::mem::replace(&mut self.has_versions, true) {
+        if self.rows.take().is_some() {
             self.clear();
         }
     }
@@ -151,8 +154,7 @@ pub(super) struct Reader<'txn, 'a> {
     runs: Vec<RunReader<'txn>>,
     /// The number of bytes that were read.
     pub(super) bytes: usize,
-    /// The number of single-series blocks that were decoded.
-    pub(super) decoded: u64,
+    decoded: u64,
     /// Whether a deletion may cover values of the current series, so that no header can answer for its rows.
     is_covered: bool,
 }
@@ -174,10 +176,16 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             run,
             position: RunPosition::Unknown,
             solo: None,
-            times: LastTimes::default(),
+            times: std::mem::take(&mut blocks.times),
         });
         let runs = runs.collect();
         Self { shard, txn, tables, scope, blocks, runs, bytes: 0, decoded: 0, is_covered: false }
+    }
+
+    /// Ends the transaction, and returns the number of single-series blocks that were decoded.
+    pub(super) fn finish(self) -> u64 {
+        self.blocks.times = self.runs.into_iter().next().map(|run| run.times).unwrap_or_default();
+        self.decoded
     }
 
     /// Moves to the next series. If a deletion may cover some of its values, all of its rows come with their versions.
@@ -214,7 +222,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let within = self.window_times(series, left, fresh)?;
         let sources = self.sources(&within, fresh);
         let overlap = |two: &[Source]| two[1].times.0 <= two[0].times.1;
-        if !self.blocks.has_versions && sources.windows(2).any(overlap) {
+        if self.blocks.rows.is_some() && sources.windows(2).any(overlap) {
             self.blocks.decode_versions();
             self.enter(series, self.is_covered);
             return self.window(series, left, fresh, grid);
@@ -413,18 +421,12 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             }
             view => {
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
-                let group = view.and_then(|view| {
-                    view.decode_for(
-                        &mut of.times,
-                        self.blocks.has_versions,
-                        versions.as_ref(),
-                        &wanted,
-                    )
-                    .ok()
-                });
+                let (rows, table) = (self.blocks.rows.as_ref(), versions.as_ref());
+                let group =
+                    view.and_then(|it| it.decode_for(&mut of.times, rows, table, &wanted).ok());
                 let packed = match group {
                     Some(group) => {
-                        group.times.first().map_or(Ok(()), |first| confirm_start(key, *first))?;
+                        of.times.first().map_or(Ok(()), |first| confirm_start(key, first))?;
                         self.bytes += bytes_of(&group) / EXPANSION;
                         Packed::Group(Arc::new(group))
                     }
@@ -491,13 +493,10 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 self.decoded += 1;
                 let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
-                let group = solo
-                    .view
-                    .decode_for(&mut of.times, self.blocks.has_versions, versions.as_ref(), &wanted)
-                    .ok();
-                let group = group.filter(|group| {
-                    group.times.last().is_some_and(|last| solo.end.is_none_or(|end| *last < end))
-                });
+                let (rows, table) = (self.blocks.rows.as_ref(), versions.as_ref());
+                let group = solo.view.decode_for(&mut of.times, rows, table, &wanted).ok();
+                let group =
+                    group.filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
                 let Some(group) = group else {
                     let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
                     let damaged = Arc::new(Damaged { key, bytes, end });

@@ -44,6 +44,11 @@ impl Stall {
 pub(crate) struct Stalls(Mutex<BTreeMap<ShardId, Stall>>);
 
 impl Stalls {
+    /// Whether the folds of a shard fail or hang.
+    pub(crate) fn has(&self, shard: ShardId) -> bool {
+        self.lock().contains_key(&shard)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Stall>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -13,7 +13,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, Density, bits, dense, encode::Scratch, integers, strings, view::ColumnHead,
+    BlockError, Density, bits, dense, encode::Scratch, excerpt::Excerpt, integers, strings,
+    view::ColumnHead,
 };
 
 /// Floats, eight bytes each.
@@ -87,20 +88,33 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
     values.iter().for_each(|value| out.extend_from_slice(&value.to_le_bytes()));
 }
 
-/// Reads the section of a column over `rows` rows.
-pub(super) fn decode(section: &[u8], head: &ColumnHead, rows: usize) -> Result<Column, BlockError> {
+/// Reads an excerpt from the section of a column.
+pub(super) fn decode(
+    section: &[u8],
+    head: &ColumnHead,
+    rows: &Excerpt,
+) -> Result<Column, BlockError> {
     let mut reader = Reader::new(section);
-    let present = bits::decode(&mut reader, rows)?;
+    let present = bits::decode(&mut reader, rows.count)?;
     let count = present.count();
     if count == 0 {
         return Err(BlockError::Invalid("a column has no values"));
     }
-    let reader = &mut reader;
+    if head.statistics.as_ref().is_some_and(|statistics| statistics.count != count as u64) {
+        return Err(BlockError::Invalid("statistics count other values"));
+    }
+    // The positions of values are those of rows only in a column without gaps.
+    let is_direct =
+        present.is_all() && !matches!(head.kind, FieldType::Boolean | FieldType::String);
+    let (reader, whole) = (&mut reader, Excerpt::whole(count));
+    let (excerpt, later) = if is_direct { (rows, None) } else { (&whole, rows.ranges()) };
     let values = match head.kind {
-        FieldType::Float => Values::Float(spread(decode_floats(reader, count)?, &present)),
-        FieldType::Integer => Values::Integer(spread(integers::decode(reader, count)?, &present)),
+        FieldType::Float => Values::Float(spread(decode_floats(reader, excerpt)?, &present)),
+        FieldType::Integer => {
+            Values::Integer(spread(integers::decode_excerpt(reader, excerpt)?, &present))
+        }
         FieldType::Unsigned => {
-            let values = integers::decode(reader, count)?;
+            let values = integers::decode_excerpt(reader, excerpt)?;
             let values = values.into_iter().map(i64::cast_unsigned).collect();
             Values::Unsigned(spread(values, &present))
         }
@@ -110,20 +124,30 @@ pub(super) fn decode(section: &[u8], head: &ColumnHead, rows: usize) -> Result<C
         }
         FieldType::String => Values::String(spread(strings::decode(reader, count)?, &present)),
     };
-    reader.finish()?;
-    Ok(Column { field: head.field, name: head.name.clone(), present, values })
+    if excerpt.needed() == count {
+        reader.finish()?;
+    }
+    let present = if is_direct { Presence::all(values.len()) } else { present };
+    let column = Column { field: head.field, name: head.name.clone(), present, values };
+    let Some(ranges) = later else { return Ok(column) };
+    let mut some = Column::new(head.field, head.name.clone(), head.kind);
+    ranges.iter().for_each(|range| some.extend(&column, range.clone()));
+    Ok(some)
 }
 
-fn decode_floats(reader: &mut Reader<'_>, count: usize) -> Result<Vec<f64>, BlockError> {
+fn decode_floats(reader: &mut Reader<'_>, excerpt: &Excerpt) -> Result<Vec<f64>, BlockError> {
     match reader.u8()? {
-        RAW => finite(integers::words(reader, count)?.map(f64::from_le_bytes).collect()),
-        DENSE => finite(dense::decode(reader, count)?),
+        RAW => {
+            let words = integers::words(reader, excerpt.needed())?;
+            finite(excerpt.take(words.map(f64::from_le_bytes).collect()))
+        }
+        DENSE => finite(dense::decode(reader, excerpt)?),
         SCALED => {
             let scale = reader.u8()?;
             if scale > floats::MAX_SCALE {
                 return Err(BlockError::Invalid("a scale is too large"));
             }
-            Ok(floats::unscale(integers::decode(reader, count)?, scale))
+            Ok(floats::unscale(integers::decode_excerpt(reader, excerpt)?, scale))
         }
         _ => Err(BlockError::Invalid("an encoding of floats is unknown")),
     }

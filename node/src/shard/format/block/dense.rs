@@ -13,7 +13,7 @@ use pco::{
 };
 use quorate_protocol::batch::codec::{Reader, zigzag};
 
-use super::BlockError;
+use super::{BlockError, excerpt::Excerpt};
 
 /// The compression level. Higher levels are slower and save less than one percent.
 const LEVEL: usize = 6;
@@ -87,11 +87,12 @@ fn chunk<T: Number>(numbers: &[T], mode: ModeSpec, order: usize) -> Result<Vec<u
     chunk.write_page(0, out)
 }
 
-/// Reads `count` numbers, at least one.
+/// Reads an excerpt of at least one number. The reader passes the chunk only if all numbers were needed.
 pub(super) fn decode<T: Number + Default>(
     reader: &mut Reader<'_>,
-    count: usize,
+    excerpt: &Excerpt,
 ) -> Result<Vec<T>, BlockError> {
+    let (count, needed) = (excerpt.count, excerpt.needed());
     const DAMAGED: BlockError = BlockError::Invalid("a chunk of dense numbers is damaged");
     let bytes = reader.rest();
     let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED)?;
@@ -107,14 +108,14 @@ pub(super) fn decode<T: Number + Default>(
         return Err(BlockError::Invalid("a form of differences is unknown"));
     }
     let mut page = chunk.page_decompressor(rest, count).map_err(|_| DAMAGED)?;
-    let mut numbers = vec![T::default(); count];
+    let mut numbers = vec![T::default(); needed];
     let progress = page.read(&mut numbers).map_err(|_| DAMAGED)?;
-    if !progress.finished || progress.n_processed != count {
+    if progress.finished != (needed == count) || progress.n_processed != needed {
         return Err(DAMAGED);
     }
     let left = page.into_src().len();
     reader.take(bytes.len() - left)?;
-    Ok(numbers)
+    Ok(excerpt.take(numbers))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use pco::ModeSpec;
 use quorate_protocol::batch::codec::{Reader, packed, put_varint, zigzag};
 
-use super::{BlockError, Density, dense};
+use super::{BlockError, Density, dense, excerpt::Excerpt};
 
 /// Eight bytes each.
 const RAW: u8 = 0;
@@ -126,22 +126,30 @@ const fn common_divisor(mut a: u64, mut b: u64) -> u64 {
 
 /// Reads `count` integers.
 pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, BlockError> {
+    decode_excerpt(reader, &Excerpt::whole(count))
+}
+
+/// Reads some of the integers. The reader passes the list only if all of them were needed.
+pub(super) fn decode_excerpt(
+    reader: &mut Reader<'_>,
+    excerpt: &Excerpt,
+) -> Result<Vec<i64>, BlockError> {
     fn above<T: pco::data_types::Number + Default + Into<u64>>(
         reader: &mut Reader<'_>,
-        count: usize,
+        excerpt: &Excerpt,
     ) -> Result<Vec<i64>, BlockError> {
         let (base, factor) = (reader.zigzag()?, reader.varint()?);
-        let numbers = dense::decode::<T>(reader, count)?.into_iter();
+        let numbers = dense::decode::<T>(reader, excerpt)?.into_iter();
         let number =
             |number: T| base.wrapping_add(number.into().wrapping_mul(factor).cast_signed());
         Ok(numbers.map(number).collect())
     }
     match reader.u8()? {
-        RAW => Ok(words(reader, count)?.map(i64::from_le_bytes).collect()),
-        PACKED => Ok(packed::decode(reader, count)?),
-        DENSE_16 => above::<u16>(reader, count),
-        DENSE_32 => above::<u32>(reader, count),
-        DENSE_64 => above::<u64>(reader, count),
+        RAW => Ok(excerpt.take(words(reader, excerpt.needed())?.map(i64::from_le_bytes).collect())),
+        PACKED => Ok(excerpt.take(packed::decode(reader, excerpt.needed())?)),
+        DENSE_16 => above::<u16>(reader, excerpt),
+        DENSE_32 => above::<u32>(reader, excerpt),
+        DENSE_64 => above::<u64>(reader, excerpt),
         _ => Err(BlockError::Invalid("an encoding of integers is unknown")),
     }
 }

@@ -36,6 +36,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    fn an_excerpt_has_the_wanted_rows_of_the_whole_block(
+        (mut group, dense) in (group(), any::<bool>()),
+        (from, len, column) in (0..40_i64, 0..400_i64, any::<prop::sample::Index>()),
+        only in prop::option::of(prop_oneof![Just(End::Oldest), Just(End::Newest)]),
+    ) {
+        group.times = group.spans.iter().flat_map(|span| 0..span.rows.len() as i64).collect();
+        let block = encoded(&group, None, density(dense));
+        let column = group.columns.swap_remove(column.index(group.columns.len()));
+        let is_wanted = |head: &ColumnHead| (head.field, head.kind) == (column.field, column.kind());
+        let (view, wanted) = (View::parse(&block).unwrap(), WantedRows { times: from..from + len, only });
+        let excerpt = view.decode_for(&mut LastTimes::default(), Some(&wanted), None, &is_wanted).unwrap();
+        for span in &group.spans {
+            let rows = span.range().filter(|row| wanted.times.contains(&group.times[*row]));
+            let mut rows = Vec::from_iter(rows.map(|row| (group.times[row], column.get(row))));
+            match only.filter(|_| column.present.is_all()) {
+                Some(End::Oldest) => rows.truncate(1),
+                Some(End::Newest) => rows = Vec::from_iter(rows.pop()),
+                None => {}
+            }
+            let found = excerpt.span_of(span.series).into_iter().flatten();
+            let found = found.map(|row| (excerpt.times[row], excerpt.columns[0].get(row)));
+            prop_assert_eq!(Vec::from_iter(found), rows);
+        }
+    }
+
+    #[test]
     fn groups_come_back_as_they_were(
         group in group(),
         dense in any::<bool>(),

@@ -51,13 +51,18 @@ impl LastTimes {
         section: &[u8],
         spans: &[Span],
         rows: usize,
-    ) -> Result<(Vec<i64>, bool), BlockError> {
+    ) -> Result<(&[i64], bool), BlockError> {
         let ends = spans.iter().map(|span| span.rows.end);
         if self.section != section || !ends.clone().eq(self.ends.iter().copied()) {
             let decoded = decode(section, spans, rows)?;
             *self = Self { section: section.to_vec(), ends: ends.collect(), decoded };
         }
-        Ok(self.decoded.clone())
+        Ok((&self.decoded.0, self.decoded.1))
+    }
+
+    /// The time of the block's first row.
+    pub(crate) fn first(&self) -> Option<i64> {
+        self.decoded.0.first().copied()
     }
 }
 

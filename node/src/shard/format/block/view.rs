@@ -17,7 +17,9 @@ use quorate_protocol::{
 
 use super::{
     BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, bits, columns,
-    statistics::Statistics, timestamps, versions,
+    excerpt::{Excerpt, WantedRows},
+    statistics::Statistics,
+    timestamps, versions,
 };
 
 /// The description of a column in the header of a block.
@@ -131,19 +133,18 @@ impl<'a> View<'a> {
 
     /// The time of each row, and whether a series has several rows with the same time.
     pub(crate) fn times(&self) -> Result<(Vec<i64>, bool), BlockError> {
-        self.check_range(timestamps::decode(self.times, &self.spans, self.rows)?)
+        let (times, has_repeats) = timestamps::decode(self.times, &self.spans, self.rows)?;
+        self.check_range(&times)?;
+        Ok((times, has_repeats))
     }
 
-    fn check_range(
-        &self,
-        (times, has_repeats): (Vec<i64>, bool),
-    ) -> Result<(Vec<i64>, bool), BlockError> {
+    fn check_range(&self, times: &[i64]) -> Result<(), BlockError> {
         let ends =
             self.spans.iter().map(|span| (times[span.range().start], times[span.range().end - 1]));
         if ends.reduce(|all, ends| (all.0.min(ends.0), all.1.max(ends.1))) != Some(self.range) {
             return Err(BlockError::Invalid("times are not in the range that the head says"));
         }
-        Ok((times, has_repeats))
+        Ok(())
     }
 
     /// The version of each row. `table` is the version table of the block's run, if the run has one.
@@ -170,12 +171,7 @@ impl<'a> View<'a> {
         let (Some(head), Some(section)) = (self.heads.get(at), self.columns.get(at)) else {
             return Err(BlockError::Invalid("a column is not there"));
         };
-        let column = columns::decode(section, head, self.rows)?;
-        let count = column.present.count() as u64;
-        if head.statistics.as_ref().is_some_and(|statistics| statistics.count != count) {
-            return Err(BlockError::Invalid("statistics count other values"));
-        }
-        Ok(column)
+        columns::decode(section, head, &Excerpt::whole(self.rows))
     }
 
     /// The first or the last row of a block of one series, from the statistics of the wanted columns. It has version 0.
@@ -202,42 +198,61 @@ impl<'a> View<'a> {
         table: Option<&VersionTable>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        self.group(self.times()?, true, table, wanted)
+        self.group(self.times()?, table, wanted)
     }
 
-    /// Like [`Self::decode`], for a reader of many blocks. Without `needs_versions`, the group has no versions unless some
-    /// rows share a time.
+    /// Like [`Self::decode`], for a reader of many blocks. A reader that names `rows` needs no versions, and gets neither
+    /// those nor other rows, unless some rows share a time.
     pub(crate) fn decode_for(
         &self,
         last: &mut LastTimes,
-        needs_versions: bool,
+        rows: Option<&WantedRows>,
         table: Option<&VersionTable>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        let times = self.check_range(last.decode(self.times, &self.spans, self.rows)?)?;
-        self.group(times, needs_versions, table, wanted)
+        let (times, has_repeats) = last.decode(self.times, &self.spans, self.rows)?;
+        self.check_range(times)?;
+        let Some(rows) = rows.filter(|_| !has_repeats) else {
+            return self.group((times.to_vec(), has_repeats), table, wanted);
+        };
+        let sections = self.heads.iter().zip(&self.columns).filter(|(head, _)| wanted(head));
+        let has_no_gaps = |(_, section): (_, &&[u8])| {
+            bits::decode(&mut Reader::new(section), self.rows).is_ok_and(|it| it.is_all())
+        };
+        let only = rows.only.filter(|_| sections.clone().all(has_no_gaps));
+        let (excerpt, spans) =
+            Excerpt::of(&self.spans, times, &WantedRows { only, ..rows.clone() });
+        if spans.is_empty() {
+            return Ok(RowGroup::default());
+        }
+        let columns = sections.map(|(head, section)| columns::decode(section, head, &excerpt));
+        let columns = columns.collect::<Result<_, _>>()?;
+        self.checked(RowGroup { spans, times: excerpt.copy(times), versions: Vec::new(), columns })
     }
 
     fn group(
         &self,
         (times, has_repeats): (Vec<i64>, bool),
-        needs_versions: bool,
         table: Option<&VersionTable>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        let versions =
-            if needs_versions || has_repeats { self.versions(table)? } else { Vec::new() };
+        let versions = self.versions(table)?;
         let ascends = |at: usize| (times[at - 1], versions[at - 1]) < (times[at], versions[at]);
         let is_ordered = |span: &Span| (span.range().start + 1..span.range().end).all(ascends);
         if has_repeats && !self.spans.iter().all(is_ordered) {
             return Err(BlockError::Invalid("rows do not ascend by time and version"));
         }
         let wanted = (0..self.heads.len()).filter(|at| wanted(&self.heads[*at]));
-        let columns: Vec<Column> = wanted.map(|at| self.column(at)).collect::<Result<_, _>>()?;
-        if columns.len() == self.heads.len() && !every_row(&columns, self.rows) {
+        let columns = wanted.map(|at| self.column(at)).collect::<Result<_, _>>()?;
+        self.checked(RowGroup { spans: self.spans.clone(), times, versions, columns })
+    }
+
+    fn checked(&self, group: RowGroup) -> Result<RowGroup, BlockError> {
+        if group.columns.len() == self.heads.len() && !every_row(&group.columns, group.times.len())
+        {
             return Err(BlockError::Invalid("a row has no values"));
         }
-        Ok(RowGroup { spans: self.spans.clone(), times, versions, columns })
+        Ok(group)
     }
 }
 

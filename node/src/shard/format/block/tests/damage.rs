@@ -84,7 +84,7 @@ proptest! {
             let mut reader = quorate_protocol::batch::codec::Reader::new(&bytes);
             let _ = integers::decode(&mut reader.clone(), 1000);
             let _ = strings::decode(&mut reader.clone(), 1000);
-            let _ = dense::decode::<f64>(&mut reader, 1000);
+            let _ = dense::decode::<f64>(&mut reader, &excerpt::Excerpt::whole(1000));
         }
     }
 }

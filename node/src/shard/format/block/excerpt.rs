@@ -1,0 +1,84 @@
+//! The rows of a block that a query needs, so that it converts and keeps no others.
+//!
+//! Invariant: the ranges of an [`Excerpt`] ascend, do not overlap, and lie within the block. Numbers are decoded up to
+//! the last range, because each depends on the one before.
+
+use std::ops::Range;
+
+use super::Span;
+
+/// Every encoding of numbers can stop after a multiple of this many.
+const STEP: usize = 256;
+
+/// Which rows of each series a query needs.
+#[derive(Clone, Debug)]
+pub(crate) struct WantedRows {
+    pub(crate) times: Range<i64>,
+    /// Set if one of those rows is enough, provided that it has a value in every wanted column.
+    pub(crate) only: Option<End>,
+}
+
+/// One end of a series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    Oldest,
+    Newest,
+}
+
+/// Some positions in a list of `count` values.
+pub(super) struct Excerpt {
+    pub(super) count: usize,
+    /// `None` stands for all.
+    ranges: Option<Vec<Range<usize>>>,
+}
+
+impl Excerpt {
+    pub(super) const fn whole(count: usize) -> Self {
+        Self { count, ranges: None }
+    }
+
+    /// The wanted rows of a block with these series and times, and the series that have any, with their new positions.
+    pub(super) fn of(spans: &[Span], times: &[i64], wanted: &WantedRows) -> (Self, Vec<Span>) {
+        let (mut ranges, mut kept, mut end) = (Vec::new(), Vec::new(), 0);
+        for span in spans {
+            let (start, own) = (span.range().start, &times[span.range()]);
+            let before = |time: i64| start + own.partition_point(|row| *row < time);
+            let rows = match (before(wanted.times.start)..before(wanted.times.end), wanted.only) {
+                (rows, _) if rows.is_empty() => continue,
+                (rows, Some(End::Oldest)) => rows.start..rows.start + 1,
+                (rows, Some(End::Newest)) => rows.end - 1..rows.end,
+                (rows, None) => rows,
+            };
+            // A block has far fewer rows than fit into u32.
+            kept.push(Span { series: span.series, rows: end..end + rows.len() as u32 });
+            end += rows.len() as u32;
+            ranges.push(rows);
+        }
+        let ranges = (end as usize != times.len()).then_some(ranges);
+        (Self { count: times.len(), ranges }, kept)
+    }
+
+    /// The positions, unless they are all.
+    pub(super) fn ranges(&self) -> Option<&[Range<usize>]> {
+        self.ranges.as_deref()
+    }
+
+    /// How many of the first values must be decoded.
+    pub(super) fn needed(&self) -> usize {
+        let end = self.ranges().and_then(<[_]>::last).map_or(self.count, |last| last.end);
+        end.next_multiple_of(STEP).min(self.count)
+    }
+
+    /// Copies the excerpt out of the needed values.
+    pub(super) fn copy<T: Clone>(&self, values: &[T]) -> Vec<T> {
+        let Some(ranges) = self.ranges() else { return values.to_vec() };
+        let mut out = Vec::with_capacity(ranges.iter().map(ExactSizeIterator::len).sum());
+        ranges.iter().for_each(|range| out.extend_from_slice(&values[range.clone()]));
+        out
+    }
+
+    /// Like [`Self::copy`], but does not copy a whole list.
+    pub(super) fn take<T: Clone>(&self, values: Vec<T>) -> Vec<T> {
+        if self.ranges.is_some() { self.copy(&values) } else { values }
+    }
+}
