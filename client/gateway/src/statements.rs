@@ -67,6 +67,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         policy: parameters.get("rp").map(str::to_owned),
         level: destination::of_reading(parameters)?,
         visible: Arc::new(move |database| caller.may_see(database)),
+        shares_chunks: true,
         ..Context::default()
     };
     if statements.iter().any(reads_data) {

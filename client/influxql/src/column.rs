@@ -112,6 +112,7 @@ impl Column {
 
     /// The value of a row, or `None` if it is null or lies beyond the end.
     #[must_use]
+    #[inline]
     pub fn get(&self, row: usize) -> Option<ValueRef<'_>> {
         self.values.get(row).filter(|_| self.present.get(row))
     }

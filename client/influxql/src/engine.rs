@@ -48,6 +48,9 @@ pub struct Context {
     /// Whether the caller may know that a database exists. The default allows all. The engine checks no roles, so a
     /// server checks [`Statement::needs`] first.
     pub visible: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    /// Whether many short series may share a chunk, which is faster. Only an [`Encoder`](crate::format::Encoder) can read
+    /// such chunks. The default is false.
+    pub shares_chunks: bool,
 }
 
 impl Default for Context {
@@ -59,6 +62,7 @@ impl Default for Context {
             level: Level::Quorum,
             now,
             visible: Arc::new(|_| true),
+            shares_chunks: false,
         }
     }
 }

@@ -39,7 +39,7 @@ use quorate_protocol::{
 };
 
 use self::{
-    piece::{Group, Pieces, Run},
+    piece::{Group, Run},
     stage::Staging,
 };
 use crate::{
@@ -75,6 +75,17 @@ pub(crate) fn select(
     started.try_flatten_stream().boxed()
 }
 
+/// Who reads an answer, which decides whether series may share a piece or a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    /// It needs the exact bytes of each group, which only a piece of that group has.
+    Into,
+    /// It needs a chunk for each series.
+    Caller,
+    /// It takes chunks of many series.
+    Encoder,
+}
+
 /// The chunks of a statement, measurement by measurement.
 struct Answer {
     run: Arc<Run>,
@@ -87,6 +98,9 @@ struct Answer {
     zone: Option<chrono_tz::Tz>,
     /// The first chunk, which was computed to find out whether the plan holds.
     first: Option<Chunk>,
+    reader: Reader,
+    /// The series that remain of a chunk which the reader cannot take whole.
+    split: Box<dyn Iterator<Item = Chunk> + Send>,
     /// The memory of the last chunk, which its reader has until it asks for the next.
     last: Option<Held>,
 }
@@ -122,6 +136,7 @@ impl Answer {
         let plan = Arc::new(plan(run, select, setting, &mut TagKeys::default()).await?);
         let measurements = plan.measurements().clone();
         let mut answer = Self::new(run, plan, measurements, select);
+        answer.reader = if context.shares_chunks { Reader::Encoder } else { Reader::Caller };
         answer.first = answer.next().await?;
         Ok(answer)
     }
@@ -142,6 +157,8 @@ impl Answer {
             series: None,
             zone,
             first: None,
+            reader: Reader::Into,
+            split: Box::new(std::iter::empty()),
             last: None,
         }
     }
@@ -149,18 +166,18 @@ impl Answer {
     /// The next chunk, counted against the limits of an answer.
     async fn counted(mut self: Box<Self>) -> Result<Option<(Chunk, Box<Self>)>, Error> {
         let Some(chunk) = self.next().await? else { return Ok(None) };
-        self.run.budget.count(usize::from(!chunk.continues), chunk.len())?;
+        self.run.budget.count(usize::from(!chunk.continues) + chunk.later.len(), chunk.len())?;
         Ok(Some((chunk, self)))
     }
 
     async fn next(&mut self) -> Result<Option<Chunk>, Error> {
-        if let Some(first) = self.first.take() {
+        if let Some(first) = self.first.take().or_else(|| self.split.next()) {
             return Ok(Some(first));
         }
         self.last = None;
         loop {
             if let Some((name, stage)) = &mut self.current
-                && let Some(piece) = stage.next().await?
+                && let Some((piece, later)) = stage.next_groups(self.reader != Reader::Into).await?
             {
                 let known = self.series.take().filter(|(group, _)| *group == piece.group);
                 let continues = known.is_some();
@@ -178,12 +195,13 @@ impl Answer {
                 self.series = Some((Arc::clone(&piece.group), Arc::clone(&series)));
                 let (frame, held) = piece.into_frame();
                 self.last = Some(held);
-                return Ok(Some(Chunk {
-                    series,
-                    continues,
-                    times: Some(frame.times),
-                    columns: frame.columns,
-                }));
+                let (times, columns) = (Some(frame.times), frame.columns);
+                let chunk = Chunk { series, continues, times, columns, later };
+                if self.reader == Reader::Encoder || chunk.later.len() == 0 {
+                    return Ok(Some(chunk));
+                }
+                self.split = Box::new(chunk.split());
+                return Ok(self.split.next());
             }
             (self.current, self.series) = (None, None);
             let Some(name) = self.measurements.next() else { return Ok(None) };

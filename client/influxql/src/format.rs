@@ -14,7 +14,7 @@
 //! assert_eq!(encoder.finish().trim_ascii_end(), text);
 //! ```
 
-use std::{mem::take, num::NonZeroUsize};
+use std::{mem::take, num::NonZeroUsize, sync::Arc};
 
 mod csv;
 mod json;
@@ -23,7 +23,7 @@ mod scalar;
 
 pub use self::scalar::{Epoch, write_decimal, write_time};
 use self::{csv::Csv, json::Json, pretty::Indenter};
-use crate::result::{Chunk, Series};
+use crate::result::{Chunk, LaterSeries, Series};
 
 /// A piece of text ends with the first row that makes it this long.
 const PIECE_BYTES: usize = 64 << 10;
@@ -71,6 +71,8 @@ pub struct Encoder {
     chunk: Chunk,
     /// The first row of `chunk` that has not been written.
     row: usize,
+    /// How many of its later series have begun.
+    begun: usize,
     out: Vec<u8>,
 }
 
@@ -86,7 +88,7 @@ impl Encoder {
         };
         let is_json = matches!(style.format, Format::Json | Format::Chunked(_));
         let indenter = (style.pretty && is_json).then(Indenter::default);
-        Self { writer, indenter, chunk: Chunk::default(), row: 0, out: Vec::new() }
+        Self { writer, indenter, chunk: Chunk::default(), row: 0, begun: 0, out: Vec::new() }
     }
 
     /// Adds a chunk to the present statement. Its rows are written as [`Self::pull`] asks for them.
@@ -95,7 +97,7 @@ impl Encoder {
         if !chunk.continues {
             self.writer.begin_series(&mut self.out, &chunk.series);
         }
-        (self.chunk, self.row) = (chunk, 0);
+        (self.chunk, self.row, self.begun) = (chunk, 0, 0);
     }
 
     /// The next piece of text, or `None` if everything that was added has been returned.
@@ -134,11 +136,18 @@ impl Encoder {
     fn write_rows(&mut self, bytes: usize) {
         let rows = self.chunk.len();
         while self.row < rows && self.out.len() < bytes {
+            if self.chunk.later.start(self.begun) == Some(self.row) {
+                let series = Arc::make_mut(&mut self.chunk.series);
+                self.chunk.later.describe(self.begun, series);
+                self.writer.begin_series(&mut self.out, series);
+                self.begun += 1;
+            }
             self.writer.row(&mut self.out, &self.chunk, self.row);
             self.row += 1;
         }
         if self.row == rows {
             (self.chunk.times, self.chunk.columns, self.row) = (None, Vec::new(), 0);
+            self.chunk.later = LaterSeries::default();
         }
     }
 

@@ -78,7 +78,10 @@ impl Writer {
         let mut written = Column::new(FieldType::Integer);
         written.push(Some(Value::Integer(self.written as i64)));
         let (series, columns) = (Arc::new(series), vec![written]);
-        (self.batch, Chunk { series, continues: false, times: Some(vec![0]), columns })
+        (
+            self.batch,
+            Chunk { series, continues: false, times: Some(vec![0]), columns, ..Chunk::default() },
+        )
     }
 }
 
@@ -129,7 +132,13 @@ mod tests {
     fn chunk(times: Vec<i64>, columns: Vec<Column>) -> Chunk {
         let names = ["time", "x", "y"].map(str::to_owned).into();
         let series = Series { columns: names, ..Series::default() };
-        Chunk { series: Arc::new(series), continues: false, times: Some(times), columns }
+        Chunk {
+            series: Arc::new(series),
+            continues: false,
+            times: Some(times),
+            columns,
+            ..Chunk::default()
+        }
     }
 
     fn lines(batch: &Batch) -> Vec<String> {

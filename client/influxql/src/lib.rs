@@ -60,7 +60,7 @@ pub use self::{
     error::{Error, Limit},
     limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Turns},
     loss::Loss,
-    result::{Chunk, Chunks, Series},
+    result::{Chunk, Chunks, LaterSeries, Series},
     rights::{Need, Role},
     running::RunningQuery,
     schedule::{Run, Schedule},

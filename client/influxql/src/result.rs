@@ -1,4 +1,5 @@
-//! What a statement returns: a stream of chunks, each with some rows of one series.
+//! What a statement returns: a stream of chunks, each with some rows of one series, or on request with many short
+//! series.
 //!
 //! Invariants: the chunks of a series follow each other. A stream that ends without an error is complete, and nothing
 //! follows an error. Dropping a stream ends its work, on the nodes too.
@@ -8,7 +9,10 @@ use std::sync::Arc;
 use chrono_tz::Tz;
 use futures_util::stream::BoxStream;
 
-use crate::{column::Column, error::Error};
+use crate::{
+    column::{Column, capacity_bytes},
+    error::Error,
+};
 
 /// The most rows in a chunk of a `SELECT`.
 pub(crate) const CHUNK_ROWS: usize = 10_000;
@@ -43,6 +47,53 @@ pub struct Chunk {
     pub times: Option<Vec<i64>>,
     /// The other columns, which all have the same length.
     pub columns: Vec<Column>,
+    /// Further series that begin within these rows. There are none without
+    /// [`Context::shares_chunks`](crate::Context::shares_chunks).
+    pub later: LaterSeries,
+}
+
+/// The series that follow the first one in a chunk. Each is complete, and differs from it only in the values of its tags.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LaterSeries {
+    /// The first row of each series.
+    starts: Vec<usize>,
+    /// The values of the tags of all series, and where each ends. Every series has the same number of them.
+    values: String,
+    ends: Vec<usize>,
+}
+
+impl LaterSeries {
+    /// Adds a series that begins at this row.
+    pub(crate) fn push(&mut self, start: usize, values: impl Iterator<Item: AsRef<[u8]>>) {
+        self.starts.push(start);
+        for value in values {
+            self.values.push_str(&String::from_utf8_lossy(value.as_ref()));
+            self.ends.push(self.values.len());
+        }
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        capacity_bytes(&self.starts) + self.values.capacity() + capacity_bytes(&self.ends)
+    }
+
+    /// The first row of the series with this number.
+    pub(crate) fn start(&self, number: usize) -> Option<usize> {
+        self.starts.get(number).copied()
+    }
+
+    /// Gives `series` the tags of the series with this number.
+    pub(crate) fn describe(&self, number: usize, series: &mut Series) {
+        let first = number * self.ends.len() / self.len().max(1);
+        let mut start = first.checked_sub(1).map_or(0, |before| self.ends[before]);
+        for ((_, value), end) in series.tags.iter_mut().zip(&self.ends[first..]) {
+            self.values[start..*end].clone_into(value);
+            start = *end;
+        }
+    }
 }
 
 impl Chunk {
@@ -56,5 +107,22 @@ impl Chunk {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// A chunk for each series.
+    pub(crate) fn split(self) -> impl Iterator<Item = Self> {
+        (0..=self.later.len()).map(move |number| {
+            let (mut series, before) = (Arc::clone(&self.series), number.checked_sub(1));
+            before.inspect(|before| self.later.describe(*before, Arc::make_mut(&mut series)));
+            let start = before.and_then(|before| self.later.start(before)).unwrap_or(0);
+            let rows = start..self.later.start(number).unwrap_or(self.len());
+            Self {
+                series,
+                continues: self.continues && number == 0,
+                times: self.times.as_ref().map(|times| times[rows.clone()].to_vec()),
+                columns: self.columns.iter().map(|column| column.slice(rows.clone())).collect(),
+                later: LaterSeries::default(),
+            }
+        })
     }
 }

@@ -182,7 +182,13 @@ fn series_keys(scope: &Scope, page: Page) -> Chunks {
         });
     let chunk = move |(at, keys): (usize, Result<Vec<Bytes>, Error>)| {
         let columns = vec![Values::String(keys?).into()];
-        Ok(Chunk { series: Arc::clone(&series), continues: at > 0, times: None, columns })
+        Ok(Chunk {
+            series: Arc::clone(&series),
+            continues: at > 0,
+            times: None,
+            columns,
+            ..Chunk::default()
+        })
     };
     batches.enumerate().map(chunk).boxed()
 }
@@ -273,8 +279,8 @@ fn table(series: Series, mut rows: impl Iterator<Item = Row>) -> impl Iterator<I
         has_rows.then(|| Chunk {
             series: Arc::clone(&series),
             continues: at > 0,
-            times: None,
             columns,
+            ..Chunk::default()
         })
     })
 }

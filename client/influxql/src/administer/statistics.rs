@@ -40,7 +40,7 @@ impl Statistic {
             Arc::new(Series { name: Some(self.name.to_owned()), tags, columns, zone: None });
         let columns =
             self.values.iter().map(|(_, value)| Values::Unsigned(vec![*value]).into()).collect();
-        Chunk { series, continues: false, times: None, columns }
+        Chunk { series, continues: false, times: None, columns, ..Chunk::default() }
     }
 }
 

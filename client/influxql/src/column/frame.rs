@@ -67,6 +67,16 @@ impl Frame {
         *self = self.take(&(0..self.len()).rev().collect::<Vec<_>>());
     }
 
+    /// Removes and returns the rows from `start` on.
+    pub(crate) fn split_off(&mut self, start: usize) -> Self {
+        if start == 0 {
+            return std::mem::take(self);
+        }
+        let rest = self.slice(start..self.len());
+        *self = self.slice(0..start);
+        rest
+    }
+
     /// Adds the rows of a frame that has the same columns. An empty frame takes on the other's columns.
     pub(crate) fn append(&mut self, other: Self) {
         if other.is_empty() && !self.columns.is_empty() {

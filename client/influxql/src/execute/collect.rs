@@ -11,7 +11,7 @@ use quorate_protocol::aggregate::FieldWindows;
 use super::{
     group::{self, Key},
     output::{Order, Output},
-    piece::{Group, Piece, Run},
+    piece::{Group, Groups, MayShare, Piece, Run},
 };
 use crate::{
     column::{Column, Frame},
@@ -19,6 +19,7 @@ use crate::{
     limits::{Budget, Held},
     operator::Aggregator,
     plan::tree::{Reduction, Slot, Work},
+    result::LaterSeries,
 };
 
 /// How many rows beyond twice a `LIMIT` are gathered before they are sorted and cut.
@@ -29,6 +30,9 @@ const SORT_BYTES: usize = 2 * size_of::<usize>();
 
 /// The memory of a group without its key and its rows.
 const GROUP_BYTES: usize = size_of::<State>() + 2 * size_of::<Box<State>>();
+
+/// The most memory of the groups that share a piece, before they are finished.
+const SHARED_BYTES: usize = 256 << 10;
 
 pub(super) struct Collector {
     work: Arc<Work>,
@@ -150,6 +154,46 @@ impl Collector {
         }
         let piece = Piece::new(group, frames, &self.headroom.run.budget).await?;
         Ok(Some(Piece { ends_group, ..piece }))
+    }
+
+    /// Takes out the next groups of a reduction in one piece, as long as they are small and `may_share` it. With one row in
+    /// each group, a piece for each would be most of the work of a query.
+    pub(super) fn take_groups(&mut self, may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
+        let Reservation { run, bytes, held, .. } = &mut self.headroom;
+        let Work::Reduce { reductions, .. } = &*self.work else { return Ok(None) };
+        if run.descending || self.output.is_some() {
+            return Ok(None);
+        }
+        let (mut frames, mut later) =
+            (vec![Frame::default(); reductions.len()], LaterSeries::default());
+        let (mut first, mut room) = (None, run.text_at_once().min(SHARED_BYTES));
+        // The results replace states that are counted, and take at most about as much. `held` keeps both meanwhile.
+        while let Some(entry) = self.groups.first_entry() {
+            let size = GROUP_BYTES + group::bytes_of(entry.key()) + entry.get().bytes;
+            let Some(left) = room.checked_sub(size) else { break };
+            let (key, state) = entry.remove_entry();
+            (room, *bytes) = (left, *bytes - size);
+            let start = frames.first().map_or(0, Frame::len);
+            for ((frame, aggregator), it) in
+                frames.iter_mut().zip(state.aggregators).zip(reductions)
+            {
+                *frame = aggregator.finish_onto(take(frame), it.stamp)?;
+            }
+            if !may_share(&frames, start) {
+                let own = frames.iter_mut().map(|frame| frame.split_off(start)).collect();
+                self.output = Some((group::values_of(key), Output::new(own, Order::Forward, None)));
+                break;
+            }
+            match first {
+                None => first = Some(group::values_of(key)),
+                Some(_) => later.push(start, group::texts(&key)),
+            }
+        }
+        held.force(*bytes + self.output.as_ref().map_or(0, |(_, output)| output.bytes()));
+        let Some(group) = first else { return Ok(None) };
+        let mut held = run.budget.hold();
+        held.force(frames.iter().map(Frame::bytes).sum::<usize>() + later.bytes());
+        Ok(Some((Piece { group, frames, ends_group: true, held }, later)))
     }
 
     /// Gives out no more rows of the present group if it begins with these values.

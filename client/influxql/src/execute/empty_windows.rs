@@ -24,6 +24,13 @@ pub(super) struct Position {
     pub(super) wanted: usize,
 }
 
+/// Whether the ascending rows of a group have each window once, so that filling changes nothing.
+pub(super) fn is_complete(Filling { grid, earliest, latest, .. }: &Filling, times: &[i64]) -> bool {
+    earliest.is_none_or(|earliest| times.first() == Some(&earliest))
+        && times.last() == Some(latest)
+        && times.is_sorted_by(|one, next| grid.bounds(*one).1 == *next)
+}
+
 #[derive(Default)]
 pub(super) struct Filler {
     /// Results of the call. Of those that were returned, only the latest is still needed.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the keys of groups order as their lists of values do. Each value ends with a zero, and has none within.
 
-use std::iter::zip;
+use std::{borrow::Cow, iter::zip};
 
 use bytes::Bytes;
 use quorate_protocol::point::key::{escape_tag, tags_of, unescaped_tag};
@@ -43,13 +43,21 @@ pub(super) fn value_of(part: &[u8]) -> Bytes {
     std::iter::from_fn(next).collect()
 }
 
+/// The values of a key, most of them without a copy.
+pub(super) fn texts(key: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    parts(key).map(|part| match part.split_last() {
+        Some((_, plain)) if !plain.contains(&ESCAPE) => Cow::Borrowed(plain),
+        _ => Cow::Owned(value_of(part).into()),
+    })
+}
+
 pub(super) fn values_of(key: Key) -> Group {
     let key = Bytes::from(key);
-    let value = |part: &[u8]| match part.split_last() {
-        Some((_, plain)) if !plain.contains(&ESCAPE) => key.slice_ref(plain),
-        _ => value_of(part),
+    let value = |text| match text {
+        Cow::Borrowed(plain) => key.slice_ref(plain),
+        Cow::Owned(text) => text.into(),
     };
-    parts(&key).map(value).collect()
+    texts(&key).map(value).collect()
 }
 
 /// How many of their first values two groups have in common.
@@ -80,9 +88,12 @@ impl Grouper {
     /// The key of the group.
     pub(super) fn of(&mut self, series: &[u8]) -> &[u8] {
         let mut values = vec![&[][..]; self.dimensions.len()];
-        for (tag, value) in tags_of(series).take_while(|_| !self.dimensions.is_empty()) {
+        let (mut tags, mut missing) = (tags_of(series), self.dimensions.len());
+        while missing > 0
+            && let Some((tag, value)) = tags.next()
+        {
             if let Ok(found) = self.dimensions.binary_search_by(|(key, _)| key[..].cmp(tag)) {
-                values[self.dimensions[found].1] = value;
+                (values[self.dimensions[found].1], missing) = (value, missing - 1);
             }
         }
         self.key.clear();

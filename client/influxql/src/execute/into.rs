@@ -146,5 +146,8 @@ fn tagged(origin: &Origin, chunk: &Chunk, row: usize, tag_columns: &[usize]) -> 
     }
     let series = Series { columns: kept.into(), ..Series::default() };
     let times = chunk.times.as_ref().map(|times| times.get(row).copied().into_iter().collect());
-    (origin, Chunk { series: Arc::new(series), continues: false, times, columns })
+    (
+        origin,
+        Chunk { series: Arc::new(series), continues: false, times, columns, ..Chunk::default() },
+    )
 }

@@ -14,7 +14,7 @@ use crate::{
     column::Frame,
     error::Error,
     limits::{Budget, Held},
-    result::CHUNK_ROWS,
+    result::{CHUNK_ROWS, LaterSeries},
     source::Source,
 };
 
@@ -98,10 +98,21 @@ impl Piece {
     }
 }
 
+/// Whole groups whose rows follow each other in the frames of one piece. The piece names the first group.
+pub(super) type Groups = (Piece, LaterSeries);
+
+/// Says whether a group may share a piece with others. It gets the frames so far, and the row at which the group begins.
+pub(super) type MayShare<'a> = &'a (dyn Fn(&[Frame], usize) -> bool + Sync);
+
 /// A running node.
 pub(super) trait Pieces: Send {
     /// The next piece. After the last, every call returns `None`.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>>;
+
+    /// The next groups, if they are small, ready, and `may_share` a piece. This never reads.
+    fn take_groups(&mut self, _may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
+        Ok(None)
+    }
 
     /// Says that no more rows are needed of the group that begins with these values. Some may still come.
     fn skip(&mut self, group: &[Bytes]);

@@ -19,7 +19,7 @@ use quorate_protocol::{
 use super::{
     collect::{Collector, Input},
     group::{self, Grouper, Key},
-    piece::{Piece, Pieces, Run},
+    piece::{Groups, MayShare, Piece, Pieces, Run},
     portions::{Listing, Overflow, Portion, Portions},
     shape,
 };
@@ -68,6 +68,13 @@ impl Pieces for Scanning {
                 }
             }
         })
+    }
+
+    fn take_groups(&mut self, may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
+        if self.portions.as_ref().is_some_and(Portions::is_within_group) {
+            return Ok(None);
+        }
+        self.collector.take_groups(may_share)
     }
 
     fn skip(&mut self, group: &[Bytes]) {

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    empty_windows::Position,
+    empty_windows::{Position, is_complete},
     join::Join,
-    piece::{Group, Peeked, Piece, Pieces, Run},
+    piece::{Group, Groups, Peeked, Piece, Pieces, Run},
     pipeline::Memory,
     regroup::Regrouping,
     scan::Scanning,
@@ -21,7 +21,8 @@ use crate::{
     error::Error,
     limits::Held,
     operator::Expression,
-    plan::tree::{Node, Part, Pipeline, Stage},
+    plan::tree::{Node, Part, Pipeline, Stage, Step},
+    result::LaterSeries,
 };
 
 /// A buffer that doubles takes this many times its size while it is copied.
@@ -81,6 +82,36 @@ impl Staging {
             pipelines.into_iter().map(|pipeline| (pipeline, Memory::default())).collect();
         let (run, held) = (Arc::clone(run), run.budget.hold());
         Self { run, branches, pipelines, join, held, columns, rows, series, current: None }
+    }
+
+    /// Like [`Pieces::next`], but if they `may_share` it, many small groups come in one piece, provided that the pipelines
+    /// and the join would not change them.
+    pub(super) async fn next_groups(&mut self, may_share: bool) -> Result<Option<Groups>, Error> {
+        let groups = if may_share { self.unchanged_groups()? } else { None };
+        let Some((Piece { group, frames, held: _held, .. }, later)) = groups else {
+            return Ok(self.next().await?.map(|piece| (piece, LaterSeries::default())));
+        };
+        let mut piece = self.computed(group, Frame::join(frames, false)).await?;
+        piece.held.reserve(piece.held.bytes() + later.bytes()).await?;
+        Ok(Some((piece, later)))
+    }
+
+    fn unchanged_groups(&mut self) -> Result<Option<Groups>, Error> {
+        let Self { branches, pipelines, join, rows, series, .. } = self;
+        let [Peeked { pieces, head: None, .. }] = &mut branches[..] else { return Ok(None) };
+        let is_direct = |(number, (pipeline, _)): (usize, &(Pipeline, _))| {
+            matches!(pipeline.part, Part::Frame(it) if it == number)
+                && pipeline.steps.iter().all(|step| matches!(step, Step::Fill(_)))
+        };
+        let is_paged = [*rows, *series] != [Page::default(); 2];
+        if is_paged || !join.has_ended() || !pipelines.iter().enumerate().all(is_direct) {
+            return Ok(None);
+        }
+        pieces.take_groups(&|frames, start| {
+            let mut steps = pipelines.iter().flat_map(|(pipeline, _)| &pipeline.steps);
+            let is_filled = |step: &Step| matches!(step, Step::Fill(it) if is_complete(it, &frames[0].times[start..]));
+            frames.len() == pipelines.len() && join.is_trivial(frames, start) && steps.all(is_filled)
+        })
     }
 
     /// Moves one step on when nothing can be joined. Returns false at the end.
@@ -162,6 +193,11 @@ impl Staging {
             return Ok(None);
         }
         let frame = if rows.len() == frame.len() { frame } else { frame.slice(rows) };
+        self.computed(group, frame).await.map(Some)
+    }
+
+    /// Computes the columns of the statement from joined rows.
+    async fn computed(&mut self, group: Group, frame: Frame) -> Result<Piece, Error> {
         let is_same = |(number, column): (usize, &Expression)| matches!(column, Expression::Column(it) if *it == number);
         let columns = if self.columns.len() == frame.columns.len()
             && self.columns.iter().enumerate().all(is_same)
@@ -174,9 +210,7 @@ impl Staging {
             }
             columns
         };
-        Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget)
-            .await
-            .map(Some)
+        Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).await
     }
 }
 

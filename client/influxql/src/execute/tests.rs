@@ -10,6 +10,7 @@ use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
 
 mod exact;
+mod shared_chunks;
 
 const SECOND: i64 = 1_000_000_000;
 

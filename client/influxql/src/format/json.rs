@@ -85,7 +85,10 @@ impl Writer for Json {
             self.open_series(out, &chunk.series, true);
         }
         let before = self.rows.unwrap_or(0);
-        out.extend_from_slice(if before == 0 { br#","values":[["# } else { b",[" });
+        match before {
+            0 => out.extend_from_slice(br#","values":[["#),
+            _ => out.extend_from_slice(b",["),
+        }
         self.rows = Some(before + 1);
         match (time, self.epoch) {
             (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
@@ -166,9 +169,14 @@ fn write_head(out: &mut Vec<u8>, series: &Series) {
     if !series.tags.is_empty() {
         out.extend_from_slice(b"},");
     }
-    out.extend_from_slice(br#""columns":"#);
-    // Writing into a `Vec` cannot fail.
-    let _ = serde_json::to_writer(out, &*series.columns);
+    out.extend_from_slice(br#""columns":["#);
+    for (index, name) in series.columns.iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        write_text(out, name);
+    }
+    out.push(b']');
 }
 
 fn write_value(out: &mut Vec<u8>, value: Option<ValueRef<'_>>) {
@@ -184,5 +192,13 @@ fn write_value(out: &mut Vec<u8>, value: Option<ValueRef<'_>>) {
 }
 
 fn write_text(out: &mut Vec<u8>, text: &str) {
-    let _ = serde_json::to_writer(out, text);
+    // Most texts need no escapes, which a loop without branches finds out sooner.
+    if text.bytes().fold(false, |found, byte| found | matches!(byte, ..b' ' | b'"' | b'\\')) {
+        // Writing into a `Vec` cannot fail.
+        let _ = serde_json::to_writer(out, text);
+    } else {
+        out.push(b'"');
+        out.extend_from_slice(text.as_bytes());
+        out.push(b'"');
+    }
 }

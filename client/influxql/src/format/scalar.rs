@@ -47,17 +47,59 @@ impl Default for Epoch {
 }
 
 pub(super) fn write_integer(out: &mut Vec<u8>, value: i64) {
-    let _ = CompactFormatter.write_i64(out, value);
+    if value < 0 {
+        out.push(b'-');
+    }
+    write_unsigned(out, value.unsigned_abs());
 }
 
+/// Appends a number. Numbers are most of a large answer, and formatters that copy them from a buffer of their own take
+/// three times as long.
 pub(super) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
-    let _ = CompactFormatter.write_u64(out, value);
+    let (high, digits) = (value / 100_000_000, eight_digits(value % 100_000_000));
+    let zeros = match high {
+        0 => (digits.trailing_zeros() / 8).min(7),
+        _ => {
+            write_unsigned(out, high);
+            0
+        }
+    };
+    put_digits(out, digits >> (8 * zeros), 8 - zeros);
+}
+
+/// The digits of a number below 10^8, one in each byte, beginning with the lowest byte.
+const fn eight_digits(value: u64) -> u64 {
+    // Each step divides all lanes of the word at once, by multiplying with a reciprocal.
+    let fours = (value / 10_000) | ((value % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
+    let twos = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
+    tens | ((twos - 10 * tens) << 8)
+}
+
+/// Appends the first `count` digits of a word. Appending all eight needs no call.
+fn put_digits(out: &mut Vec<u8>, digits: u64, count: u32) {
+    let end = out.len() + count as usize;
+    out.extend_from_slice(&(digits | u64::from_le_bytes([b'0'; 8])).to_le_bytes());
+    out.truncate(end);
 }
 
 /// Appends a float with as few digits as identify it, and without an exponent. A whole number has no decimal point.
 pub fn write_decimal(out: &mut Vec<u8>, value: f64) {
-    // In this range the formatter of JSON, which is several times as fast as `Display`, uses no exponent.
-    if (1e-4..1e15).contains(&value.abs()) {
+    // Most measurements have a few decimals. No two numbers of up to 15 digits are the same float, so none is shorter.
+    let scaled = (value.abs() * 1e4 + 0.5) as i64;
+    if (1..10_i64.pow(15)).contains(&scaled) && scaled as f64 / 1e4 == value.abs() {
+        if value < 0.0 {
+            out.push(b'-');
+        }
+        write_unsigned(out, scaled.unsigned_abs() / 10_000);
+        let decimals = eight_digits(scaled.unsigned_abs() % 10_000) >> 32;
+        if decimals != 0 {
+            out.push(b'.');
+            put_digits(out, decimals, 8 - decimals.leading_zeros() / 8);
+        }
+    } else if (1e-4..1e15).contains(&value.abs()) {
+        // In this range the formatter of JSON, which is several times as fast as `Display`, uses no exponent.
         let _ = CompactFormatter.write_f64(out, value);
         out.truncate(out.strip_suffix(b".0").map_or(out.len(), <[u8]>::len));
     } else {

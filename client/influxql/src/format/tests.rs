@@ -34,6 +34,7 @@ fn rows(host: &str, seconds: std::ops::Range<i64>) -> Chunk {
         continues: seconds.start > 0,
         times: Some(seconds.clone().map(|second| second * 1_000_000_000).collect()),
         columns: vec![Column::collect(seconds.map(Some))],
+        ..Chunk::default()
     }
 }
 
@@ -57,6 +58,7 @@ fn awkward() -> Chunk {
                 [&b"{\"x\":\n"[..], b"\xff"].into_iter().map(|it| Some(Bytes::from(it))),
             ),
         ],
+        ..Chunk::default()
     }
 }
 
@@ -180,6 +182,16 @@ fn times_are_written_in_their_zone() {
 }
 
 proptest! {
+    #[test]
+    fn numbers_are_spelled_as_by_the_standard_library(digits: i64, shift in 0..64, decimals in 0..7) {
+        let digits = digits >> shift;
+        prop_assert_eq!(written(|out| scalar::write_integer(out, digits)), digits.to_string());
+        let value = digits as f64 / 10_f64.powi(decimals);
+        for value in [value, value.next_up()].into_iter().filter(|it| it.abs() < 1e12) {
+            prop_assert_eq!(written(|out| write_decimal(out, value)), value.to_string());
+        }
+    }
+
     #[test]
     fn floats_and_times_are_read_back_as_they_were(digits: i64, exponent in -40..25, ns: i64) {
         let value = digits as f64 * 10_f64.powi(exponent);

@@ -244,13 +244,18 @@ impl Aggregator {
     /// Closes the windows before that of `time`, and gives their results as [`Self::finish`] does. No later row
     /// may belong to them.
     pub(crate) fn take_before(&mut self, time: i64, stamp: Stamp) -> Result<Frame, Overflow> {
-        self.close(Some(self.window(time).start), stamp)
+        self.close(Frame::default(), Some(self.window(time).start), stamp)
     }
 
     /// The results of all windows that have values, by ascending time. The first column has the values, and the
     /// columns beside them follow.
-    pub(crate) fn finish(mut self, stamp: Stamp) -> Result<Frame, Overflow> {
-        self.close(None, stamp)
+    pub(crate) fn finish(self, stamp: Stamp) -> Result<Frame, Overflow> {
+        self.finish_onto(Frame::default(), stamp)
+    }
+
+    /// Like [`Self::finish`], but appends to the results of other groups.
+    pub(crate) fn finish_onto(mut self, frame: Frame, stamp: Stamp) -> Result<Frame, Overflow> {
+        self.close(frame, None, stamp)
     }
 
     fn window(&self, time: i64) -> Range<i64> {
@@ -259,11 +264,18 @@ impl Aggregator {
         start..end
     }
 
-    fn close(&mut self, before: Option<i64>, stamp: Stamp) -> Result<Frame, Overflow> {
-        let mut columns = vec![Column::new(FieldType::Float); 1 + self.beside];
-        columns[0] = Column::new(self.result);
+    fn close(
+        &mut self,
+        mut frame: Frame,
+        before: Option<i64>,
+        stamp: Stamp,
+    ) -> Result<Frame, Overflow> {
+        if frame.columns.is_empty() {
+            frame.columns = vec![Column::new(FieldType::Float); 1 + self.beside];
+            frame.columns[0] = Column::new(self.result);
+        }
         let mut output = Output {
-            frame: Frame { times: Vec::new(), columns },
+            frame,
             input: self.input,
             stamp,
             has_grid: self.grid.is_some(),

@@ -74,7 +74,7 @@ pub(crate) fn texts(texts: impl Iterator<Item = String>) -> Values {
 pub(crate) fn list<const N: usize>(name: Option<&[u8]>, columns: [(&str, Values); N]) -> Chunk {
     let series = Arc::new(heading(name, &columns.each_ref().map(|(name, _)| *name)));
     let columns = columns.into_iter().map(|(_, values)| values.into()).collect();
-    Chunk { series, continues: false, times: None, columns }
+    Chunk { series, continues: false, times: None, columns, ..Chunk::default() }
 }
 
 #[cfg(test)]

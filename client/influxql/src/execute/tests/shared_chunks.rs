@@ -1,0 +1,75 @@
+//! Groups that share a piece or a chunk give the same answer as groups that travel alone.
+
+use std::num::NonZeroUsize;
+
+use super::*;
+use crate::format::{Encoder, Format, Style};
+
+/// Sixty hosts with three rows. Some lack a row or a field, and the names of some need escapes.
+async fn engine() -> Engine {
+    let mut batch = Batch::new();
+    for (host, step) in (0..60_i64).flat_map(|host| [0, 1, 2].map(|step| (host, step))) {
+        let name = format!("{}{host}", ["h", "\u{1}", "é \""][host as usize % 3]);
+        let point = Point::builder("m").tag("host", name).tag("rack", (host % 7).to_string());
+        let point = point.field("v", (host * 7 + step * 5) % 13);
+        let point = if host % 11 == 0 { point } else { point.field("s", format!("text {step}")) };
+        if host % 13 != 5 || step != host % 3 {
+            batch.push(&point.at(step * 10 * SECOND).unwrap());
+        }
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Engine::over(Arc::new(memory), Limits::default())
+}
+
+/// The text of an answer, and the number of its chunks.
+async fn answer(
+    engine: &Engine,
+    text: &str,
+    format: Format,
+    shares_chunks: bool,
+) -> (String, usize) {
+    let context = Context { database: Some("db".into()), shares_chunks, ..Context::default() };
+    let statement = parse(text, &Bound::default()).unwrap().remove(0);
+    let chunks: Vec<Chunk> = engine.run(&statement, &context).try_collect().await.unwrap();
+    let (count, mut encoder) =
+        (chunks.len(), Encoder::new(Style { format, pretty: false, epoch: None }));
+    chunks.into_iter().for_each(|chunk| encoder.push(chunk));
+    encoder.end_statement(None, None);
+    (String::from_utf8(encoder.finish()).unwrap(), count)
+}
+
+#[tokio::test]
+async fn many_short_series_share_a_chunk_and_read_as_if_each_came_alone() {
+    let engine = engine().await;
+    let windows = "FROM m WHERE time >= 0 AND time < 30s GROUP BY time(10s), host";
+    for text in [
+        "SELECT max(v) FROM m GROUP BY host".to_owned(),
+        "SELECT last(v), s, rack FROM m GROUP BY host".to_owned(),
+        "SELECT mean(v) * 2, last(s) FROM m GROUP BY rack, host".to_owned(),
+        "SELECT count(v), count(s) FROM m GROUP BY * fill(7)".to_owned(),
+        "SELECT top(v, 2) FROM m GROUP BY host".to_owned(),
+        format!("SELECT mean(v), max(v) {windows}"),
+        format!("SELECT sum(v), count(s) {windows} fill(previous)"),
+        format!("SELECT stddev(v) {windows} fill(0)"),
+        format!("SELECT min(v) {windows} fill(none)"),
+    ] {
+        for format in [Format::Json, Format::Csv, Format::Chunked(NonZeroUsize::new(2).unwrap())] {
+            // A limit is counted for each group, which keeps the groups apart.
+            let (alone, chunks) = answer(&engine, &format!("{text} LIMIT 99"), format, true).await;
+            assert!(chunks >= 60, "{text}");
+            assert_eq!(answer(&engine, &text, format, false).await.0, alone, "{text}");
+            let (shared, chunks) = answer(&engine, &text, format, true).await;
+            assert_eq!(shared, alone, "{text}");
+            assert!(chunks < 40 || !text.contains("max(v)"), "{chunks} chunks for {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn into_writes_each_of_many_short_series_under_its_own_tags() {
+    let engine = engine().await;
+    answer(&engine, "SELECT max(v) INTO copy FROM m GROUP BY *", Format::Json, true).await;
+    let copy = answer(&engine, "SELECT max FROM copy GROUP BY *", Format::Json, false).await;
+    assert_eq!(copy.1, 60);
+}
