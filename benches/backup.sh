@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Backups and restores on one node, against a bare file copy (benches/README.md, "How fast are backups?").
+# Backups and restores on one node, against a bare file copy.
 #
 #   backup.sh WORKDIR [ROWS]
 #

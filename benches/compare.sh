@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The same rows into InfluxDB 1.6, VictoriaMetrics and Quorate, in turn (benches/README.md, "How fast does it write?").
+# The same rows into InfluxDB 1.x, VictoriaMetrics and Quorate, in turn.
 #
 #   compare.sh WORKDIR [REPETITIONS] [ROWS] [PART]...
 #
@@ -11,8 +11,10 @@
 #
 #   long     line protocol over HTTP for DURATION seconds (100): 4,000 hosts, two decimals, 5,000 rows a request, 4 under
 #            way. Each system gets the very same requests, and as many of them as it takes. Processor time counts until
-#            the server has been idle for IDLE seconds (80), which includes Quorate's dense pass. `minute` is the same
-#            for 60 s, without waiting
+#            the server has been idle for IDLE seconds (12). That includes Quorate's dense pass, which is set to begin
+#            within that time. `minute` is the same for 60 s, without waiting
+#   rest     ROWS rows (2,000,000) of 100 hosts. Each system then compacts them as far as it can, and must have them all.
+#            `disk_bytes` is the size of its data and indexes, without its write-ahead log
 #   lines    ROWS rows (2,000,000; ten fields each) of 1,000 and of 100,000 hosts as line protocol over HTTP, 5,000 rows
 #            a request, 4 under way: the very same requests to each system
 #   own      the same rows by Quorate's own protocol, as columns and as text, into one node and three. They go on to ten
@@ -32,7 +34,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ $# -ge 1 ] || { sed -n '2,/^set /s/^#//p' "$0" >&2; exit 2; }
 work=$1 repetitions=${2:-3} rows=${3:-2000000}
 shift $(($# < 3 ? $# : 3))
-parts=" ${*:-long lines own remote prom churn three senders} "
+parts=" ${*:-long rest lines own remote prom churn three senders} "
 duration=${DURATION:-100} minutes=${MINUTES:-30}
 mkdir -p "$work"
 # Each of the senders takes a file, and most shells allow 1,024.
@@ -56,19 +58,41 @@ progress() {
   done
 }
 
+# Lets a system compact all that it can, and prints the bytes of its data and indexes: system port
+compacted() {
+  local data
+  case $1 in http) data=data/shards ;; *) data=data ;; esac
+  [ "$1" != vm ] || for step in flush merge; do curl -sf -o /dev/null "http://127.0.0.1:$2/internal/force_$step"; sleep 3; done
+  settle "$server" "$idle" > /dev/null
+  du -sB1 --exclude=cache "$work/$1/$data" | cut -f1
+}
+
+has_all_rows() { # system port
+  local count
+  if [ "$1" = vm ]; then
+    count=$(curl -sf "http://127.0.0.1:$2/api/v1/query" -d 'query=sum(count_over_time(cpu_usage_user[60d]))' -d time=2016-02-01T00:00:00Z)
+  else
+    count=$(curl -sf "http://127.0.0.1:$2/query?db=bench" --data-urlencode 'q=SELECT count(usage_user) FROM cpu')
+  fi
+  grep -Eq "[,\"]$rows[]\"]" <<< "$count" || { echo "$1 does not have $rows rows: $count" >&2; exit 1; }
+}
+
 # Sends the requests of a file to a system: system set repetition path options...
 # With `idle` set, processor time counts until the server has been idle for so many seconds.
 post() {
-  local system=$1 set=$2 run=$3 path=$4 port=18586 before loaded found; shift 4
+  local system=$1 set=$2 run=$3 path=$4 port=18586 before loaded found idle=${idle:-}; shift 4
   case $system in influx) port=18286 ;; vm) port=18528 ;; esac
-  start "$system"
+  NODE_CONFIG=${NODE_CONFIG:-${idle:+$(dense_after 4000 'fold_age_ms = 2000')}} start "$system"
+  watch_memory &
   before=$(cpu "$server")
   found=$("$bin/http_load" "$work/$set.requests" 127.0.0.1:$port "$path" --seconds "$duration" "$@" | progress)
   loaded=$(cpu "$server")
+  [ "$set" != rest ] || { found+=" disk_bytes=$(compacted "$system" $port)"; idle=0; }
   echo "RES system=$system set=$set run=$run $found load_cpu_s=$(awk "BEGIN{print $loaded - $before}")" \
     "server_cpu_s=$(awk "BEGIN{print $(settle "$server" "${idle:-0}") - $before}")" \
-    "server_peak_mib=$(awk '/^VmHWM/ {print int($2 / 1024)}' "/proc/$server/status")" | tee -a "$results"
-  stop; rm -rf "${work:?}/$system"
+    "server_anon_mib=$(cat "$work/peak")" | tee -a "$results"
+  [ "$set" != rest ] || has_all_rows "$system" $port
+  stop; wait; rm -rf "${work:?}/$system"
 }
 
 quorate() { # name set repetition hosts options...; `program` names another build
@@ -86,6 +110,7 @@ has() { [[ $parts = *" $1 "* ]]; }
 # These are 500 reports of each host, 10 s apart, so each further pass over the file is 5,000 s later.
 ! { has long || has minute; } || "$bin/fleet" 2000000 --hosts 4000 --values decimal --framed 5000 > "$work/long.requests"
 ! has minute || ln -sf long.requests "$work/minute.requests"
+! has rest || "$bin/fleet" "$rows" --hosts 100 --values decimal --framed 5000 > "$work/rest.requests"
 prometheus=(--values decimal --framed 200 --remote-write --queues 4)
 ! has prom || "$bin/fleet" "$rows" "${prometheus[@]}" > "$work/prom.requests"
 # A minute has six reports of each host, and so 600,000 samples in 300 requests.
@@ -101,10 +126,12 @@ sync
 remote=(--header 'Content-Encoding: snappy' --header 'Content-Type: application/x-protobuf' --header 'X-Prometheus-Remote-Write-Version: 0.1.0')
 for run in $(seq "$repetitions"); do
   for system in "${systems[@]}"; do
-    ! has long || idle=${IDLE:-80} post "$system" long "$run" '/write?db=bench&precision=ns' --again 5000
+    ! has long || idle=${IDLE:-12} post "$system" long "$run" '/write?db=bench&precision=ns' --again 5000
+    ! has rest || INFLUXDB_DATA_CACHE_SNAPSHOT_WRITE_COLD_DURATION=3s INFLUXDB_DATA_COMPACT_FULL_WRITE_COLD_DURATION=6s \
+      duration=3600 idle=${IDLE:-12} post "$system" rest "$run" '/write?db=bench&precision=ns'
     ! has minute || duration=60 post "$system" minute "$run" '/write?db=bench&precision=ns' --again 5000
     ! has prom || [ "$system" = influx ] ||
-      idle=${IDLE:-80} post "$system" prom "$run" '/api/v1/write?db=bench' --connections 16 "${remote[@]}"
+      idle=${IDLE:-12} post "$system" prom "$run" '/api/v1/write?db=bench' --connections 16 "${remote[@]}"
   done
   ! has churn || duration=$((minutes * ${MINUTE_S:-60} + 1)) post http churn "$run" '/api/v1/write?db=bench' --report 600000 \
     ${MINUTE_S:+--every $((MINUTE_S * 4000 / 300))} "${remote[@]}"
@@ -146,7 +173,7 @@ awk '
   }
   END {
     printf "%-8s %-15s %14s %9s %9s %14s %9s\n", "load", "system", "rows/s", "/ influx", "/ vm", "rows/CPU-s", "/ vm"
-    loads = split("long minute 1k 100k remote remote16 prom churn three senders", sets, " ")
+    loads = split("long minute rest 1k 100k remote remote16 prom churn three senders", sets, " ")
     kinds = split("influx vm http gateway one-node one-node-lines three-nodes baseline", systems, " ")
     for (s = 1; s <= loads; s++) for (y = 1; y <= kinds; y++) {
       rate = median(sets[s] "/" systems[y]); if (!rate) continue

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Twenty dashboards of ten panels beside a steady load (benches/README.md, "Do dashboards slow writes down?").
+# Twenty dashboards of ten panels beside a steady load.
 #
 #   dashboards.sh WORKDIR ROUNDS [SYSTEM]...
 #

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What deletions cost, on one node (benches/README.md, "What do deletions cost?").
+# What deletions cost, on one node.
 #
 #   deletion.sh WORKDIR million [SERIES]            deletes series of a hot shard, and waits until their space is free
 #   deletion.sh WORKDIR records [RECORDS [ROWS]]    writes and reads other data, with and without many deletions

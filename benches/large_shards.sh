@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Loads that make large shards, on one node (benches/README.md, "What happens to large shards?").
+# Loads that make large shards, on one node.
 #
 #   large_shards.sh WORKDIR overwrites|growth [OPTION]...
 #

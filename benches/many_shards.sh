@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# One node with 2,000 daily shards: what a small query costs, and what stays in memory (benches/README.md, "Many shards").
+# One node with 2,000 daily shards: what a small query costs, and what stays in memory.
 #
 #   many_shards.sh WORKDIR
 #

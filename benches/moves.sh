@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Moves of shards between two nodes, against a bare file copy (benches/README.md, "How fast do shards move?").
+# Moves of shards between two nodes, against a bare file copy.
 #
 #   moves.sh WORKDIR [ROWS]
 #

@@ -6,7 +6,9 @@ runs from sending a request until the last byte of its answer, on a connection t
 
 import json
 import math
+import os
 import random
+import re
 import statistics
 import struct
 import sys
@@ -29,7 +31,7 @@ DAY = 86_400
 YEAR = START - 400 * DAY
 # Servers may compact for this long before they count as being at rest.
 SETTLE_S = 15
-# Each question is repeated for about this long, but at least three times.
+# Each question is repeated for about this long.
 ASK_S = 2
 
 
@@ -154,20 +156,40 @@ def other_batches() -> Iterator[bytes]:
         yield "".join(f"wide,id={it},shelf={it % 1000} v=1 {START}000000000\n" for it in range(first, first + BATCH_ROWS)).encode()
 
 
-def medians(server: Server, questions: Questions, now: Callable[[], int]) -> dict[str, float]:
+def await_dense_passes(server: Server) -> None:
+    shards = len(json.loads(server.send("/query?q=SHOW+SHARDS"))["results"][0]["series"][0]["values"])
+    for _ in range(300):
+        passes = re.search(rb"\nquorate_shard_dense_passes_total (\d+)", server.send("/metrics"))
+        if passes and int(passes[1]) >= shards:
+            return
+        time.sleep(1)
+    sys.exit(f"the {shards} shards have not had their dense passes within five minutes")
+
+
+def cpu_ms(pid: int) -> float:
+    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return 1000 * sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def anon_mib(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]) // 1024
+
+
+def medians(server: Server, pid: int, questions: Questions, now: Callable[[], int]) -> dict[str, dict[str, float]]:
+    """For each question: the median time, the mean processor time of the server, and its memory after the last answer."""
     found = {}
     for name, make in questions.items():
-        dice, times, begun = random.Random(name), [], time.monotonic()
-        while len(times) < 3 or time.monotonic() - begun < ASK_S:
+        dice, times, begun, spent = random.Random(name), [], time.monotonic(), cpu_ms(pid)
+        while time.monotonic() - begun < ASK_S:
             question = make(dice, now())
             sent = time.perf_counter()
             server.ask(question)
             times.append(1000 * (time.perf_counter() - sent))
-        found[name] = statistics.median(times)
+        found[name] = {"ms": statistics.median(times), "cpu_ms": (cpu_ms(pid) - spent) / len(times), "anon_mib": anon_mib(pid)}
     return found
 
 
-def measure(system: str, port: int, file: Path) -> None:
+def measure(system: str, port: int, pid: int, file: Path) -> None:
     server, fleet = Server(system, port), batches(file)
     hosts, reports = LARGER_FLEETS.get(system, FLEET)
     questions = dict(islice(QUESTIONS.items(), 2)) if system in LARGER_FLEETS else QUESTIONS
@@ -181,10 +203,12 @@ def measure(system: str, port: int, file: Path) -> None:
         server.write(lines)
     for lines in islice(fleet, reports * hosts // BATCH_ROWS):
         server.write(lines)
-    time.sleep(SETTLE_S)
+    if system == "finished":
+        await_dense_passes(server)
+    time.sleep(SETTLE_S / 5 if system == "finished" else SETTLE_S)
     server = Server(system, port)
     answers = {name: server.values(server.ask(make(random.Random(0), now()))) for name, make in questions.items()}
-    rest = medians(server, questions, now)
+    rest = medians(server, pid, questions, now)
 
     def load() -> None:
         nonlocal written
@@ -197,7 +221,7 @@ def measure(system: str, port: int, file: Path) -> None:
 
     loader = threading.Thread(target=load)
     loader.start()
-    live = medians(server, questions, now)
+    live = medians(server, pid, questions, now)
     if not loader.is_alive():
         sys.exit(f"{system}: the live load ended before the questions did")
     done.set()
@@ -211,7 +235,7 @@ def report(work: Path, systems: list[str]) -> int:
     print(f"{'median ms at rest, and beside the load':44}" + "".join(f"{system:>18}" for system in systems))
     differences, lines = 0, []
     for name in QUESTIONS:
-        times = {system: (it["rest"][name], it["live"][name]) for system, it in results.items() if name in it["rest"]}
+        times = {system: (it["rest"][name]["ms"], it["live"][name]["ms"]) for system, it in results.items() if name in it["rest"]}
         print(f"{name:44}" + "".join("{:10.2f}{:8.2f}".format(*times[it]) if it in times else 18 * " " for it in systems).rstrip())
         lines += [{"question": name, "system": it, "rest_ms": round(rest, 2), "live_ms": round(live, 2)} for it, (rest, live) in times.items()]
         answers = {system: results[system]["answers"][name] for system in times if system not in LARGER_FLEETS}
@@ -226,6 +250,6 @@ def report(work: Path, systems: list[str]) -> int:
 
 if __name__ == "__main__":
     if sys.argv[1] == "measure":
-        measure(sys.argv[2], int(sys.argv[3]), Path(sys.argv[4]))
+        measure(sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), Path(sys.argv[5]))
     else:
         sys.exit(report(Path(sys.argv[2]), sys.argv[3:]))

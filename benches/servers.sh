@@ -60,6 +60,20 @@ start() {
 # The processor time of a process so far, in seconds.
 cpu() { awk -v hz="$(getconf CLK_TCK)" '{print ($14 + $15) / hz}' "/proc/$1/stat"; }
 
+# Keeps the most anonymous memory that the server has had in $work/peak, in MiB. That leaves out the page cache.
+watch_memory() {
+  local most=0 name kib
+  while [ -e "/proc/$server" ]; do
+    while read -r name kib _; do
+      if [ "$name" = RssAnon: ] && [ "$kib" -gt $most ]; then most=$kib; echo $((most / 1024)) > "$work/peak"; fi
+    done 2> /dev/null < "/proc/$server/status" || true
+    sleep 0.1
+  done
+}
+
+# Writes settings with which a node begins a dense pass after so many milliseconds without writes, and prints their path.
+dense_after() { printf 'shard.%s\n' "dense_idle_ms = $1" "${@:2}" > "$work/dense.toml"; echo "$work/dense.toml"; }
+
 # Waits until a process has used less than 5 % of a core for so many seconds. Prints its processor time before those.
 settle() {
   local busy now last quiet=0

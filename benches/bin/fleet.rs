@@ -1,6 +1,6 @@
 //! `fleet`: the benchmarks' load on standard output, as line protocol or as requests of Prometheus.
 //!
-//! Used by `at_rest.sh` and `compare.sh`, and by whoever wants to give the same rows to something else.
+//! Used by `compare.sh` and `queries.sh`, and by whoever wants to give the same rows to something else.
 
 use std::{
     io::{self, Write},
