@@ -25,7 +25,7 @@ use quorate_protocol::code::Close;
 use quorate_transport::connection::{close_code, peer_chain};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -70,6 +70,8 @@ struct Session {
     requests: TaskTracker,
     /// The readers and writers of streams.
     streams: TaskTracker,
+    /// The streams that the peer has finished, until it has acknowledged their answers.
+    finished: TaskTracker,
     /// Cancelled when the streams must end, which is after the requests.
     end: CancellationToken,
 }
@@ -136,6 +138,7 @@ pub(crate) async fn run(
         others: AtomicU64::new(0),
         requests: TaskTracker::new(),
         streams: TaskTracker::new(),
+        finished: TaskTracker::new(),
         end: CancellationToken::new(),
         shared,
     });
@@ -165,15 +168,19 @@ pub(crate) async fn run(
     };
     session.requests.close();
     session.streams.close();
+    session.finished.close();
     if stopping {
         // New requests are refused meanwhile; see `stream`.
         let limit = session.shared.config.drain_timeout;
         if timeout(limit, session.requests.wait()).await.is_err() {
             tracing::warn!("requests of {} did not finish in {limit:?}", session.peer);
         }
+        // The peer gives up the connection when a lane ends, so the answers on other streams must arrive before that.
+        let farewell = Instant::now() + FAREWELL;
+        let _ = timeout_at(farewell, session.finished.wait()).await;
         session.end.cancel();
         // Closing discards what the peer has not acknowledged, so its streams end first.
-        let _ = timeout(FAREWELL, session.streams.wait()).await;
+        let _ = timeout_at(farewell, session.streams.wait()).await;
         let code = close_code(Close::Shutdown);
         session.quic.close(code, b"the node is shutting down");
     }

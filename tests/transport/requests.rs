@@ -12,9 +12,10 @@ use quorate_protocol::{
     change::{Change, NewField},
     code::Code,
     id::{DatabaseId, MetaIndex},
-    message::{Ping, Propose, RaftVote, Status},
+    message::{MetaGet, Ping, Propose, RaftVote, Status},
     schema::FieldType,
 };
+use quorate_tests::harness::net::Link;
 use tokio::time::Instant;
 
 use super::world::{
@@ -243,6 +244,26 @@ fn a_stopping_node_finishes_what_it_has_begun() {
             .await
             .unwrap_err();
         assert!(error.retryable(), "{error}");
+    });
+}
+
+#[test]
+fn a_stopping_node_delivers_an_answer_on_its_own_stream_before_it_ends_the_lanes() {
+    simulate(8, async |net| {
+        net.set_link(Link { latency: Duration::from_millis(20), ..Link::default() });
+        let node = sim_node(&net, 1);
+        let connection = connect(&sim_dialer(&net), &node).await;
+        // The answer needs several round trips, so the end of a lane could overtake it.
+        let large = MetaGet { after: MetaIndex(200_000) };
+        let asking = connection.exchange(&large, Bytes::new(), later(), usize::MAX);
+        let stopping = async {
+            while node.echo.calls.load(Ordering::Relaxed) == 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            node.server.shutdown().await;
+        };
+        let (answer, ()) = tokio::join!(asking, stopping);
+        assert_eq!(answer.unwrap().1.len(), 200_000);
     });
 }
 

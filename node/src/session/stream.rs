@@ -56,6 +56,9 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
             }
         }
         // After a clean end, dropping `answers` lets the writer finish after the last answer.
+        let (_finished, gone) = (stream.session.finished.token(), stream.gone.clone());
+        drop(stream);
+        gone.cancelled().await;
     });
 }
 
