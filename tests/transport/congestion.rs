@@ -49,7 +49,7 @@ impl Download {
         Self { _node: node, connection, bytes }
     }
 
-    /// Megabits per second in the next eight seconds, which include a probe of the round trip time.
+    /// Megabits per second in the next eight seconds, which include a remeasurement of the round trip time.
     async fn rate(&self) -> f64 {
         self.bytes.store(0, Ordering::Relaxed);
         sleep(Duration::from_secs(8)).await;

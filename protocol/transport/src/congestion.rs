@@ -32,7 +32,7 @@ const UPPER_GAIN: f64 = 2.0;
 /// The upper bound also covers acknowledgements that a busy peer sends this late.
 const LATE_ACKS: Duration = Duration::from_millis(20);
 /// The window while the round trip time is measured again, as a multiple of what the path holds.
-const PROBE_GAIN: f64 = 0.5;
+const REMEASURE_GAIN: f64 = 0.5;
 /// Below this round trip time there are no bounds. CUBIC recovers from a loss at once there, and the measured times say more
 /// about busy processors than about the path.
 const NEAR: Duration = Duration::from_millis(2);
@@ -81,8 +81,8 @@ impl Controller for BoundedCubic {
         };
         let holds = estimate.rate * estimate.min_rtt.as_secs_f64();
         let lower = holds * LOWER_GAIN * (1.0 - LOSS_PENALTY * estimate.loss);
-        let upper = if estimate.is_probing {
-            holds * PROBE_GAIN
+        let upper = if estimate.is_remeasuring {
+            holds * REMEASURE_GAIN
         } else {
             holds * UPPER_GAIN + estimate.rate * LATE_ACKS.as_secs_f64()
         };

@@ -12,11 +12,11 @@ use std::{
 const RATE_ROUNDS: u32 = 4;
 /// A round trip of this many times the lowest shows a queue that the upper bound of the window does not allow.
 const LONG_QUEUE: u32 = 4;
-/// After this time a probe measures the lowest round trip time again. The route may have changed, or other senders may keep
+/// After this time the sender measures the lowest round trip time again. The route may have changed, or other senders may keep
 /// a queue. Counting their queue as part of the path gets this sender its share beside them.
 const RTT_LIFETIME: Duration = Duration::from_secs(5);
-/// The sender's queue empties in the first round of a probe, and the second round measures.
-const PROBE_ROUNDS: u32 = 2;
+/// The sender's queue empties in the first round of a remeasurement, and the second round measures.
+const REMEASURE_ROUNDS: u32 = 2;
 /// The weight of the latest round in the share of lost bytes.
 const LOSS_WEIGHT: f64 = 0.25;
 
@@ -29,7 +29,7 @@ pub(super) struct Estimate {
     /// The recent share of lost bytes, from 0 to 1.
     pub(super) loss: f64,
     /// Whether the sender must empty its queue now, so that `min_rtt` can be measured.
-    pub(super) is_probing: bool,
+    pub(super) is_remeasuring: bool,
 }
 
 /// The measurements of one path.
@@ -46,7 +46,7 @@ pub(super) struct Path {
     full_rounds: u32,
     min_rtt: Duration,
     min_rtt_at: Instant,
-    probe: Option<Probe>,
+    remeasurement: Option<Remeasurement>,
     loss: f64,
     round: Round,
 }
@@ -67,7 +67,7 @@ impl Round {
 }
 
 #[derive(Clone)]
-struct Probe {
+struct Remeasurement {
     rounds_left: u32,
     min_rtt: Duration,
 }
@@ -82,7 +82,7 @@ impl Path {
             full_rounds: 0,
             min_rtt: Duration::MAX,
             min_rtt_at: now,
-            probe: None,
+            remeasurement: None,
             loss: 0.0,
             round: Round::new(now),
         }
@@ -91,8 +91,8 @@ impl Path {
     /// Counts an acknowledged packet.
     pub(super) fn delivered(&mut self, sent: Instant, bytes: u64, smoothed_rtt: Duration) {
         // The few packets of an idle sender are acknowledged late, which only quinn's estimate allows for.
-        if let Some(probe) = &mut self.probe {
-            probe.min_rtt = probe.min_rtt.min(smoothed_rtt);
+        if let Some(remeasurement) = &mut self.remeasurement {
+            remeasurement.min_rtt = remeasurement.min_rtt.min(smoothed_rtt);
         }
         self.delivered += bytes;
         self.round.delivered += bytes;
@@ -111,8 +111,8 @@ impl Path {
         if rtt <= self.min_rtt {
             (self.min_rtt, self.min_rtt_at) = (rtt, now);
         }
-        if let Some(probe) = &mut self.probe {
-            probe.min_rtt = probe.min_rtt.min(rtt);
+        if let Some(remeasurement) = &mut self.remeasurement {
+            remeasurement.min_rtt = remeasurement.min_rtt.min(rtt);
         }
 
         // The rate is what was delivered while that packet was under way.
@@ -132,7 +132,7 @@ impl Path {
             rate: self.rates[0].max(self.rates[1]),
             min_rtt: self.min_rtt,
             loss: self.loss,
-            is_probing: self.probe.is_some(),
+            is_remeasuring: self.remeasurement.is_some(),
         })
     }
 
@@ -140,14 +140,15 @@ impl Path {
         let round = std::mem::replace(&mut self.round, Round::new(now));
         let loss = round.lost as f64 / (round.delivered + round.lost).max(1) as f64;
         self.loss += (loss - self.loss) * LOSS_WEIGHT;
-        match &mut self.probe {
-            Some(Probe { rounds_left: 1, min_rtt }) => {
+        match &mut self.remeasurement {
+            Some(Remeasurement { rounds_left: 1, min_rtt }) => {
                 (self.min_rtt, self.min_rtt_at) = (*min_rtt, now);
-                self.probe = None;
+                self.remeasurement = None;
             }
-            Some(probe) => probe.rounds_left -= 1,
+            Some(remeasurement) => remeasurement.rounds_left -= 1,
             None if now.saturating_duration_since(self.min_rtt_at) > RTT_LIFETIME => {
-                self.probe = Some(Probe { rounds_left: PROBE_ROUNDS, min_rtt: Duration::MAX });
+                self.remeasurement =
+                    Some(Remeasurement { rounds_left: REMEASURE_ROUNDS, min_rtt: Duration::MAX });
             }
             None if round.is_full => {
                 self.full_rounds = (self.full_rounds + 1) % RATE_ROUNDS;
