@@ -138,6 +138,7 @@ mod random_faults {
 /// Queries and subscriptions.
 mod reads {
     mod aggregates;
+    mod changing_cluster;
     mod cut_off_node;
     mod many_shards;
     mod pushdown;
