@@ -100,7 +100,8 @@ impl Memory {
         }
     }
 
-    /// The bytes for budgets. The rest is for stacks, the cluster map, metrics, and the waste of the allocator.
+    /// The bytes for budgets. The rest is for stacks, the cluster map, metrics, 2 MiB of packets between a node and its
+    /// gateway, and the waste of the allocator.
     fn divisible(self) -> u64 {
         self.bytes() - (32 << 20) - self.bytes() / 16
     }

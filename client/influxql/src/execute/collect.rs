@@ -166,8 +166,12 @@ impl Collector {
         }
         let (mut frames, mut later) =
             (vec![Frame::default(); reductions.len()], LaterSeries::default());
-        let (mut first, mut room) = (None, run.text_at_once().min(SHARED_BYTES));
-        // The results replace states that are counted, and take at most about as much. `held` keeps both meanwhile.
+        let (mut first, mut room) = (None, run.text_at_once().min(SHARED_BYTES).min(*bytes));
+        // The results take at most about as much as their states. If memory is short, each group waits for its own instead.
+        let mut shared = run.budget.hold();
+        if shared.set(room).is_err() {
+            return Ok(None);
+        }
         while let Some(entry) = self.groups.first_entry() {
             let size = GROUP_BYTES + group::bytes_of(entry.key()) + entry.get().bytes;
             let Some(left) = room.checked_sub(size) else { break };
@@ -191,9 +195,8 @@ impl Collector {
         }
         held.force(*bytes + self.output.as_ref().map_or(0, |(_, output)| output.bytes()));
         let Some(group) = first else { return Ok(None) };
-        let mut held = run.budget.hold();
-        held.force(frames.iter().map(Frame::bytes).sum::<usize>() + later.bytes());
-        Ok(Some((Piece { group, frames, ends_group: true, held }, later)))
+        shared.force(frames.iter().map(Frame::bytes).sum::<usize>() + later.bytes());
+        Ok(Some((Piece { group, frames, ends_group: true, held: shared }, later)))
     }
 
     /// Gives out no more rows of the present group if it begins with these values.

@@ -28,6 +28,9 @@ use super::{BoxFuture, Sockets};
 /// How long it is remembered whether an address belongs to this machine. Addresses may move to another one.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
+/// The most bytes that wait for a socket. Unlike the system's buffer, they count as memory of the process.
+const INBOX_BYTES: usize = 1 << 20;
+
 /// Opens sockets that know each other.
 pub(super) struct LocalSockets {
     system: Arc<dyn Sockets>,
@@ -75,7 +78,8 @@ impl Sockets for LocalSockets {
     fn bind(&self, addr: SocketAddr, buffer: usize) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let system = self.system.bind(addr, buffer)?;
         let (addr, neighbours) = (system.local_addr()?, Arc::clone(&self.neighbours));
-        let inbox = Arc::new(Mutex::new(Inbox { free_bytes: buffer, ..Inbox::default() }));
+        let free_bytes = buffer.min(INBOX_BYTES);
+        let inbox = Arc::new(Mutex::new(Inbox { free_bytes, ..Inbox::default() }));
         let sockets = &mut lock(&self.neighbours).sockets;
         sockets.retain(|(_, inbox)| inbox.strong_count() > 0);
         sockets.push((addr, Arc::downgrade(&inbox)));
