@@ -3,7 +3,7 @@
 
     benches/far_link.py [client] [shared] [cluster] [steady]
 
-Needs root, and Debian's iproute2, iperf3, vde-switch and vde-wirefilter. Without arguments all parts run, in about half an hour.
+Needs root, and Debian's curl, iproute2, iperf3, vde-switch and vde-wirefilter. Without arguments all parts run, in about half an hour.
 QUORATE_BIN names a directory that has `quorate` and `fleet`; the default is target/release.
 Invariant: every host is a network namespace of this script, and no packet leaves the machine.
 """
@@ -13,6 +13,7 @@ import gzip
 import http.client
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -26,6 +27,10 @@ from pathlib import Path
 SCRIPT = Path(__file__).resolve()
 BIN = Path(os.environ.get("QUORATE_BIN", SCRIPT.parents[1] / "target/release")).resolve()
 BATCH = 5_000
+METRICS = "127.0.0.1:7180"
+STEADY_SECONDS = 600
+# These grow with an election, and when a client calls a node down.
+TROUBLE = re.compile(r"^quorate_(?:meta_term|hints_accepted_total)\b.*", re.MULTILINE)
 
 
 class Network:
@@ -51,6 +56,10 @@ class Network:
         assert done.returncode == 0, f"{script}: {done.stderr}"
         return done.stdout
 
+    def wait_until(self, host: int, condition: str) -> None:
+        """Waits until a command succeeds, and fails after 20 seconds."""
+        self.run(host, f"timeout 20 sh -c 'until {condition}; do sleep 0.05; done'")
+
     def start(self, host: int, script: str) -> subprocess.Popen[bytes]:
         """Starts a program that ends with the network."""
         command = ["ip", "netns", "exec", self.name(host), "sh", "-c", f"exec >> {host}.log 2>&1; exec {script}"]
@@ -63,9 +72,9 @@ class Network:
         self.add_namespace(host)
         if one_way_ms:
             self.start(0, f"vde_switch --hub --tap r{host} --sock {self.dir}/hub{host}")
-            time.sleep(0.5)
+            self.wait_until(0, f"test -S hub{host}/ctl && ip link show dev r{host}")
             self.start(0, f"wirefilter -v {self.dir}/hub{host}:tap://link -d {one_way_ms} -l {loss}")
-            time.sleep(1)
+            self.wait_until(0, "ip link show dev link")
         else:
             self.run(0, f"ip link add r{host} type veth peer name link")
         self.run(0, f"ip link set dev link netns {self.name(host)}; ip addr add 10.77.{host}.1/24 dev r{host}; ip link set r{host} up")
@@ -76,11 +85,11 @@ class Network:
     def start_node(self, host: int) -> subprocess.Popen[bytes]:
         self.run(0, f"[ -d pki/n{host} ] || quorate certs node --dir pki --name n{host}")
         cluster = "--bootstrap" if host == 1 else "--join 10.77.1.2:7100"
-        return self.start(host, f"quorate node --data n{host} --listen 10.77.{host}.2:7100 --certs pki/n{host} {cluster}")
+        return self.start(host, f"quorate node --data n{host} --listen 10.77.{host}.2:7100 --certs pki/n{host} {cluster} --http {METRICS}")
 
     def start_gateway(self, host: int) -> None:
         self.start(host, "quorate gateway --listen 0.0.0.0:8086 --plain --open")
-        time.sleep(2)
+        self.wait_until(host, "ss -ltn | grep -q :8086")
 
     def timed(self, host: int, script: str) -> float:
         start = time.monotonic()
@@ -90,7 +99,8 @@ class Network:
     def tcp_mbits(self, host: int, to: int, seconds: int, control: str = "bbr") -> float:
         """The rate of one TCP flow."""
         server = self.start(to, "iperf3 --server --one-off")
-        report = json.loads(self.run(host, f"sleep 1; iperf3 -c 10.77.{to}.2 --congestion {control} --omit 4 --time {seconds} --json"))
+        self.wait_until(to, "ss -ltn | grep -q :5201")
+        report = json.loads(self.run(host, f"iperf3 -c 10.77.{to}.2 --congestion {control} --omit 4 --time {seconds} --json"))
         assert "error" not in report, report["error"]
         server.wait()
         return report["end"]["sum_received"]["bits_per_second"] / 1e6
@@ -146,6 +156,7 @@ def shared() -> None:
             os.mkfifo(net.dir / "rows")
             net.start(2, "fleet 1000000000 --values decimal > rows")
             load = net.start(2, "quorate write a - < rows")
+            # The load must fill the link first.
             time.sleep(4)
             small = net.run(2, f"{SCRIPT} post_points").strip()
             shares = [f"{control} {net.tcp_mbits(2, 1, 30, control) / mbits:.0%}" for control in ("cubic", "bbr")]
@@ -182,9 +193,10 @@ def cluster() -> None:
         report("hints", 3, "quorate status --wait drained --timeout 10m; quorate status --wait replicated --timeout 10m")
         report("backup", 4, "quorate backup backup")
         n3.kill()
-        net.run(3, "sleep 1; rm -r n3")
+        n3.wait()
+        net.run(3, "rm -r n3")
         net.start_node(3)
-        report("repair of an empty disk", 3, "sleep 5; quorate status --wait replicated --timeout 10m")
+        report("repair of an empty disk", 3, "quorate status --wait healthy --members 3 --timeout 10m; quorate status --wait replicated --timeout 10m")
         net.run(1, "quorate db create b --replication 2; quorate write b rows.lp; quorate status --wait drained --timeout 10m")
         net.start_node(4)
         net.run(1, "quorate status --wait healthy --members 4")
@@ -192,17 +204,26 @@ def cluster() -> None:
 
 
 def steady() -> None:
-    """Writes at quorum for ten minutes, as fast as the links allow, and shows what the nodes have logged meanwhile."""
+    """Writes at quorum for ten minutes, as fast as the links allow, and fails after an election or if a node was called down."""
     with far_cluster() as (net, _):
-        net.run(1, "fleet 2000000 --values decimal > rows.lp; sleep 5")
+        net.run(1, "fleet 2000000 --values decimal > rows.lp")
         logs = {path: path.stat().st_size for path in net.dir.glob("[123].log")}
-        start, loads = time.monotonic(), 0
-        while time.monotonic() - start < 600:
+
+        def counts() -> set[str]:
+            pages = {host: net.run(host, f"curl -sSf --noproxy '*' {METRICS}/metrics") for host in (1, 2, 3)}
+            assert all("quorate_meta_term" in page for page in pages.values()), "this version does not show its elections"
+            return {f"n{host}: {line}" for host, page in pages.items() for line in TROUBLE.findall(page) if not line.endswith(" 0")}
+
+        before, start, loads = counts(), time.monotonic(), 0
+        while time.monotonic() - start < STEADY_SECONDS:
             net.run(4, "quorate write a rows.lp")
             loads += 1
-        print(f"{loads * 2e6 / (time.monotonic() - start):,.0f} rows/s\n{net.run(1, 'quorate status')}")
-        for path, size in logs.items():
-            print(f"log of n{path.stem}:\n{path.read_bytes()[size:].decode()}")
+        rate = loads * 2e6 / (time.monotonic() - start)
+        lines = [f"n{path.stem}: {line}" for path, size in logs.items() for line in path.read_bytes()[size:].decode().splitlines()]
+        trouble = [line for line in lines if "connection lost" in line] + sorted(counts() - before)
+        if trouble:
+            sys.exit("\n".join(["the cluster was not steady:", *trouble]))
+        print(f"steady: {rate:,.0f} rows/s, no election, and no node was called down", flush=True)
 
 
 def post(connection: http.client.HTTPConnection, database: str, body: bytes) -> None:

@@ -423,6 +423,11 @@ impl Meta {
         }
     }
 
+    /// The Raft term of this node, which grows with every election.
+    pub(crate) fn term(&self) -> u64 {
+        self.raft.get().map_or(0, |(_, raft)| raft.metrics().borrow().current_term)
+    }
+
     /// Why the Raft group of this node has stopped by itself, if it has: what is on the disk is damaged, or the
     /// library has failed.
     #[must_use]

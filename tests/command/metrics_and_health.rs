@@ -105,7 +105,9 @@ fn metrics_move_with_writes_and_hints() {
         let after = scrape(cluster.http(ONE)).await;
         let written = after[records] - before.get(records).unwrap_or(&0.0);
         assert!(written >= 10.0, "{written} records of ten writes");
-        for gauge in ["quorate_shard_fresh_bytes", "quorate_meta_applied_index"] {
+        for gauge in
+            ["quorate_shard_fresh_bytes", "quorate_meta_applied_index", "quorate_meta_term"]
+        {
             assert!(after[gauge] > 0.0, "{gauge}: {after:?}");
         }
         let good = ["quorate_node_healthy", "quorate_meta_has_leader"];

@@ -110,6 +110,7 @@ impl View {
         let log = core.cx.meta.log();
         set("quorate_node_healthy", f64::from(u8::from(core.health().is_ok())));
         set("quorate_meta_has_leader", f64::from(u8::from(core.cx.meta.leaderless().is_none())));
+        set("quorate_meta_term", core.cx.meta.term() as f64);
         set("quorate_meta_log_index", log.last as f64);
         set("quorate_meta_applied_index", log.applied as f64);
         let expires = core.cx.pool.dialer().credentials().not_after();

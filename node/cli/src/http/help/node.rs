@@ -138,6 +138,11 @@ pub(super) const METRICS: &[Metric] = &[
         Counter,
         "Bytes of the cluster map and its changes sent to clients and nodes that follow it.",
     ),
+    (
+        "quorate_meta_term",
+        Gauge,
+        "The Raft term of this node. It grows with every election of a metadata leader.",
+    ),
     ("quorate_meta_watchers", Gauge, "Clients that follow the cluster map on this node."),
     ("quorate_moves", Gauge, "Moves of shards in the cluster, by step."),
     (
