@@ -27,6 +27,31 @@ pub struct Rows {
     pub columns: Vec<Column>,
 }
 
+/// Borrowed columns, in which the rows of several series may follow each other.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RowsRef<'a> {
+    /// The time of each row.
+    pub times: &'a [i64],
+    /// The version of each row. If this is empty, all rows have version 0.
+    pub versions: &'a [Version],
+    /// The fields, as in [`Rows`].
+    pub columns: &'a [Column],
+}
+
+impl RowsRef<'_> {
+    /// Copies the rows at these positions, which belong to one series. Columns without a value there are left out.
+    #[must_use]
+    pub fn copy(&self, range: Range<usize>) -> Rows {
+        let columns = self.columns.iter().map(|column| column.slice(range.clone()));
+        let unknown = || vec![Version(0); range.len()];
+        Rows {
+            times: self.times[range.clone()].to_vec(),
+            versions: self.versions.get(range.clone()).map_or_else(unknown, <[_]>::to_vec),
+            columns: columns.filter(|column| column.present.any()).collect(),
+        }
+    }
+}
+
 impl Rows {
     /// The number of rows.
     #[must_use]
@@ -95,16 +120,13 @@ impl Rows {
     /// The rows at these positions, which lie within the rows.
     #[must_use]
     pub fn range(&self, range: Range<usize>) -> Self {
-        Self {
-            times: self.times[range.clone()].to_vec(),
-            versions: self.versions[range.clone()].to_vec(),
-            columns: self
-                .columns
-                .iter()
-                .map(|column| column.slice(range.clone()))
-                .filter(|column| column.present.any())
-                .collect(),
-        }
+        self.borrowed().copy(range)
+    }
+
+    /// These rows, borrowed.
+    #[must_use]
+    pub fn borrowed(&self) -> RowsRef<'_> {
+        RowsRef { times: &self.times, versions: &self.versions, columns: &self.columns }
     }
 
     /// The rows whose flag is set. There is one flag for each row.

@@ -6,11 +6,11 @@
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results through [`paged`].
 //! - A query takes a [`admission`] in the [`memory`] of all reads, and works one [`turn`] at a time.
 //! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`walk`] and [`slicing`] find the
-//!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`block_cache`] keeps shared blocks. [`selections`]
-//!   keeps what the tag index has found for later pages.
+//!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`fresh_join`] copies fresh ones together. [`block_cache`]
+//!   keeps shared blocks, and [`selections`] keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
-//! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator.
+//! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`] in their place.
 //! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record.
 //!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
@@ -19,12 +19,14 @@ pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;
 pub(super) mod digest;
+mod field_summary;
 mod fields;
 pub(super) mod filter;
 mod first_key;
 pub(super) mod first_pages;
 pub(super) mod fold_first;
 pub(super) mod fresh_index;
+mod fresh_join;
 mod fresh_keys;
 pub(super) mod fresh_pieces;
 pub(super) mod fresh_rows;

@@ -12,7 +12,7 @@ use crate::{
     aggregate::{FieldWindows, Partial, value_cmp},
     id::FieldId,
     point::Value,
-    rows::{Column, Rows, Values},
+    rows::{Column, Rows, RowsRef, Values},
     schema::FieldType,
 };
 
@@ -20,6 +20,9 @@ use crate::{
 const ROW_BYTES: usize = 16;
 const VALUE_BYTES: usize = 8;
 const PARTIAL_BYTES: usize = 64;
+
+/// The rows at some positions, which belong to one series.
+pub(super) type Piece<'a> = (RowsRef<'a>, Range<usize>);
 
 /// The point at which a series needs no more rows.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +74,7 @@ impl Collector {
     }
 
     /// Takes the next piece, and returns a stop if no more are needed.
-    pub(super) fn add(&mut self, output: &Output, rows: &Rows) -> Option<Stop> {
+    pub(super) fn add(&mut self, output: &Output, rows: Piece<'_>) -> Option<Stop> {
         match *output {
             Output::Rows { newest_first, limit } => self.add_rows(rows, newest_first, limit, false),
             Output::Versions { newest_first, limit } => {
@@ -84,20 +87,21 @@ impl Collector {
 
     fn add_rows(
         &mut self,
-        rows: &Rows,
+        (rows, all): Piece<'_>,
         newest_first: bool,
         limit: u64,
         limit_cuts: bool,
     ) -> Option<Stop> {
-        let mut left = 0..rows.len();
+        let mut left = all.clone();
         let mut stop = None;
-        let times = self.times + rows.times.chunk_by(|one, next| one == next).count() as u64;
+        let times =
+            self.times + rows.times[all.clone()].chunk_by(|one, next| one == next).count() as u64;
         let mut size = self.size.clone();
         size.add(rows, left.clone());
         // Most pieces fit whole, and need not be measured time by time.
         if (limit == 0 || times < limit) && size.is_below(self.most_bytes) {
             (self.size, self.times) = (size, times);
-            left = if newest_first { 0..0 } else { rows.len()..rows.len() };
+            left = if newest_first { all.start..all.start } else { all.end..all.end };
         }
         while stop.is_none() && !left.is_empty() {
             let times = &rows.times[left.clone()];
@@ -119,24 +123,24 @@ impl Collector {
                 stop = Some(Stop { edge: time + i64::from(!newest_first), is_cut: false });
             }
         }
-        self.pieces.push(rows.range(if newest_first {
-            left.end..rows.len()
+        self.pieces.push(rows.copy(if newest_first {
+            left.end..all.end
         } else {
-            0..left.start
+            all.start..left.start
         }));
         stop
     }
 
-    fn add_picked(&mut self, rows: &Rows, pick: &Pick) -> Option<Stop> {
+    fn add_picked(&mut self, (rows, all): Piece<'_>, pick: &Pick) -> Option<Stop> {
         let mut names = Vec::from_iter(&pick.fields);
         names.sort_unstable();
         names.dedup();
-        for (start, range) in pick.grid.split(&rows.times) {
+        for (start, range) in windows(&pick.grid, rows.times, all) {
             if !self.enter_window(start) {
                 return Some(Stop { edge: rows.times[range.start], is_cut: true });
             }
             let mut copies = BTreeMap::new();
-            for column in &rows.columns {
+            for column in rows.columns {
                 let named = names.binary_search(&&column.name).ok();
                 if names.is_empty() || named.is_some() {
                     self.pick((rows, &mut copies), (column, named), range.clone(), pick.selector);
@@ -160,7 +164,7 @@ impl Collector {
     /// Lets one field pick from some rows of the open window. `copies` has those that other fields have picked.
     fn pick(
         &mut self,
-        (rows, copies): (&Rows, &mut BTreeMap<usize, Arc<Rows>>),
+        (rows, copies): (RowsRef<'_>, &mut BTreeMap<usize, Arc<Rows>>),
         (column, named): (&Column, Option<usize>),
         range: Range<usize>,
         selector: Selector,
@@ -175,7 +179,7 @@ impl Collector {
         };
         let field = column.field;
         let mut picked = || {
-            let copy = copies.entry(row).or_insert_with(|| Arc::new(rows.range(row..row + 1)));
+            let copy = copies.entry(row).or_insert_with(|| Arc::new(rows.copy(row..row + 1)));
             Picked { field, named, value: value.to_value(), row: Arc::clone(copy) }
         };
         match self.picks.binary_search_by_key(&field, |picked| picked.field) {
@@ -185,13 +189,13 @@ impl Collector {
         }
     }
 
-    fn add_windows(&mut self, rows: &Rows, grid: &Grid) -> Option<Stop> {
-        for (start, range) in grid.split(&rows.times) {
+    fn add_windows(&mut self, (rows, all): Piece<'_>, grid: &Grid) -> Option<Stop> {
+        for (start, range) in windows(grid, rows.times, all) {
             if !self.enter_window(start) {
                 return Some(Stop { edge: rows.times[range.start], is_cut: true });
             }
-            for column in &rows.columns {
-                if let Some(partial) = Partial::of(&rows.times, column, range.clone()) {
+            for column in rows.columns {
+                if let Some(partial) = Partial::of(rows.times, column, range.clone()) {
                     self.add_summary(start, column.field, &column.name, partial);
                 }
             }
@@ -245,7 +249,7 @@ impl Collector {
             // Only the last field that has picked a row gets it.
             let rows = self.picks.drain(..).filter_map(|picked| Arc::into_inner(picked.row));
             let rows = Rows::merge(rows.collect());
-            self.size.add(&rows, 0..rows.len());
+            self.size.add(rows.borrowed(), 0..rows.len());
             self.pieces.push(rows);
         }
     }
@@ -265,6 +269,16 @@ impl Collector {
         });
         Content::Windows(fields.collect())
     }
+}
+
+/// Like [`Grid::split`], for the times at some positions.
+fn windows<'a>(
+    grid: &'a Grid,
+    times: &'a [i64],
+    all: Range<usize>,
+) -> impl Iterator<Item = (i64, Range<usize>)> + 'a {
+    let first = all.start;
+    grid.split(&times[all]).map(move |(start, rows)| (start, first + rows.start..first + rows.end))
 }
 
 /// The row that a selector picks among some rows of a column.
@@ -311,10 +325,10 @@ struct Size {
 }
 
 impl Size {
-    fn add(&mut self, rows: &Rows, range: Range<usize>) {
+    fn add(&mut self, rows: RowsRef<'_>, range: Range<usize>) {
         self.rows += range.len();
         self.bytes += ROW_BYTES * range.len();
-        for column in &rows.columns {
+        for column in rows.columns {
             let present = range.clone().filter(|row| column.present.get(*row));
             let bytes = match &column.values {
                 Values::String(slots) => present.map(|row| VALUE_BYTES + slots[row].len()).sum(),
@@ -359,7 +373,7 @@ mod tests {
             grid: Grid::WHOLE,
         });
         let mut collector = Collector::new(1 << 20);
-        collector.add(&output, &rows);
+        collector.add(&output, (rows.borrowed(), 0..1));
         assert_eq!(Arc::strong_count(&collector.picks[0].row), 50);
         collector.close_window();
         assert_eq!(collector.pieces, [rows]);

@@ -5,13 +5,13 @@
 
 use std::ops::Range;
 
-use crate::rows::{Column, Rows, Values};
+use crate::rows::{Column, RowsRef, Values};
 
 /// The digest of some rows that have each time once. The seed is the reader's, so no stored data collides for good.
-pub(super) fn digest(seed: u64, rows: &Rows, range: &Range<usize>) -> u64 {
+pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 {
     let of = |column: &Column| {
         let field = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));
-        let times = &rows.times;
+        let times = rows.times;
         let at = |row: usize| mix(field ^ times[row].cast_unsigned());
         match &column.values {
             Values::Float(slots) => sum(column, range, |row| at(row) ^ slots[row].to_bits()),

@@ -3,20 +3,20 @@
 //! Invariant: an answer, with its digest and its cut, depends only on the values of the series, and not on the pieces in
 //! which they were pushed. Owners store the same values in different blocks, and must still agree.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
     Content, Matcher, Output, Selection, SelectionError, Selector, SeriesAnswer,
-    collect::{Collector, Stop},
+    collect::{Collector, Piece, Stop},
     digest::digest,
 };
 use crate::{
     aggregate::Partial,
     id::{FieldId, Version},
     point::key::{escape_measurement, measurement_of},
-    rows::Rows,
+    rows::{Column, Rows, RowsRef},
 };
 
 /// The approximate size in bytes after which the answer for one series is cut.
@@ -214,13 +214,17 @@ fn widened(fields: &[Bytes], more: &[Bytes]) -> Vec<Bytes> {
     fields
 }
 
+/// Whether a sorted list of fields has this name. An empty list stands for all fields.
+fn is_named(fields: &[Bytes], name: &Bytes) -> bool {
+    fields.is_empty() || fields.binary_search(name).is_ok()
+}
+
 /// Keeps the named fields, and the rows that have one of them. Returns `None` if that changes nothing.
 fn projected(rows: &Rows, fields: &[Bytes]) -> Option<Rows> {
-    let is_named = |name: &Bytes| fields.is_empty() || fields.binary_search(name).is_ok();
-    if rows.columns.iter().all(|column| is_named(&column.name)) {
+    if rows.columns.iter().all(|column| is_named(fields, &column.name)) {
         return None;
     }
-    let named = rows.columns.iter().filter(|column| is_named(&column.name));
+    let named = rows.columns.iter().filter(|column| is_named(fields, &column.name));
     Some(rows.select(&named.map(|column| column.field).collect::<Vec<_>>()))
 }
 
@@ -270,21 +274,52 @@ impl SeriesEvaluator {
         if self.filters {
             kept = Cow::Owned(rows.filter(&matcher.rows(&self.key, &rows)));
         }
-        if !keeps_versions && let Some(fewer) = projected(&kept, answered) {
+        if !keeps_versions
+            && answered.len() < read.len()
+            && let Some(fewer) = projected(&kept, answered)
+        {
             kept = Cow::Owned(fewer);
         }
-        self.stop = self.collector.add(&selection.output, &kept);
-        if let Some(seed) = self.evaluator.seed {
-            let edge = self.stop.map(|stop| rows.times.partition_point(|time| *time < stop.edge));
-            let consumed = match edge {
-                None => 0..rows.len(),
-                Some(edge) if self.evaluator.reads_newest_first() => edge..rows.len(),
-                Some(edge) => 0..edge,
-            };
-            if !consumed.is_empty() {
-                let sum = self.digest.get_or_insert(0);
-                *sum = sum.wrapping_add(digest(seed, &rows, &consumed));
-            }
+        self.stop = self.collector.add(&selection.output, (kept.borrowed(), 0..kept.len()));
+        self.add_digest((rows.borrowed(), 0..rows.len()));
+    }
+
+    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and takes nothing, if
+    /// those rows have versions or gaps, or if they would have to be merged, filtered or narrowed first.
+    #[must_use]
+    pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
+        let Compiled { selection, answered, .. } = &*self.evaluator.compiled;
+        let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
+        let is_plain =
+            |column: &Column| column.present.is_all() && is_named(answered, &column.name);
+        let fits = !self.filters
+            && rows.versions.is_empty()
+            && !rows.columns.is_empty()
+            && rows.columns.iter().all(is_plain)
+            && times.is_sorted_by(|one, next| one < next)
+            && *first >= selection.from
+            && times[times.len() - 1] < selection.to;
+        if fits && self.stop.is_none() {
+            self.stop = self.collector.add(&selection.output, (rows, range.clone()));
+            self.add_digest((rows, range));
+        }
+        fits
+    }
+
+    /// Digests the rows of the last piece, as far as the answer has needed them.
+    fn add_digest(&mut self, (rows, all): Piece<'_>) {
+        let Some(seed) = self.evaluator.seed else { return };
+        let times = &rows.times[all.clone()];
+        let edge =
+            self.stop.map(|stop| all.start + times.partition_point(|time| *time < stop.edge));
+        let consumed = match edge {
+            None => all,
+            Some(edge) if self.evaluator.reads_newest_first() => edge..all.end,
+            Some(edge) => all.start..edge,
+        };
+        if !consumed.is_empty() {
+            let sum = self.digest.get_or_insert(0);
+            *sum = sum.wrapping_add(digest(seed, rows, &consumed));
         }
     }
 
@@ -300,7 +335,7 @@ impl SeriesEvaluator {
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: Partial) {
         let Compiled { selection, answered, .. } = &*self.evaluator.compiled;
         if let (Output::Windows(grid), None) = (&selection.output, self.stop)
-            && (answered.is_empty() || answered.binary_search(name).is_ok())
+            && is_named(answered, name)
         {
             let (start, _) = grid.bounds(partial.first.0);
             self.stop = self.collector.add_summary(start, field, name, partial);

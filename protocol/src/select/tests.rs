@@ -9,7 +9,7 @@ use crate::{
     aggregate::{Partial, value_cmp},
     id::{FieldId, Version},
     point::Value,
-    rows::{Column, Rows},
+    rows::{Column, Rows, RowsRef},
     schema::FieldType,
 };
 
@@ -279,6 +279,34 @@ proptest! {
         let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7)).cut_after(bytes);
         let one = answer(&evaluator, &table, steps.0, split);
         prop_assert_eq!(meaning(one), meaning(answer(&evaluator, &table, steps.1, false)));
+    }
+
+    #[test]
+    fn rows_in_the_middle_of_a_block_give_the_same_answer_in_place_as_copied(
+        selection in selection(), numbers in vec(-3_i64..4, 60), step in 1_usize..70, bytes in 1_usize..1500,
+    ) {
+        let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7)).cut_after(bytes);
+        let read = evaluator.fields_to_read();
+        let is_read = |field: &usize| read.is_empty() || read.contains(&FIELDS[*field].0.into());
+        let row = |number| (0..3).filter(is_read).map(|field| (field, value(field, number))).collect();
+        let table: Table = (-30..).zip(numbers.into_iter().map(row)).collect();
+        let block = rows(&table, -30..30, false);
+        let block = RowsRef { versions: &[], ..block.borrowed() };
+        let len = block.times.len();
+        let mut pieces = Vec::from_iter((0..len).step_by(step).map(|at| at..len.min(at + step)));
+        if evaluator.reads_newest_first() {
+            pieces.reverse();
+        }
+        let [copied, in_place] = [false, true].map(|tries_in_place| {
+            let mut series = evaluator.begin(KEY.into())?;
+            for piece in &pieces {
+                if !(tries_in_place && series.push_in_place(block, piece.clone())) {
+                    series.push(block.copy(piece.clone()));
+                }
+            }
+            series.finish()
+        });
+        prop_assert_eq!(in_place, copied);
     }
 
     #[test]

@@ -7,15 +7,23 @@
 //! Invariants: folding changes no answer. Batches that arrive after the request are not folded, so a full write load cannot
 //! keep a repair waiting. If a fold fails, or merges stay behind for [`PAUSES`] pauses, the repair reads the fresh batches.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{
+    ops::Range,
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, sleep};
 
-use super::{scanner::Start, scope::Scope};
-use crate::shard::{
-    Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
-    write::fresh::Entry,
+use super::{access::Access, scanner::Start, scope::Scope};
+use crate::{
+    executor::Executor,
+    shard::{
+        Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
+        write::fresh::Entry,
+    },
 };
 
 /// Fresh batches are worth a fold if they exceed `fold_bytes` divided by this. Folding less would make runs too small.
@@ -90,19 +98,50 @@ fn is_fresh(slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     !slot.fresh().within(times.start, times.end, last).is_empty()
 }
 
-/// Like [`fold_towards`], but only while those batches fill a whole fold, and the shard could take one now. Under a flood,
+/// Like [`fold_for_read`], but only while those batches fill a whole fold, and the shard could take one now. Under a flood,
 /// a read would otherwise decode the whole backlog again for each few of its series.
-pub(super) fn fold_overdue(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+pub(super) fn fold_overdue(access: &Access, times: &Range<i64>, last: Sequence) -> bool {
+    let Access { store, slot: Some(slot), .. } = access else { return false };
     let entries = slot.fresh().within(times.start, times.end, last);
     let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
     bytes as u64 >= store.config.fold_bytes
         && slot.mergeable() < store.config.max_runs
-        && !store.stalls.has(slot.id)
-        && fold_towards(store, slot, times, last)
+        && fold_for_read(access, times, last)
+}
+
+/// Like [`fold_towards`], unless the shard's folds fail or hang. The fold runs on another thread, so that the read can stop
+/// waiting for it. A shard has at most one such thread.
+pub(super) fn fold_for_read(access: &Access, times: &Range<i64>, last: Sequence) -> bool {
+    let Access { store, slot: Some(slot), turn, .. } = access else { return false };
+    let may_wait = || !turn.is_abandoned() && !store.stalls.has(slot.id);
+    let only_thread = loop {
+        match Arc::clone(&slot.read_fold).try_lock_owned() {
+            _ if !may_wait() => return false,
+            Ok(guard) => break guard,
+            Err(_) => thread::sleep(PAUSE),
+        }
+    };
+    if store.executor == Executor::Inline {
+        return fold_towards(store, slot, times, last);
+    }
+    let (store, slot, times) = (Arc::clone(store), Arc::clone(slot), times.clone());
+    let (done, outcome) = mpsc::channel();
+    // If the thread cannot start, the channel closes.
+    let _ = thread::Builder::new().name("fold".to_owned()).spawn(move || {
+        let has_folded = fold_towards(&store, &slot, &times, last);
+        drop((store, slot, only_thread));
+        done.send(has_folded)
+    });
+    loop {
+        match outcome.recv_timeout(PAUSE) {
+            Err(mpsc::RecvTimeoutError::Timeout) if may_wait() => {}
+            has_folded => return has_folded == Ok(true),
+        }
+    }
 }
 
 /// Folds the oldest batches, if one of some times up to the record `last` is still fresh. Returns whether it has folded.
-pub(super) fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     let _waiting = slot.wait();
     let has_folded = is_fresh(slot, times, last) && log_failure(slot.id, store.fold(slot));
     // Wake the scheduler, because the new run may need a merge.
@@ -117,7 +156,9 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::shard::{Config, Scan, ScanFilter, SeriesRows, tests::support::*};
+    use crate::shard::{
+        Config, Scan, ScanFilter, SeriesRows, fault::NoProbe, read::turn::Turn, tests::support::*,
+    };
 
     /// Returns a store, and a function that writes a row of each of 40 series, with a later time at each call.
     fn store(config: Config, dir: &Path) -> (ShardStore, impl FnMut()) {
@@ -187,6 +228,38 @@ mod tests {
             assert_eq!(read(&store, ScanFilter::default()), 800);
             assert_eq!(store.inner.slot(SHARD).unwrap().mergeable(), runs);
         }
+    }
+
+    #[test]
+    fn a_read_stops_waiting_for_a_fold_when_its_caller_goes_or_the_fold_hangs() {
+        let (dir, config) = (scratch(), Config { scan_fresh_bytes: 500, ..tiny() });
+        let store =
+            ShardStore::open_probed(config, dir.path(), Executor::Thread, Arc::new(NoProbe))
+                .unwrap();
+        let mut journal = Journal::default();
+        for time in 0..20 {
+            journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, time, 0, 1)]));
+        }
+        let slot = store.inner.slot(SHARD).unwrap();
+        let hanging = slot.lock_writes().unwrap();
+        let (mut access, (turn, caller)) = (store.access(SHARD).unwrap(), Turn::until_dropped());
+        access.turn = turn;
+        thread::scope(|threads| {
+            let last = slot.fresh().last();
+            let abandoned = threads.spawn(move || fold_for_read(&access, &(0..20), last));
+            while !slot.is_waited_for() {
+                thread::yield_now();
+            }
+            drop(caller);
+            assert!(!abandoned.join().unwrap());
+
+            let reading = threads.spawn(|| rows(store.scan(SHARD, ScanFilter::default()).unwrap()));
+            store.inner.stalls.set_hung(&[SHARD], "the disk is silent");
+            assert_eq!(reading.join().unwrap(), 20);
+        });
+        drop(hanging);
+        drop(slot.read_fold.blocking_lock());
+        assert_eq!(slot.mergeable(), 1, "the first fold has gone on, and no other has begun");
     }
 
     #[test]

@@ -5,6 +5,9 @@
 
 use std::ops::Range;
 
+/// How many of the latest pieces are tried one by one before a binary search.
+const RECENT: usize = 48;
+
 /// The rows of one series in one batch. There is at least one.
 #[derive(Clone, Debug)]
 pub(super) struct Piece {
@@ -20,13 +23,14 @@ pub(super) struct Pieces {
     list: Vec<Piece>,
     /// The largest distance between the first and the last time of a piece.
     longest: u64,
-    /// The last time of any piece.
+    /// The first and the last time of any piece.
+    first: i64,
     last: i64,
 }
 
 impl Default for Pieces {
     fn default() -> Self {
-        Self { list: Vec::new(), longest: 0, last: i64::MIN }
+        Self { list: Vec::new(), longest: 0, first: i64::MAX, last: i64::MIN }
     }
 }
 
@@ -42,7 +46,8 @@ impl Pieces {
             false => self.list.partition_point(|piece| piece.first <= first),
         };
         self.list.insert(at, Piece { first, source, rows });
-        (self.longest, self.last) = (self.longest.max(last.abs_diff(first)), self.last.max(last));
+        self.longest = self.longest.max(last.abs_diff(first));
+        (self.first, self.last) = (self.first.min(first), self.last.max(last));
     }
 
     /// The pieces that may have rows within some times.
@@ -50,16 +55,27 @@ impl Pieces {
         if self.last < times.start {
             return &[];
         }
-        let before = |time: i64| match time > self.last {
-            true => self.list.len(),
-            false => self.list.partition_point(|piece| piece.first < time),
-        };
-        let start = before(times.start.saturating_sub_unsigned(self.longest));
-        self.list.get(start..before(times.end)).unwrap_or_default()
+        let start = self.count_before(times.start.saturating_sub_unsigned(self.longest));
+        self.list.get(start..self.count_before(times.end)).unwrap_or_default()
+    }
+
+    /// The number of pieces that begin before a time. The list is seldom in the processor's cache, so a search comes last.
+    fn count_before(&self, time: i64) -> usize {
+        if time <= self.first || time > self.last {
+            return if time > self.last { self.list.len() } else { 0 };
+        }
+        // Most reads want the latest pieces, and need all that this passes over.
+        match self.list.iter().rev().take(RECENT).position(|piece| piece.first < time) {
+            Some(later) => self.list.len() - later,
+            None => self.list.partition_point(|piece| piece.first < time),
+        }
     }
 
     /// Two times, both within `times`, between which all rows of those times lie. Returns `None` if there is no such row.
     pub(super) fn bounds(&self, times: &Range<i64>) -> Option<(i64, i64)> {
+        if times.contains(&self.first) && times.contains(&self.last) {
+            return Some((self.first, self.last));
+        }
         let near = self.near(times);
         let first = near.first()?.first.max(times.start);
         let last = near.last()?.first.saturating_add_unsigned(self.longest).min(self.last);
@@ -84,4 +100,29 @@ pub(super) fn within(times: &[i64], rows: Range<u32>, wanted: &Range<i64>) -> Ra
     let before = |time: i64| of(times, &rows).partition_point(|row| *row < time) as u32;
     let (start, end) = (before(wanted.start), before(wanted.end));
     rows.start + start..rows.start + end.max(start)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn no_piece_with_wanted_rows_is_missed(
+            spans in vec((0_i64..200, 0_i64..5), 0..3 * RECENT), from in -9_i64..210, length in 1_i64..230,
+        ) {
+            let (mut pieces, times) = (Pieces::default(), from..from + length);
+            let batches = Vec::from_iter(spans.iter().map(|(first, more)| [*first, first + more]));
+            (0..).zip(&batches).for_each(|(source, batch)| pieces.add(source, batch, 0..2));
+            for (source, batch) in (0..).zip(&batches) {
+                for time in batch.iter().filter(|time| times.contains(time)) {
+                    prop_assert!(pieces.near(&times).iter().any(|piece| piece.source == source));
+                    prop_assert!(pieces.bounds(&times).is_some_and(|(first, last)| (first..=last).contains(time)));
+                }
+            }
+            prop_assert!(pieces.bounds(&times).is_none_or(|(first, last)| times.contains(&first) && times.contains(&last)));
+        }
+    }
 }

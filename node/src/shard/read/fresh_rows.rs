@@ -16,16 +16,17 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{Column, DecodedKeys, Outline, Values},
+    batch::{DecodedKeys, Outline},
     id::{Sequence, Version},
     rows::Rows,
 };
 
 use super::{
     access::Access,
-    fold_first::{fold_overdue, fold_towards, is_much},
-    fresh_index::{Found, FreshIndex, Round, Series, Shared, rows_of},
-    fresh_pieces::{Piece, Pieces, of, time_range, within},
+    fold_first::{fold_for_read, fold_overdue, is_much},
+    fresh_index::{Found, FreshIndex, Round, Series, rows_of},
+    fresh_join::{Source, join},
+    fresh_pieces::{Piece, Pieces, time_range, within},
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
@@ -36,13 +37,6 @@ use crate::shard::{
 
 /// The memory of a series that a read has taken from the index.
 const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();
-
-/// The times and the wanted columns of one measurement of one batch.
-struct Source {
-    version: Version,
-    times: Arc<Shared<Vec<i64>>>,
-    columns: Vec<Arc<Shared<Column>>>,
-}
 
 /// A series that may have fresh rows.
 pub(super) struct FreshSeries {
@@ -91,6 +85,11 @@ impl FreshRows {
     pub(super) fn rows(&self, series: &FreshSeries, times: &Range<i64>) -> Vec<Rows> {
         let piece = |piece: &Piece| {
             let source = self.sources.get(piece.source as usize)?.as_ref()?;
+            // Most pieces are wanted whole. Without a search in each, the processor can fetch the times of many at once.
+            let (first, last) = time_range(&source.times, &piece.rows)?;
+            if times.start <= first && last < times.end {
+                return Some(((first, last), source, piece.rows.clone()));
+            }
             let rows = within(&source.times, piece.rows.clone(), times);
             Some((time_range(&source.times, &rows)?, source, rows))
         };
@@ -171,7 +170,7 @@ impl Collector {
     ) -> Result<Option<FreshRows>, ShardError> {
         let Some(slot) = &access.slot else { return Ok(Some(FreshRows::default())) };
         let last = self.last;
-        let fold = || fold_overdue(&access.store, slot, &scope.times, last);
+        let fold = || fold_overdue(access, &scope.times, last);
         loop {
             if self.is_folding {
                 self.is_folding = fold();
@@ -197,8 +196,7 @@ impl Collector {
                 self.ceiling = Some(lower).filter(|_| !self.is_folding);
             } else {
                 drop(attempt);
-                let (store, turn) = (&access.store, &access.turn);
-                while !turn.is_abandoned() && fold_towards(store, slot, &scope.times, self.last) {}
+                while fold_for_read(access, &scope.times, last) {}
                 (self.most, self.ceiling) = (None, None);
             }
             if access.turn.is_over_now() {
@@ -383,49 +381,4 @@ impl Attempt {
 /// Whether a series comes before the next round.
 fn is_before(next: Option<&Round>, key: &Bytes) -> bool {
     next.is_none_or(|next| Some(key) <= next.after.as_ref())
-}
-
-impl Source {
-    /// A source that only one read holds.
-    fn new(version: Version, times: Vec<i64>, columns: impl Iterator<Item = Column>) -> Self {
-        let columns = columns.map(|column| Shared::column(column, None)).collect();
-        Self { version, times: Shared::times(times, None), columns }
-    }
-
-    fn bytes(&self) -> usize {
-        self.times.bytes + self.columns.iter().map(|column| column.bytes).sum::<usize>()
-    }
-}
-
-/// Concatenates rows of some sources. The result may have rows and columns without values.
-fn join<'a>(pieces: impl Iterator<Item = (&'a Source, &'a Range<u32>)> + Clone) -> Rows {
-    let pad = |column: &mut Column, rows| {
-        (column.present.len()..rows).for_each(|_| column.push_absent());
-    };
-    let len = pieces.clone().map(|(_, rows)| rows.len()).sum();
-    let (times, versions) = (Vec::with_capacity(len), Vec::with_capacity(len));
-    let mut out = Rows { times, versions, columns: Vec::new() };
-    for (source, rows) in pieces {
-        for (guess, from) in source.columns.iter().enumerate() {
-            let order = |column: &Column| (column.field, column.kind());
-            let found = match out.columns.get(guess).map(order) == Some(order(from)) {
-                true => Ok(guess),
-                false => out.columns.binary_search_by_key(&order(from), order),
-            };
-            let at = found.unwrap_or_else(|at| {
-                let values = Values::with_capacity(from.kind(), len);
-                out.columns.insert(
-                    at,
-                    Column { values, ..Column::new(from.field, from.name.clone(), from.kind()) },
-                );
-                at
-            });
-            pad(&mut out.columns[at], out.times.len());
-            out.columns[at].extend(from, rows.start as usize..rows.end as usize);
-        }
-        out.times.extend_from_slice(of(&source.times, rows));
-        out.versions.resize(out.times.len(), source.version);
-    }
-    out.columns.iter_mut().for_each(|column| pad(column, out.times.len()));
-    out
 }

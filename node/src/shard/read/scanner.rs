@@ -12,18 +12,19 @@ use bytes::Bytes;
 use quorate_protocol::{
     deletion::Cover,
     id::{Sequence, ShardId},
-    rows::Rows,
+    rows::{Rows, RowsRef},
 };
 
 use super::{
     access::{Access, Pending, Snapshot},
     block_cache::Damaged,
+    field_summary::FieldSummary,
     fresh_index::Round,
     fresh_rows::{Collector, FreshRows, FreshSeries},
     memory::ReadMemory,
     paged::{Paged, Ready, Stepped},
     scope::Scope,
-    stored::{Decoded, EXPANSION, FieldSummary, Part, Reader, Window},
+    stored::{Decoded, EXPANSION, Part, Reader, Window},
     walk::{Position, Visit, Walk},
 };
 use crate::shard::{
@@ -56,6 +57,11 @@ pub(super) trait Consumer {
 
     /// Takes the next piece of the series, and returns whether it wants more of them.
     fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
+
+    /// Like [`Self::take`], for rows that are still in the columns of their block. Returns `None` if they must be copied out.
+    fn take_in_place(&mut self, _rows: RowsRef<'_>, _range: Range<usize>) -> Option<bool> {
+        None
+    }
 
     /// Ends the series.
     fn end(&mut self, ready: &mut Ready<Self::Item>);
@@ -353,6 +359,15 @@ impl<C: Consumer> Merger<C> {
         }
         window.parts.into_iter().all(|part| match part {
             Part::Summary(fields) => self.consumer.take(Piece::Summary(fields), ready),
+            Part::Packed(group, range) => {
+                match self.consumer.take_in_place(group.borrowed(), range.clone()) {
+                    Some(wants_more) => {
+                        ready.spend(range.len() * (2 + group.columns.len()));
+                        wants_more
+                    }
+                    None => self.feed_rows(vec![group.rows_of(range)], cover, ready),
+                }
+            }
             Part::Rows(mut rows, has_fresh) => {
                 if let Some(fresh) = series.fresh.as_ref().filter(|_| has_fresh) {
                     rows.append(&mut self.fresh.rows(fresh, &window.times));

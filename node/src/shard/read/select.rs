@@ -3,23 +3,23 @@
 //! Invariants: the store decides only what need not be read, and the evaluator computes every answer. No row of a series
 //! is decoded after its answer is complete or cut. An answer that follows a report of damage must not be used.
 
-use std::{collections::VecDeque, iter::Peekable};
+use std::{collections::VecDeque, iter::Peekable, ops::Range};
 
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     aggregate::Partial,
-    rows::Rows,
+    rows::{Rows, RowsRef},
     select::{Evaluator, Output, Selection, Selector, SeriesEvaluator},
 };
 
 use super::{
     access::Access,
+    field_summary::FieldSummary,
     filter::ScanFilter,
     first_pages::{self, FirstPage},
     paged::{Page, Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
-    stored::FieldSummary,
     turn::Turn,
 };
 
@@ -186,6 +186,11 @@ impl Consumer for Encoding {
         }
         self.backlog.push_back(Deferred::Piece(piece));
         true
+    }
+
+    fn take_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> Option<bool> {
+        let series = self.evaluating.series.as_mut().filter(|_| self.backlog.is_empty())?;
+        series.push_in_place(rows, range).then(|| !series.is_done())
     }
 
     fn end(&mut self, ready: &mut Ready<Bytes>) {

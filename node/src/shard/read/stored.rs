@@ -10,25 +10,19 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range, sync::Arc};
 
-use bytes::Bytes;
 use heed::RoTxn;
-use quorate_protocol::{
-    aggregate::{Partial, Sum},
-    id::{FieldId, Version},
-    point::Value,
-    rows::Rows,
-    select::Grid,
-};
+use quorate_protocol::{id::Version, rows::Rows, select::Grid};
 
 use super::{
     block_cache::{Cache, Damaged, Packed, bytes_of},
+    field_summary::FieldSummary,
     memory::{Lease, ReadMemory, WINDOW_BYTES},
     scope::Scope,
     seek::{LocatedBlock, confirm_start, follows, seek},
 };
 use crate::shard::{
     format::{
-        block::{ColumnHead, LastTimes, RowGroup, Statistics, Sum as Total, View, WantedRows},
+        block::{ColumnHead, LastTimes, RowGroup, View, WantedRows},
         run::BlockKey,
         series::SeriesId,
         state::Run,
@@ -94,15 +88,10 @@ pub(super) struct Window {
 pub(super) enum Part {
     /// Rows that may have to be merged with each other, and whether the window's fresh rows belong to them.
     Rows(Vec<Rows>, bool),
+    /// Rows of a packed block that overlap no others, and have not been copied out of it.
+    Packed(Arc<RowGroup>, Range<usize>),
     /// The summary of each field of a block that lies within one window of an aggregation.
     Summary(Vec<FieldSummary>),
-}
-
-/// The aggregate of one field over the rows of one block.
-pub(super) struct FieldSummary {
-    pub(super) field: FieldId,
-    pub(super) name: Bytes,
-    pub(super) partial: Partial,
 }
 
 /// Some rows of a window.
@@ -454,9 +443,19 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         blocks
     }
 
-    /// Answers from the header of the run's block, if that can replace its rows. No other rows may overlap them.
+    /// Answers without copying rows: from a decoded packed block, or from a header that can replace the rows of its block.
+    /// No other rows may overlap them.
     fn known(&self, at: usize, within: &Range<i64>, grid: Option<&Grid>) -> Option<Part> {
-        let RunPosition::Solo(solo) = &self.runs[at].position else { return None };
+        let solo = match &self.runs[at].position {
+            RunPosition::Solo(solo) => solo,
+            RunPosition::Packed(group, range) => {
+                return Some(Part::Packed(
+                    Arc::clone(group),
+                    narrowed(group, range.clone(), within),
+                ));
+            }
+            _ => return None,
+        };
         let Some(grid) = grid else {
             let (time, last) = clip(solo.view.time_range(), within)?;
             let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
@@ -470,11 +469,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             return None;
         }
         let heads = solo.view.heads().iter().filter(|head| self.scope.has_field(&head.name));
-        let known = heads.map(|head| {
-            let partial = partial(head.statistics.as_ref()?);
-            Some(FieldSummary { field: head.field, name: head.name.clone(), partial })
-        });
-        Some(Part::Summary(known.collect::<Option<_>>()?))
+        Some(Part::Summary(heads.map(FieldSummary::of).collect::<Option<_>>()?))
     }
 
     /// Returns the rows of a run within the window. If the block turns out to be damaged, the reader remembers that.
@@ -564,25 +559,5 @@ impl RunPosition<'_> {
             }
             Self::Unknown | Self::Nothing | Self::Damaged(..) => None,
         }
-    }
-}
-
-/// Converts the statistics of a block into the result that aggregating its rows would give.
-fn partial(of: &Statistics) -> Partial {
-    let end = |value: &Value| match value {
-        Value::String(_) => Value::String(Bytes::new()),
-        value => value.clone(),
-    };
-    Partial {
-        count: of.count,
-        sum: match of.sum {
-            Total::None => Sum::None,
-            Total::Float { high, low } => Sum::float(high, low),
-            Total::Integer(sum) => Sum::Integer(sum),
-        },
-        min: end(&of.min),
-        max: end(&of.max),
-        first: of.first.clone(),
-        last: of.last.clone(),
     }
 }

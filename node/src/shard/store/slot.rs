@@ -49,6 +49,8 @@ pub(crate) struct Slot {
     /// The thread that will get `folding` next holds this lock, which makes the write lock fair. Otherwise consecutive
     /// folds would take it again before a waiting ingest or merge of low priority has woken up.
     next: Mutex<()>,
+    /// The thread that folds for a read holds this lock.
+    pub(crate) read_fold: Arc<tokio::sync::Mutex<()>>,
     /// The number of threads that wait for the write lock or for a fold.
     waiting: AtomicUsize,
     poison: Mutex<Option<Arc<str>>>,
@@ -133,6 +135,7 @@ impl Slot {
             waiting: AtomicUsize::new(0),
             folding: Mutex::default(),
             next: Mutex::default(),
+            read_fold: Arc::default(),
             poison: Mutex::default(),
             is_poisoned: AtomicBool::new(false),
             damaged: AtomicBool::new(false),

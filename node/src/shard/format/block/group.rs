@@ -5,7 +5,11 @@
 
 use std::ops::Range;
 
-use quorate_protocol::{batch::Column, id::Version, rows::Rows};
+use quorate_protocol::{
+    batch::Column,
+    id::Version,
+    rows::{Rows, RowsRef},
+};
 
 use crate::shard::format::series::SeriesId;
 
@@ -48,12 +52,11 @@ impl RowGroup {
     /// Copies a range of rows of one series. Columns without a value in that range are left out. If the group has no
     /// versions, every row gets version 0.
     pub(crate) fn rows_of(&self, range: Range<usize>) -> Rows {
-        let columns = self.columns.iter().map(|column| column.slice(range.clone()));
-        let unknown = || vec![Version(0); range.len()];
-        Rows {
-            times: self.times[range.clone()].to_vec(),
-            versions: self.versions.get(range.clone()).map_or_else(unknown, <[_]>::to_vec),
-            columns: columns.filter(|column| column.present.any()).collect(),
-        }
+        self.borrowed().copy(range)
+    }
+
+    /// The rows of all series.
+    pub(crate) fn borrowed(&self) -> RowsRef<'_> {
+        RowsRef { times: &self.times, versions: &self.versions, columns: &self.columns }
     }
 }

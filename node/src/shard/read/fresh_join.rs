@@ -1,0 +1,169 @@
+//! Copies the rows of one series together, out of the decoded columns of many fresh batches.
+//!
+//! Invariant: the rows keep the order of their pieces, and each has the version of its batch.
+
+use std::{ops::Range, sync::Arc};
+
+use quorate_protocol::{
+    batch::{Column, Presence, Values},
+    id::Version,
+    rows::Rows,
+};
+
+use super::{fresh_index::Shared, fresh_pieces::of};
+
+/// Pieces are short if they have at most this many rows on average, as those of scrapes do.
+const SHORT: usize = 4;
+
+/// The times and the wanted columns of one measurement of one batch.
+pub(super) struct Source {
+    pub(super) version: Version,
+    pub(super) times: Arc<Shared<Vec<i64>>>,
+    pub(super) columns: Vec<Arc<Shared<Column>>>,
+}
+
+impl Source {
+    /// A source that only one read holds.
+    pub(super) fn new(
+        version: Version,
+        times: Vec<i64>,
+        columns: impl Iterator<Item = Column>,
+    ) -> Self {
+        let columns = columns.map(|column| Shared::column(column, None)).collect();
+        Self { version, times: Shared::times(times, None), columns }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.times.bytes + self.columns.iter().map(|column| column.bytes).sum::<usize>()
+    }
+}
+
+/// A piece: some rows of one source.
+type SourceRows<'a> = (&'a Source, &'a Range<u32>);
+
+/// Concatenates rows of some sources. The result may have rows and columns without values.
+pub(super) fn join<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> Rows {
+    let (count, len) =
+        pieces.clone().fold((0, 0), |(count, len), (_, rows)| (count + 1, len + rows.len()));
+    let (mut times, mut versions) = (Vec::with_capacity(len), Vec::with_capacity(len));
+    for (source, rows) in pieces.clone() {
+        times.extend_from_slice(of(&source.times, rows));
+        versions.resize(times.len(), source.version);
+    }
+    let gathered = (len <= SHORT * count).then(|| gather(pieces.clone(), len)).flatten();
+    Rows { times, versions, columns: gathered.unwrap_or_else(|| append(pieces, len)) }
+}
+
+/// Builds the columns of `len` rows, piece by piece.
+fn append<'a>(pieces: impl Iterator<Item = SourceRows<'a>>, len: usize) -> Vec<Column> {
+    let pad = |column: &mut Column, rows| {
+        (column.present.len()..rows).for_each(|_| column.push_absent());
+    };
+    let (mut columns, mut start) = (Vec::new(), 0);
+    for (source, rows) in pieces {
+        for (guess, from) in source.columns.iter().enumerate() {
+            let order = |column: &Column| (column.field, column.kind());
+            let found = match columns.get(guess).map(order) == Some(order(from)) {
+                true => Ok(guess),
+                false => columns.binary_search_by_key(&order(from), order),
+            };
+            let at = found.unwrap_or_else(|at| {
+                let values = Values::with_capacity(from.kind(), len);
+                columns.insert(
+                    at,
+                    Column { values, ..Column::new(from.field, from.name.clone(), from.kind()) },
+                );
+                at
+            });
+            pad(&mut columns[at], start);
+            columns[at].extend(from, rows.start as usize..rows.end as usize);
+        }
+        start += rows.len();
+    }
+    columns.iter_mut().for_each(|column| pad(column, len));
+    columns
+}
+
+/// Like [`append`], column by column, if all pieces have the same fields without gaps. In short pieces every value lies in
+/// another part of memory, and only a short loop lets the processor fetch many of them at once.
+fn gather<'a>(pieces: impl Iterator<Item = SourceRows<'a>>, len: usize) -> Option<Vec<Column>> {
+    let mut rows = Vec::with_capacity(len);
+    for (source, range) in pieces {
+        rows.extend(range.clone().map(|row| (&source.columns[..], row as usize)));
+    }
+    let (first, _) = *rows.first()?;
+    if rows.iter().any(|(columns, _)| columns.len() != first.len()) {
+        return None;
+    }
+    let column = |(at, like): (usize, &Arc<Shared<Column>>)| {
+        macro_rules! values {
+            ($kind:path) => {{
+                let mut values = Vec::with_capacity(len);
+                for (columns, row) in &rows {
+                    let Column { field, present, values: $kind(slots), .. } = &**columns[at] else {
+                        return None;
+                    };
+                    let is_like = *field == like.field && present.is_all();
+                    values.push(slots.get(*row).filter(|_| is_like)?.to_owned());
+                }
+                $kind(values)
+            }};
+        }
+        let values = match like.values {
+            Values::Float(_) => values!(Values::Float),
+            Values::Integer(_) => values!(Values::Integer),
+            Values::Unsigned(_) => values!(Values::Unsigned),
+            Values::Boolean(_) => values!(Values::Boolean),
+            Values::String(_) => values!(Values::String),
+        };
+        Some(Column {
+            field: like.field,
+            name: like.name.clone(),
+            present: Presence::all(len),
+            values,
+        })
+    };
+    first.iter().enumerate().map(column).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{id::FieldId, point::Value};
+
+    use super::*;
+
+    /// A source of two rows, with the field and the values of each column.
+    fn source(columns: &[(u32, [Option<Value>; 2])]) -> Source {
+        let column = |(field, values): &(u32, [Option<Value>; 2])| {
+            let kind = values[0].as_ref().unwrap().field_type();
+            let mut column = Column::new(FieldId(*field), format!("f{field}").into(), kind);
+            for value in values {
+                match value {
+                    Some(value) if column.values.push(value.clone()) => column.present.push(true),
+                    _ => column.push_absent(),
+                }
+            }
+            column
+        };
+        Source::new(Version(1), vec![1, 2], columns.iter().map(column))
+    }
+
+    #[test]
+    fn columns_are_gathered_only_if_that_gives_the_same_as_appending() {
+        let [number, other, text] = [Value::Integer(1), Value::Integer(2), "a".into()].map(Some);
+        let (numbers, texts) = ([number.clone(), other], [text.clone(), text]);
+        let first = source(&[(1, numbers.clone()), (2, texts.clone())]);
+        let seconds = [
+            (true, source(&[(1, numbers.clone()), (2, texts.clone())])),
+            (false, source(&[(1, [number, None]), (2, texts.clone())])),
+            (false, source(&[(1, numbers.clone()), (3, texts.clone())])),
+            (false, source(&[(1, texts.clone()), (2, texts.clone())])),
+            (false, source(&[(1, numbers.clone())])),
+            (false, source(&[(1, numbers), (2, texts.clone()), (3, texts)])),
+        ];
+        for (is_alike, second) in &seconds {
+            let pieces = [(&first, &(1..2)), (second, &(0..2))].into_iter();
+            assert_eq!(gather(pieces.clone(), 3), is_alike.then(|| append(pieces, 3)));
+        }
+    }
+}
