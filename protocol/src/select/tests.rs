@@ -300,7 +300,13 @@ proptest! {
         let [copied, in_place] = [false, true].map(|tries_in_place| {
             let mut series = evaluator.begin(KEY.into())?;
             for piece in &pieces {
-                if !(tries_in_place && series.push_in_place(block, piece.clone())) {
+                let is_taken = tries_in_place && series.push_in_place(block, piece.clone());
+                let Selection { condition, from, to, .. } = evaluator.selection();
+                let is_whole = block.times[piece.clone()].iter().all(|time| (from..to).contains(&time));
+                if tries_in_place && is_whole && *condition == Condition::default() {
+                    assert!(is_taken, "rows that need no change were copied");
+                }
+                if !is_taken {
                     series.push(block.copy(piece.clone()));
                 }
             }
