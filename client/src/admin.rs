@@ -35,6 +35,7 @@ mod restore;
 mod shards;
 mod status;
 mod tokens;
+mod turn;
 mod usage;
 
 use std::{fmt, time::Duration};

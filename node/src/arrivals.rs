@@ -9,6 +9,7 @@ mod log;
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -230,6 +231,16 @@ impl Ledger {
             (*id, shard.log.since(cursor.unwrap_or(0), now))
         });
         (state.position, arrivals.filter(|(_, arrivals)| !arrivals.is_empty()).collect())
+    }
+
+    /// The latest position, and the times of what has arrived behind a position, each with its least age in ms.
+    pub(crate) fn times_after(&self, after: Option<u64>) -> (u64, Vec<(ShardId, Range<i64>, u32)>) {
+        let (state, now) = (locked(&self.state), Instant::now());
+        let times = state.shards.iter().flat_map(|(id, shard)| {
+            let times = shard.log.times_after(after.unwrap_or(u64::MAX), now);
+            times.map(|(times, age_ms)| (*id, times, age_ms))
+        });
+        (state.position, times.collect())
     }
 
     /// Takes out the arrivals of a co-owner whose batches this node has taken too.

@@ -19,6 +19,7 @@ pub(crate) mod schemas;
 mod status;
 mod survey;
 mod tokens;
+pub(crate) mod turn;
 mod watch;
 mod write;
 
@@ -36,14 +37,14 @@ use quorate_protocol::{
     message::{
         Aggregate, Arrivals, BeginUpload, CheckPassword, ClockRead, Compare, Contact, Delete,
         Deliver, DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate,
-        Hints, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List,
-        ListDefinitions, ListDeletions, ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList,
-        Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, OrderedWrite, Ping,
-        Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand,
-        RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting, ReadClock, ReadImage, ReadLoad,
-        ReadVersion, Recheck, Rechecked, Recover, RecoverStep, Repair, Request, Scan, Select,
-        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write,
-        WriteImage,
+        Hints, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn, List,
+        ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, LoadRead, MakeWish,
+        Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch,
+        OrderedWrite, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
+        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
+        ReadCheckpoint, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked, Recover,
+        RecoverStep, Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey,
+        Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -86,6 +87,7 @@ pub(crate) struct Core {
     pub(crate) transfers: image::Transfers,
     pub(crate) growth: health::growth::Growth,
     pub(crate) measuring: query::usage::Turns,
+    pub(crate) renewals: turn::Renewals,
     /// Held while a password is hashed, so that logins take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
@@ -376,6 +378,16 @@ async fn dispatch(
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
         ListDefinitions::OP => answer!(ListDefinitions, |body| work.definition_list(peer, body)),
+        KeepTurn::OP => {
+            answer!(
+                KeepTurn,
+                |body| async move { Ok((work.keep_turn(body, &payload)?, Bytes::new())) }
+            )
+        }
+        ReadCheckpoint::OP => answer!(ReadCheckpoint, |body| work.read_checkpoint(body)),
+        ListArrivedTimes::OP => {
+            answer!(ListArrivedTimes, |body| async move { work.arrived_times(body) })
+        }
         CheckPassword::OP => {
             answer!(CheckPassword, |body| work.check_password(peer, body, payload))
         }

@@ -4,12 +4,14 @@
 //! change is decided when it is applied, from the state at that index, so simultaneous requests cannot
 //! contradict each other.
 
+mod outcome;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use self::outcome::Outcome;
 use crate::{
-    code::Code,
-    definition::{Definition, Edit, Progress},
+    definition::{Cursor, Definition, Edit, Progress, QueryState},
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
@@ -456,6 +458,27 @@ pub enum Change {
         /// The records that have changed.
         progress: Vec<Progress>,
     },
+    /// Like [`Self::Run`], for a gateway that renews its turn with [`KeepTurn`](crate::message::KeepTurn). It also stores the
+    /// state of continuous queries.
+    Checkpoint {
+        /// A random number that the gateway draws for each turn.
+        runner: u128,
+        /// What people call the gateway.
+        name: String,
+        /// How long the turn lasts without a renewal, in ns. With 0, the gateway gives it up.
+        for_ns: u64,
+        /// The records that have changed.
+        progress: Vec<Progress>,
+        /// The states that have changed.
+        queries: Vec<QueryState>,
+        /// All cursors, or `None` to keep the stored ones.
+        cursors: Option<Vec<Cursor>>,
+    },
+    /// Gives the continuous queries of databases that are being restored their states from the backup.
+    RestoreQueryStates {
+        /// The new database, the name and the state of each query.
+        states: Vec<(DatabaseId, String, QueryState)>,
+    },
 }
 
 impl Change {
@@ -522,6 +545,7 @@ impl Change {
             | Self::Define { .. }
             | Self::RestoreDefinitions { .. }
             | Self::Run { .. } => 4,
+            Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
         }
     }
 
@@ -553,30 +577,4 @@ impl Change {
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         postcard::take_from_bytes(bytes).map(|(change, _)| change)
     }
-}
-
-/// What a change came to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Outcome {
-    /// The change was applied.
-    Done,
-    /// The node's id.
-    Node(NodeId),
-    /// The database's id.
-    Database(DatabaseId),
-    /// The change was refused, and nothing has changed.
-    Refused {
-        /// Why.
-        code: Code,
-        /// One line for people.
-        detail: String,
-    },
-    /// A part of it was refused and the rest is done: what the map lacks at this index was refused.
-    Partly {
-        /// Why the part was refused.
-        code: Code,
-        /// One line for people.
-        detail: String,
-    },
 }

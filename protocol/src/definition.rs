@@ -7,6 +7,7 @@
 //! Invariants: the cluster never stores a password, and a hash leaves the nodes only in a backup. The id of a query or a
 //! subscription is never given again, and ids ascend in the order of creation.
 
+mod checkpoint;
 mod edit;
 mod runs;
 
@@ -15,6 +16,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    checkpoint::{Checkpoint, Cursor, History, QueryState, Tally},
     edit::Edit,
     runs::{Progress, Runs, Turn},
 };

@@ -34,6 +34,7 @@ pub mod name;
 pub mod pattern;
 pub mod placement;
 pub mod point;
+pub mod ranges;
 pub mod restore;
 pub mod rows;
 pub mod schema;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    definition::{Definition, Runs},
+    definition::{Checkpoint, Definition, Runs},
     deletion::Deletions,
     grant::{ClientGrants, OTHERS},
     id::{ClusterId, DatabaseId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
@@ -80,13 +80,16 @@ pub struct ClusterMap {
     /// Users, continuous queries and subscriptions, ascending by key. Known to nodes alone: clients ask for them.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// Which gateway runs those, and how far it is. Known to nodes alone. It is the only part that changes without a new
-    /// index, so that no client is woken for it.
+    /// Which gateway runs those, and how far it is. Known to nodes alone. This and the checkpoint change without a new
+    /// index, so that no client is woken for them.
     #[serde(skip)]
     pub runs: Arc<Runs>,
     /// Whether databases and policies may have [all names](crate::name). Known to nodes alone.
     #[serde(skip)]
     pub allows_all_names: bool,
+    /// The state of the continuous queries. Known to nodes alone.
+    #[serde(skip)]
+    pub checkpoint: Arc<Checkpoint>,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".

@@ -35,6 +35,7 @@ mod select;
 mod status;
 mod survey;
 mod tokens;
+mod turn;
 mod usage;
 mod write;
 
@@ -82,6 +83,10 @@ pub use self::{
     status::{NodeStatus, QueueStatus, RaftRole, Status},
     survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
     tokens::{TokenList, Tokens},
+    turn::{
+        ArrivedTimes, ArrivedTimesList, CheckpointRead, KeepTurn, ListArrivedTimes, ReadCheckpoint,
+        TurnKept,
+    },
     usage::{Measure, Measured, Measures},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
@@ -208,6 +213,9 @@ ops! {
     0x0074 WriteImage => ImageWritten: Repair, Counted, Queried, Admins, None;
     0x0075 InstallImage => ImageInstalled: Repair, Unused, Queried, Admins, None;
     0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
+    0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;
+    0x0081 ReadCheckpoint => CheckpointRead: Control, Unused, Once, Admins, None;
+    0x0082 ListArrivedTimes => ArrivedTimesList: Control, Unused, Once, Admins, None;
 }
 
 /// Gives up on a request of the same lane; it has no answer of its own. Op `0x0003`.

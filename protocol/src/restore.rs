@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     change::PolicySpec,
-    definition::Definition,
+    definition::{Definition, QueryState},
     deletion::Deletion,
     grant::ClientGrants,
     id::{ClusterId, DatabaseId, Epoch, FieldId, MetaIndex, NodeId, PolicyId, ShardId},
@@ -51,6 +51,9 @@ pub struct Metadata {
     /// The users, continuous queries and subscriptions, ascending by key. They are encoded as the schemas are.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
+    /// The states of the continuous queries, ascending by id. They came with minor 5, and are encoded behind the definitions.
+    #[serde(skip)]
+    pub query_states: Vec<QueryState>,
 }
 
 impl Metadata {
@@ -76,7 +79,20 @@ impl Metadata {
                 .filter(|it| it.as_certificate().is_none())
                 .map(|it| map.runs.resumable(it))
                 .collect(),
+            query_states: Vec::new(),
         }
+    }
+
+    /// Adds the states of the continuous queries, for a backup that begins at `now_ns`. A restore of it loses the points
+    /// that arrive from then on, so each state has that time as the start of an open range.
+    #[must_use]
+    pub fn with_query_states(self, map: &ClusterMap, now_ns: u64) -> Self {
+        let states = self.definitions.iter().filter_map(|it| it.as_query()).map(|query| {
+            let mut state = map.checkpoint.of(query.id).cloned().unwrap_or_default();
+            state.history.rolled_back.add(i64::try_from(now_ns).unwrap_or(i64::MAX)..i64::MAX);
+            QueryState { id: query.id, backfill: Default::default(), ..state }
+        });
+        Self { query_states: states.collect(), ..self }
     }
 }
 

@@ -99,6 +99,9 @@ async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
     let kept = Metadata { databases: metadata.databases.clone(), ..Metadata::default() };
     metadata.schemas.retain(|schema| has(&kept, schema.database));
     metadata.definitions.retain(|it| it.database().is_none_or(|id| has(&kept, id)));
+    let queries =
+        Vec::from_iter(metadata.definitions.iter().filter_map(|it| Some(it.as_query()?.id)));
+    metadata.query_states.retain(|state| queries.binary_search(&state.id).is_ok());
     Ok(metadata)
 }
 

@@ -25,6 +25,8 @@ const MAGIC: &[u8; 8] = b"QBACKUP\n";
 const FORMAT: u32 = 1;
 /// The format of a manifest with schemas or definitions. Earlier versions must refuse it, because they would lose those.
 const EXTENDED: u32 = 2;
+/// The format of a manifest that also has the states of continuous queries.
+const WITH_STATES: u32 = 3;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
 
@@ -56,7 +58,10 @@ impl Manifest {
 
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
-        let Metadata { schemas, definitions, .. } = &self.metadata;
+        let Metadata { schemas, definitions, query_states, .. } = &self.metadata;
+        if !query_states.is_empty() {
+            return seal_as(WITH_STATES, &(self, &self.lost, schemas, definitions, query_states));
+        }
         if !schemas.is_empty() || !definitions.is_empty() {
             return seal_as(EXTENDED, &(self, &self.lost, schemas, definitions));
         }
@@ -65,7 +70,14 @@ impl Manifest {
 
     /// Reads the file of a complete or an incomplete snapshot.
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
-        if let (EXTENDED, record) = open(file, path)? {
+        let opened = open(file, path)?;
+        if let (WITH_STATES, record) = opened {
+            let (manifest, lost, schemas, definitions, query_states): (Self, _, _, _, _) =
+                decode(record, path)?;
+            let metadata = Metadata { schemas, definitions, query_states, ..manifest.metadata };
+            return Ok(Self { metadata, lost, ..manifest });
+        }
+        if let (EXTENDED, record) = opened {
             let (manifest, lost, schemas, definitions): (Self, _, _, _) = decode(record, path)?;
             let metadata = Metadata { schemas, definitions, ..manifest.metadata };
             return Ok(Self { metadata, lost, ..manifest });

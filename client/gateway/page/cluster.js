@@ -126,15 +126,15 @@ function showMoves({ moves: plan, advice }) {
  */
 function showQueries({ continuous_queries: continuous, running_queries: running }) {
   byId("continuous").hidden = !continuous.length;
-  const scheduled = continuous.map(({ database, name, lag_s: lag, error, backfill_percent: percent, runner }) => [
+  const scheduled = continuous.map(({ database, name, lag_s: lag, error, warnings, backfill_percent: percent, runner }) => [
     database,
     element("b", {}, name),
     error ? badge("error", "failing") : runner ? badge("good", "running") : badge("warning", "no gateway"),
     `${lag} s`,
     percent !== null && `${percent}%`,
-    error,
+    error ?? warnings[0],
   ]);
-  section("continuous-queries", ["Database", "Name", "State", ">Lag", ">Backfill", "Last error"], scheduled, "");
+  section("continuous-queries", ["Database", "Name", "State", ">Lag", ">Backfill", "Problem"], scheduled, "");
   byId("running").hidden = !running;
   const rows = (running ?? []).map(({ id, database, seconds, query }) => [
     String(id),

@@ -49,8 +49,8 @@ pub struct GatewayConfig {
     pub udp: Option<SocketAddr>,
     /// The database of the points that come over UDP. None by default. Until it exists, they are dropped and counted.
     pub udp_database: Option<String>,
-    /// How late a point may arrive and still be counted by continuous queries, in seconds. Default 86,400. After a gateway has
-    /// taken them over, it computes this much of the past again. With 0, no window is computed again, as in InfluxDB.
+    /// How late a point may arrive and still be counted by continuous queries, in seconds. Default 86,400. With 0, no
+    /// window is computed again, as in InfluxDB.
     pub late_points_s: u64,
     /// Whether the gateway creates subscriptions and forwards their writes. Default true. An admin can make a subscription
     /// send to any address that the gateway reaches.

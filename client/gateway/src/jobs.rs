@@ -1,21 +1,22 @@
 //! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time.
 //!
-//! Gateways compete for a *turn* in the metadata. The one that has it renews it every few seconds, and records its progress
-//! with the same command. `runner` keeps one task for each definition. `query` is the task of a continuous query, `late` tells
-//! it of late points, `compute` executes its runs, and `ranges` holds its backlog. `forward` is the task of a subscription,
-//! `queue` holds its writes, and `destination` sends them.
+//! Gateways compete for a *turn*, which `turn` takes and renews, and `clock` tells the cluster's time. `runner` keeps the
+//! tasks, and `records` knows which of their records the cluster lacks. `query` is the task of a continuous query, `backlog`
+//! holds the windows that it still has to compute, and `late` finds those that have got late points. `forward` has the
+//! subscriptions, `queue` holds their writes, and `destination` sends them.
 //!
-//! Invariants: a gateway starts no run after its turn may have ended, and counts that time from before it asked. A cluster
-//! without queries and subscriptions gets no command from here.
+//! Invariant: a cluster without queries and subscriptions gets no command from here.
 
-mod compute;
+mod backlog;
+mod clock;
 mod destination;
 mod forward;
 mod late;
 mod query;
 mod queue;
-mod ranges;
+mod records;
 mod runner;
+mod turn;
 
 use std::{
     net::SocketAddr,
@@ -24,20 +25,21 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use quorate_client::{Change, Client, Code, admin::Definitions};
+use quorate_client::{Client, admin::Definitions};
+use quorate_influxql::continuous::Place;
 use quorate_protocol::definition::Progress;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until},
+};
 
-use self::runner::Runner;
+use self::{clock::Clock, turn::Contender};
 use crate::shared::Shared;
 
-/// How long a turn lasts for the cluster, and for the gateway that has it. The difference allows for the clocks.
-const TURN: (Duration, Duration) = (Duration::from_secs(18), Duration::from_secs(14));
-/// The time between two renewals, which is also how long a request may take.
-const RENEWAL: Duration = Duration::from_secs(3);
-/// The time between two looks at another gateway's turn.
-const POLL: Duration = Duration::from_secs(2);
+/// The time between two renewals of the turn, and between two looks at another gateway's.
+const ROUND: Duration = Duration::from_secs(2);
+/// How long a request for the definitions, or a command, may take.
+const REQUEST: Duration = Duration::from_secs(3);
 /// The least time between two looks at the definitions.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The time between two looks while there is nothing to run. They are needed because the gateway's own rights may change.
@@ -47,9 +49,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The client's time, in ns since the Unix epoch.
-fn now(client: &Client) -> i64 {
-    client.env().clock.wall_ns().try_into().unwrap_or(i64::MAX)
+fn signed(ns: impl TryInto<i64>) -> i64 {
+    ns.try_into().unwrap_or(i64::MAX)
 }
 
 /// An error as a record of progress can hold it.
@@ -61,103 +62,55 @@ fn brief(error: &impl ToString) -> String {
     text
 }
 
-/// Competes for the turn until the gateway stops, and then gives it up, so that another gateway goes on at once.
+/// Competes for the turn until the gateway stops, and then gives it up, so that another gateway goes on at once. `stop`
+/// gives the time by which the queues of subscriptions must be delivered.
 pub(crate) fn run(
     shared: Arc<Shared>,
     addr: SocketAddr,
-    stop: CancellationToken,
+    stop: oneshot::Receiver<Instant>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let client = shared.store.client().clone();
+        let (client, clock) = (shared.store.client().clone(), Arc::new(Clock::default()));
         let name = format!("{addr} (process {})", std::process::id());
-        let mut contender =
-            Contender { id: client.env().next_u128(), name, client, shared, runner: None };
-        stop.run_until_cancelled(contender.compete()).await;
-        if let Some(progress) = contender.runner.take().map(|runner| runner.changed_progress()) {
-            let _ = timeout(RENEWAL / 3, contender.ask(Duration::ZERO, progress)).await;
-        }
+        let mut contender = Contender::new(shared, name, Arc::clone(&clock));
+        let deadline = tokio::select! {
+            biased;
+            deadline = stop => deadline.unwrap_or_else(|_| Instant::now()),
+            () = compete(&client, &clock, &mut contender) => return,
+        };
+        contender.hand_over(deadline).await;
     })
 }
 
-struct Contender {
-    shared: Arc<Shared>,
-    client: Client,
-    id: u128,
-    name: String,
-    /// Exists while this gateway has the turn.
-    runner: Option<Runner>,
-}
-
-impl Contender {
-    async fn compete(&mut self) {
-        let (mut known, mut map, mut renewal) =
-            (Definitions::default(), self.client.watch(), Instant::now());
-        // Asking before the first map would only repeat the client's own attempts to connect.
-        let _ = map.wait_for(|map| map.index.0 > 0).await;
-        loop {
-            let is_current =
-                self.client.admin().update_definitions(&mut known, RENEWAL).await.is_ok();
-            let has_jobs = known.is_admin
-                && (known.queries().next().is_some() || known.subscriptions().next().is_some());
-            let is_free =
-                known.runs.turn_at(known.now_ns).is_none_or(|turn| turn.runner == self.id);
-            if self.runner.as_ref().is_some_and(|runner| !has_jobs || !runner.has_turn()) {
-                self.runner = None;
-                tracing::info!("this gateway no longer runs continuous queries and subscriptions");
-            }
-            if has_jobs
-                && Instant::now() >= renewal
-                && (self.runner.is_some() || is_current && is_free)
-            {
-                renewal = Instant::now() + RENEWAL;
-                self.renew().await;
-            }
-            if let Some(runner) = &mut self.runner {
-                runner.follow(&known);
-            }
-            sleep(PAUSE).await;
-            let next = match (&self.runner, has_jobs || !is_current) {
-                (Some(_), _) => renewal,
-                (None, true) => Instant::now() + POLL,
-                (None, false) => Instant::now() + REFRESH,
-            };
-            tokio::select! {
-                () = sleep_until(next) => {}
-                Ok(_) = map.wait_for(|map| map.index > known.index), if is_current => {}
-            }
+async fn compete(client: &Client, clock: &Clock, contender: &mut Contender) {
+    let (mut known, mut map, mut round) = (Definitions::default(), client.watch(), Instant::now());
+    // Asking before the first map would only repeat the client's own attempts to connect.
+    let _ = map.wait_for(|map| map.index.0 > 0).await;
+    loop {
+        let asked = Instant::now();
+        let is_current = client.admin().update_definitions(&mut known, REQUEST).await.is_ok();
+        let has_jobs = known.is_admin
+            && (known.queries().next().is_some() || known.subscriptions().next().is_some());
+        let own_ns = signed(client.env().clock.wall_ns());
+        // Whatever was planned by a clock that was ahead is planned again in a new turn.
+        let went_back = is_current && has_jobs && clock.set(signed(known.now_ns), asked, own_ns);
+        if !has_jobs || went_back || clock.is_wrong() {
+            contender.hand_over(Instant::now() + ROUND).await;
+        } else if Instant::now() >= round {
+            round = Instant::now() + ROUND;
+            contender.take_or_renew(&known, is_current).await;
         }
-    }
-
-    /// Takes or keeps the turn.
-    async fn renew(&mut self) {
-        let progress = self.runner.as_ref().map(Runner::changed_progress).unwrap_or_default();
-        let end = Instant::now() + TURN.1;
-        match timeout(RENEWAL, self.ask(TURN.0, progress.clone())).await {
-            Ok(Ok(())) => {
-                let runner = self.runner.get_or_insert_with(|| {
-                    tracing::info!("this gateway runs the continuous queries and subscriptions");
-                    Runner::new(&self.shared)
-                });
-                runner.renewed(end, progress);
-            }
-            Ok(Err(error)) if error.code() == Code::AlreadyExists => self.runner = None,
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "the turn for continuous queries was not renewed")
-            }
-            Err(_) => tracing::debug!("the turn for continuous queries was not renewed in time"),
+        contender.follow(&known).await;
+        sleep(PAUSE).await;
+        let next = match (has_jobs || !is_current, round > Instant::now()) {
+            (true, true) => round,
+            (true, false) if contender.has_turn() => round,
+            (true, false) => Instant::now() + ROUND,
+            (false, _) => Instant::now() + REFRESH,
+        };
+        tokio::select! {
+            () = sleep_until(next) => {}
+            Ok(_) = map.wait_for(|map| map.index > known.index), if is_current => {}
         }
-    }
-
-    async fn ask(
-        &self,
-        length: Duration,
-        progress: Vec<Progress>,
-    ) -> Result<(), quorate_client::Error> {
-        let (runner, name, for_ns) = (self.id, self.name.clone(), length.as_nanos() as u64);
-        self.client
-            .admin()
-            .change_metadata(Change::Run { runner, name, for_ns, progress })
-            .await
-            .map(drop)
     }
 }

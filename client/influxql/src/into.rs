@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_client::Batch;
 use quorate_protocol::{
-    point::{PointError, Value},
+    point::{PointError, Value, check_value},
     schema::FieldType,
 };
 
@@ -109,6 +109,8 @@ fn add(
     for (index, time) in chunk.times.iter().flatten().enumerate() {
         let values =
             fields.iter().filter_map(|(field, column)| Some((*field, column.value(index)?)));
+        // A row is added whole or not at all, because the batch may still be written after a failure.
+        values.clone().try_for_each(|(_, value)| check_value(value.as_ref()))?;
         let mut values = values.peekable();
         if values.peek().is_some() {
             let row = target.row(series, *time)?;

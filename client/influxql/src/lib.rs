@@ -30,6 +30,8 @@
 
 mod administer;
 mod column;
+#[doc(hidden)]
+pub mod continuous;
 mod delete;
 mod engine;
 mod error;

@@ -39,6 +39,8 @@ const LOCAL: [&str; 15] = [
 ];
 /// Joined runs cover at most this time and this many windows, so that they take little more memory than one run does.
 const JOINED: (i64, i64) = (3_600_000_000_000, 1_000);
+/// A late point may wait this long for a scheduled run that covers its window.
+const SOON: i64 = 60_000_000_000;
 
 /// The schedule of one continuous query.
 #[derive(Clone, Debug)]
@@ -52,6 +54,10 @@ pub struct Schedule {
     reach: i64,
     /// Whether each window has the same result in any run, so that runs may be joined and divided.
     is_separable: bool,
+    /// Whether a result may rest on the points of other windows of its run.
+    reads_neighbours: bool,
+    /// Whether the windows have `now()` as their offset.
+    follows_now: bool,
     /// The statement, and the parts of its condition that are not about time.
     select: Select,
     conditions: Vec<Expr>,
@@ -87,13 +93,14 @@ impl Schedule {
             )));
         }
         let (windows, longest) = lookback(&select)?;
-        // Runs that are out of step with the windows can leave some out, as in InfluxDB. Joining runs would fill those.
-        let has_holes = every % window != 0 && window % every != 0;
+        let follows_now = follows_now(&select);
+        let has_subquery = select.from.iter().any(|input| matches!(input, Input::Subquery(_)));
+        let reads_neighbours = has_subquery || matches!(select.fill, Fill::Previous | Fill::Linear);
         let is_separable = windows == 0
-            && !has_holes
+            && !follows_now
             && matches!(select.fill, Fill::Null | Fill::None)
             && (select.rows, select.series) == (Page::default(), Page::default())
-            && select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
+            && !has_subquery;
         let (conditions, reach) = (plan::without_times(&select)?, windows.saturating_mul(longest));
         select.condition = None;
         Ok(Self {
@@ -104,6 +111,8 @@ impl Schedule {
             span,
             reach,
             is_separable,
+            reads_neighbours,
+            follows_now,
             select,
             conditions,
         })
@@ -140,11 +149,60 @@ impl Schedule {
         ]
     }
 
-    /// The times of the run that is due at this time.
+    /// The times of the run that is due at this time. They reach back at least to the window that was open at the run before,
+    /// which may lie more than `FOR` ago, as on a day of 25 hours.
     #[must_use]
     pub fn times(&self, due: i64) -> Range<i64> {
         let [start, end] = self.shifts().map(|shift| self.window(due.saturating_add(shift)).start);
-        start..end
+        start.min(self.window(self.last_due(due.saturating_sub(1))).start)..end
+    }
+
+    /// The end of the windows that miss a point which arrives at this time, and that no run covers within a minute.
+    #[must_use]
+    pub fn finished_at(&self, time: i64) -> i64 {
+        match self.next_due(time) {
+            next if next.saturating_sub(time) <= SOON => self.times(next).start,
+            _ => self.window(self.last_due(time)).start,
+        }
+    }
+
+    /// The value of `now()` in a run.
+    pub(crate) fn now_of(&self, run: &Run) -> i64 {
+        // The first run is due at the creation of its query, which must not move its windows.
+        if self.follows_now { self.last_due(run.due) } else { run.due }
+    }
+
+    pub(crate) const fn follows_now(&self) -> bool {
+        self.follows_now
+    }
+
+    /// Whether a run may cover a window that an earlier one has written.
+    pub(crate) const fn overlaps_earlier_runs(&self) -> bool {
+        self.every % self.window != 0 || self.span > self.every
+    }
+
+    /// The longest time from a point to the run that finishes its window.
+    pub(crate) fn longest_wait(&self) -> Duration {
+        Duration::from_nanos(self.every.max(self.window).unsigned_abs())
+    }
+
+    /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them.
+    pub(crate) fn read_by(&self, windows: Range<i64>, neighbours: bool) -> Range<i64> {
+        let around = if neighbours && self.reads_neighbours { self.around() } else { 0 };
+        let start = windows.start.saturating_sub(around).saturating_sub(self.reach);
+        start..windows.end.saturating_add(around)
+    }
+
+    /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
+    const fn around(&self) -> i64 {
+        (self.span - 1) / self.window * self.window
+    }
+
+    /// The whole windows of the first step through these times.
+    #[must_use]
+    pub fn step_from(&self, times: Range<i64>) -> Range<i64> {
+        let start = self.window(times.start).start;
+        start..self.window(start.saturating_add(self.step()).min(times.end).saturating_sub(1)).end
     }
 
     /// How long after a window's start its first result is written.
@@ -207,9 +265,7 @@ impl Schedule {
     /// The windows whose results can depend on the points at these times.
     #[must_use]
     pub fn affected(&self, times: Range<i64>) -> Range<i64> {
-        // A run covers its span, rounded up to whole windows.
-        let around =
-            if self.is_separable { 0 } else { (self.span - 1) / self.window * self.window };
+        let around = if self.is_separable { 0 } else { self.around() };
         let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(self.reach);
         self.window(times.start.saturating_sub(around)).start..self.window(last).end
     }
@@ -223,6 +279,13 @@ impl Schedule {
         let condition = Some(Expr::And(self.conditions.iter().cloned().chain(bounds).collect()));
         Statement::Select(Box::new(Select { condition, ..self.select.clone() }))
     }
+}
+
+/// Whether a statement or one of its subqueries has `now()` as the offset of its windows.
+fn follows_now(select: &Select) -> bool {
+    let is_now = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "now");
+    select.group_by.iter().any(|dimension| dimension.find(&is_now).is_some())
+        || select.from.iter().any(|input| matches!(input, Input::Subquery(it) if follows_now(it)))
 }
 
 /// How many earlier windows the calls of a statement and its subqueries may read, and the longest of those windows.
@@ -303,6 +366,14 @@ mod tests {
     }
 
     #[test]
+    fn a_daily_run_covers_all_hours_of_a_long_day() {
+        let schedule =
+            schedule("RESAMPLE EVERY 1d", "GROUP BY time(1h) tz('Europe/Berlin')").unwrap();
+        let due = schedule.next_due(1_730_026_800 * SECOND);
+        assert_eq!(schedule.times(due), due - 25 * HOUR..due);
+    }
+
+    #[test]
     fn a_query_that_could_not_run_is_refused() {
         let why = |resample, rest| schedule(resample, rest).unwrap_err().to_string();
         assert!(why("", "").contains("GROUP BY time"));
@@ -349,6 +420,9 @@ mod tests {
             let next = |run: &Run| Some(schedule.next_due(run.due)).filter(|due| *due <= until).map(|due| schedule.run(due, until));
             let made_up = std::iter::successors((first <= until).then(|| schedule.run(first, until)), next);
             prop_assert_eq!(traces(&schedule, made_up), traces(&schedule, on_time(first)));
+
+            let runs = Vec::from_iter(on_time(first));
+            prop_assert!(runs.windows(2).all(|two| two[1].times.start <= two[0].times.end), "a gap");
 
             let windows = schedule.affected(late * SECOND..late * SECOND + 1);
             let mut expected = traces(&schedule, on_time(schedule.last_due(0)));

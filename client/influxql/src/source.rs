@@ -61,6 +61,19 @@ pub trait Source: Send + Sync + 'static {
         level: Level,
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), Error>>;
+
+    /// Whether `INTO` reads this measurement. By default it reads all that the statement names.
+    fn copies(&self, _measurement: &[u8]) -> bool {
+        true
+    }
+
+    /// Hears that `INTO` cannot compute one measurement, and returns `Ok` to go on with the others.
+    ///
+    /// # Errors
+    /// By default the failure itself, which ends the statement.
+    fn skip_failed(&self, _measurement: &[u8], error: Error) -> Result<(), Error> {
+        Err(error)
+    }
 }
 
 /// Finds the database that a statement names.

@@ -33,8 +33,12 @@ impl Admin<'_> {
             postcard::take_from_bytes(&payload).map_err(malformed)?;
         // Nodes before minor 4 send nothing more.
         if !later.is_empty() {
-            (metadata.schemas, metadata.definitions) =
-                postcard::from_bytes(later).map_err(malformed)?;
+            let states;
+            ((metadata.schemas, metadata.definitions), states) =
+                postcard::take_from_bytes(later).map_err(malformed)?;
+            if !states.is_empty() {
+                metadata.query_states = postcard::from_bytes(states).map_err(malformed)?;
+            }
         }
         Ok((metadata, not_whole))
     }

@@ -14,7 +14,7 @@ use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     code::Code,
     consistency::Level,
-    definition::{Definition, User},
+    definition::{Definition, DefinitionKey, User},
     deletion::Deletion,
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
@@ -295,6 +295,19 @@ impl Admin<'_> {
             metadata.definitions.iter().filter_map(|it| renumber(Definition::clone(it)));
         for definitions in split(renumbered.collect()) {
             self.change_metadata(Change::RestoreDefinitions { definitions }).await?;
+        }
+        let states = metadata.query_states.iter().filter_map(|state| {
+            let query =
+                metadata.definitions.iter().find(|it| it.key() == DefinitionKey::Job(state.id))?;
+            let query = renumber(Definition::clone(query))?.as_query()?.clone();
+            Some((query.database, query.name, state.clone()))
+        });
+        for states in split(states.collect()) {
+            match self.change_metadata(Change::RestoreQueryStates { states }).await {
+                // A cluster with nodes of an earlier version stores no states, and its queries begin without one.
+                Err(error) if error.code() == Code::Unsupported => break,
+                restored => drop(restored?),
+            }
         }
         Ok(())
     }

@@ -1,13 +1,18 @@
 //! The state of the continuous queries, as `quorate cq ls` and the web page show it.
 
 use quorate_client::admin::{ClusterMap, Definitions};
+use quorate_influxql::continuous::{Query, Relations};
 use serde_json::{Value, json};
 
-/// One object for each query, oldest first: `database`, `name`, `query`, `lag_s`, `error`, `backfill_percent` and `runner`.
+/// One object for each query, oldest first: `database`, `name`, `query`, `lag_s`, `error`, `backfill_percent`, `runner`,
+/// `warnings`, `late_points`, and `why_no_late_points` if that is false.
 #[must_use]
 pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
     let runner = known.runs.turn_at(known.now_ns).map(|turn| &turn.name);
-    let described = known.queries().filter_map(|query| {
+    let parsed = Vec::from_iter(known.queries().map(|query| Query::parse(&query.text).ok()));
+    let mut relations = Relations::of(&Vec::from_iter(parsed.iter().flatten())).into_iter();
+    let described = known.queries().zip(&parsed).filter_map(|(query, parsed)| {
+        let unrepeatable = parsed.as_ref().and_then(|_| relations.next()?.unrepeatable);
         let backfill = query
             .backfill
             .zip(known.runs.backfilled(query))
@@ -23,6 +28,9 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             "error": known.runs.of(query.id).and_then(|progress| progress.error.as_ref()),
             "backfill_percent": percent.map(|it| it as u8),
             "runner": runner,
+            "warnings": Vec::from_iter(parsed.as_ref().and_then(|it| it.warning(map))),
+            "late_points": unrepeatable.is_none(),
+            "why_no_late_points": unrepeatable,
         }))
     });
     described.collect()

@@ -15,7 +15,9 @@ use std::io::{IsTerminal, Read, stdin};
 use clap::Args;
 use futures_util::StreamExt;
 use quorate_client::{Client, Env};
-use quorate_influxql::{Bound, Command, Context, Engine, Error, Limits, format::Epoch};
+use quorate_influxql::{
+    Bound, Command, Context, Engine, Error, Limits, admin::Admin, format::Epoch,
+};
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
 
@@ -234,6 +236,11 @@ impl Session {
             if let Some(error) = error {
                 printer.finish()?;
                 return Err(explain(error, had_rows));
+            }
+            if let Command::Admin(Admin::CreateQuery(query)) = statement
+                && let Some(warning) = query.warning(&self.client.map())
+            {
+                tell(&format!("warning: {warning}"));
             }
             if !had_rows && !statement.changes() && self.look.format == Format::Table {
                 tell("no rows");

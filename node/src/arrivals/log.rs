@@ -4,9 +4,9 @@
 //! include its rows. So a cursor may get too much, never too little. The log has a bounded number of recent entries, and a
 //! number of older ones that grows with the logarithm of its age.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 
-use quorate_protocol::{id::Version, message::Arrival};
+use quorate_protocol::{id::Version, message::Arrival, ranges::Ranges};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -15,6 +15,9 @@ use tokio::time::Instant;
 const INTERVAL_BITS: u32 = 31;
 /// The number of entries that keep their sums: nine minutes of steady writing.
 const RECENT: usize = 256;
+/// The number of separate ranges of times that a recent entry keeps, so that one late batch does not stand for all times
+/// between it and the others.
+const RANGES: usize = 4;
 
 /// The rows of a batch, or those that a repair has brought.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,11 +44,13 @@ impl Extent {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Recent {
     first: u64,
     last: u64,
     extent: Extent,
+    /// The times within the extent that have rows.
+    times: Ranges,
     /// 0 for rows that came without a batch.
     sum: u64,
     changed: Instant,
@@ -72,7 +77,7 @@ pub(super) struct History(Vec<Old>);
 impl History {
     /// Adds an entry. Whenever three entries have the same level, the older two are joined. So a cursor gets at most about
     /// twice as much as has arrived behind it.
-    fn push(&mut self, Recent { last, extent, .. }: Recent) {
+    fn push(&mut self, &Recent { last, extent, .. }: &Recent) {
         self.0.push(Old { last, extent, level: 0 });
         let mut newest = self.0.len() - 1;
         while newest >= 2 && self.0[newest - 2].level == self.0[newest].level {
@@ -101,19 +106,24 @@ impl Log {
     /// Notes a batch by the hash of its header, or other rows. `position` is higher than all earlier ones.
     pub(super) fn note(&mut self, position: u64, extent: Extent, hash: Option<u64>, now: Instant) {
         let sum = hash.unwrap_or(0);
-        let mut entry = Recent { first: position, last: position, extent, sum, changed: now };
+        let times = Ranges::default();
+        let mut entry =
+            Recent { first: position, last: position, extent, times, sum, changed: now };
         let same = |known: &Recent| sum != 0 && known.has_batches_like(extent.highest);
         if let Some(known) = self.recent.iter().rposition(same).and_then(|i| self.recent.remove(i))
         {
             entry.first = known.first;
             entry.extent = extent.join(known.extent);
             entry.sum = sum.wrapping_add(known.sum);
+            entry.times = known.times;
         }
+        entry.times.add(extent.from..extent.to);
+        entry.times.coarsen(RANGES);
         self.recent.push_back(entry);
         if self.recent.len() > RECENT
             && let Some(oldest) = self.recent.pop_front()
         {
-            self.history.push(oldest);
+            self.history.push(&oldest);
         }
     }
 
@@ -130,6 +140,21 @@ impl Log {
         recent.chain(old.map(|old| old.extent.at(old.last))).collect()
     }
 
+    /// Times that cover all rows behind a cursor, each with the least time since they arrived, in ms.
+    pub(super) fn times_after(
+        &self,
+        cursor: u64,
+        now: Instant,
+    ) -> impl Iterator<Item = (Range<i64>, u32)> {
+        let old = self.history.0.iter().rev().take_while(move |old| old.last > cursor);
+        let recent = self.recent.iter().rev().take_while(move |recent| recent.last > cursor);
+        let recent = recent.flat_map(move |recent| {
+            let age_ms = u32::try_from((now - recent.changed).as_millis()).unwrap_or(u32::MAX);
+            recent.times.as_slice().iter().map(move |times| (times.clone(), age_ms))
+        });
+        recent.chain(old.map(|old| (old.extent.from..old.extent.to, 0)))
+    }
+
     /// Whether this log has exactly the batches of a co-owner's entry.
     pub(super) fn has(&self, arrival: &Arrival) -> bool {
         let mut recent = self.recent.iter().rev();
@@ -139,7 +164,7 @@ impl Log {
     /// The whole log without its sums.
     pub(super) fn history(&self) -> History {
         let mut history = self.history.clone();
-        self.recent.iter().for_each(|recent| history.push(*recent));
+        self.recent.iter().for_each(|recent| history.push(recent));
         history
     }
 
@@ -218,6 +243,8 @@ mod tests {
                         && batch(interval, time).highest <= it.highest
                 };
                 prop_assert!(entries.iter().any(covers));
+                let mut times = log.times_after(cursor as u64, Instant::now());
+                prop_assert!(times.any(|(times, _)| times.contains(&time)));
             }
         }
     }

@@ -12,6 +12,7 @@ use openraft::{
 };
 use quorate_protocol::{
     change::Outcome,
+    definition::Checkpoint,
     deletion::Deletion,
     map::{ClusterMap, MapDelta, Wishes},
 };
@@ -91,7 +92,8 @@ impl View {
 
 /// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
 /// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
-/// the moves, the wishes, and the parts of minor 4. Empty parts at the end are left out, so that earlier versions can read the rest.
+/// the moves, the wishes, the parts of minor 4, and the checkpoint. Empty parts at the end are left out, so that earlier
+/// versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -103,10 +105,11 @@ pub(super) fn encode_snapshot(
     let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
     if !schemas.is_empty() || !definitions.is_empty() || runs.turn.is_some() || *allows_all_names {
         let later = (schemas, definitions, runs, allows_all_names);
-        return seal(
-            what,
-            &(map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later),
-        );
+        let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
+        if *map.checkpoint == Checkpoint::default() {
+            return seal(what, &all);
+        }
+        return seal(what, &(all, &map.checkpoint));
     }
     if !moves.is_empty() || **wishes != Wishes::default() {
         return seal(
@@ -143,6 +146,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     }
     (map.moves, map.wishes) = (next_part(rest)?, next_part(rest)?);
     (map.schemas, map.definitions, map.runs, map.allows_all_names) = next_part(rest)?;
+    map.checkpoint = next_part(rest)?;
     Ok((map, level, gaps))
 }
 

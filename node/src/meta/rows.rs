@@ -23,6 +23,7 @@
 //! 10 | key in postcard                          a definition
 //! 11                                            the turn and the progress
 //! 12                                            all names are allowed
+//! 13                                            the state of the continuous queries
 //! ```
 
 use heed::{RoTxn, RwTxn};
@@ -56,6 +57,7 @@ const POLICY_FIELD: u8 = 15;
 const DEFINITION: u8 = 16;
 const RUNS: u8 = 17;
 const ALL_NAMES: u8 = 18;
+const CHECKPOINT: u8 = 19;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -140,6 +142,7 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         MapChange::Definition(definition) => of_definition(&definition.key()),
         MapChange::Runs(_) => vec![RUNS],
         MapChange::AllNames => vec![ALL_NAMES],
+        MapChange::Checkpoint(_) => vec![CHECKPOINT],
         _ => return None,
     })
 }

@@ -21,6 +21,7 @@ mod restore;
 mod schemas;
 mod tokens;
 mod truncate;
+mod turn;
 mod users;
 mod whole;
 mod wishes;
@@ -40,10 +41,10 @@ use self::{replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
 /// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that the proposer can wait
-/// for it. Only [`Change::Run`] leaves the index as it is.
+/// for it. Only [`Change::Run`] and [`Change::Checkpoint`] leave the index as it is.
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
-    if matches!(command.change, Change::Run { .. }) {
+    if matches!(command.change, Change::Run { .. } | Change::Checkpoint { .. }) {
         return outcome;
     }
     if matches!(command.change, Change::DropDatabase { .. } | Change::DropPolicy { .. }) {
@@ -159,8 +160,13 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             definitions::restore(map, (index, *at_ns), definitions)
         }
         Change::Run { runner, name, for_ns, progress } => {
-            definitions::run(map, *at_ns, (*runner, name, *for_ns), progress)
+            turn::run(map, *at_ns, (*runner, name, *for_ns), progress)
         }
+        Change::Checkpoint { runner, name, for_ns, progress, queries, cursors } => {
+            let records = (&progress[..], &queries[..], cursors.as_deref());
+            turn::checkpoint(map, *at_ns, (*runner, name, *for_ns), records)
+        }
+        Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, states),
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

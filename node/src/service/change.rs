@@ -57,9 +57,11 @@ impl Core {
         }
         let left_out = self.check(&mut change)?;
         let deadline = deadline(request.deadline_ms);
-        if let Change::LeaveNode { node } = change
-            && let Err((code, detail)) = self.check_leave(asker, &request, node).await
-        {
+        let checked = match change {
+            Change::LeaveNode { node } => self.check_leave(asker, &request, node).await,
+            _ => self.check_earlier_runner(&change).map_err(|why| (Code::AlreadyExists, why)),
+        };
+        if let Err((code, detail)) = checked {
             // A client would repeat a failure on the next node, which would begin the copying again.
             let news = self.news(asker, request.after);
             let outcome = Outcome::Refused { code, detail };

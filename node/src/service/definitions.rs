@@ -41,7 +41,7 @@ impl Core {
     ) -> Result<(DefinitionList, Bytes), Failure> {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot follows the index, which progress does not change.
-        let map = self.cx.meta.map();
+        let map = self.map_with_renewals();
         let list = Vec::from_iter(
             map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)),
         );
@@ -86,7 +86,7 @@ impl Core {
         if self.cx.meta.role() != RaftRole::Leader {
             return Vec::new();
         }
-        job_notices(&self.cx.meta.map(), self.cx.clocks.now())
+        job_notices(&self.map_with_renewals(), self.cx.clocks.now())
     }
 }
 

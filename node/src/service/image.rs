@@ -193,17 +193,20 @@ impl Core {
         minor: u16,
     ) -> Answer<MetaExported> {
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
-        let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
+        snapshot.map_err(|code| self.cx.failure(code, ""))?;
+        // The snapshot follows the index, which the progress of continuous queries does not change.
+        let map = &self.map_with_renewals();
         // The backup of an earlier client would lack the ids of those fields, and could not be restored.
         if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
             return Err(self.cx.failure(Code::Invalid, super::schemas::OTHER_TYPES));
         }
-        let metadata = Metadata::of(map);
+        let metadata = Metadata::of(map).with_query_states(map, self.cx.clocks.now());
         let payload = postcard::to_allocvec(&(
             &metadata,
             &map.not_whole,
             &metadata.schemas,
             &metadata.definitions,
+            &metadata.query_states,
         ));
         let payload = payload.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((MetaExported {}, payload.into()))

@@ -153,6 +153,8 @@ pub const CHANGES: &[Rule] = &[
     change(45, "Define", ADMIN, Grant::None),
     change(46, "RestoreDefinitions", ADMIN, Grant::None),
     change(47, "Run", ADMIN, Grant::None),
+    change(48, "Checkpoint", ADMIN, Grant::None),
+    change(49, "RestoreQueryStates", ADMIN, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -273,6 +273,7 @@ fn assemble(
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
         growth: Default::default(),
+        renewals: Default::default(),
         hashing: Arc::default(),
         measuring: Default::default(),
         transfers,

@@ -28,12 +28,24 @@ pub struct Turn {
     pub until_ns: u64,
 }
 
+impl Turn {
+    /// The longest turn that one command gives, in ns, so that no gateway can keep the others out for long.
+    pub const MAX_NS: u64 = 60_000_000_000;
+
+    /// Whether a right clock can have stored the turn by this time.
+    #[must_use]
+    pub const fn is_credible(&self, now_ns: u64) -> bool {
+        self.until_ns <= now_ns.saturating_add(Self::MAX_NS)
+    }
+}
+
 /// How one continuous query or subscription is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The query or the subscription.
     pub id: u64,
-    /// When the first run that has not succeeded is due, in ns since the Unix epoch.
+    /// When the first run is due that has not ended, in ns since the Unix epoch. It passes a failed run only if the
+    /// [state](super::QueryState::failed) of the query has its windows.
     pub due: i64,
     /// The id of a backfill, and the time up to which it is done.
     pub backfilled: Option<(u64, i64)>,
@@ -55,6 +67,11 @@ impl Runs {
     #[must_use]
     pub fn of(&self, id: u64) -> Option<&Progress> {
         self.progress.get(self.progress.binary_search_by_key(&id, |it| it.id).ok()?)
+    }
+
+    /// Stores a record, in the place of the earlier one with its id.
+    pub fn put(&mut self, record: Progress) {
+        crate::map::put(&mut self.progress, record, |known| known.id);
     }
 
     /// The turn, if it has not ended at this time.

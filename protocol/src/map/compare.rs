@@ -64,6 +64,9 @@ impl MapDelta {
         changes.extend((old.runs != new.runs).then(|| MapChange::Runs(Arc::clone(&new.runs))));
         changes
             .extend((new.allows_all_names && !old.allows_all_names).then_some(MapChange::AllNames));
+        if old.checkpoint != new.checkpoint {
+            changes.push(MapChange::Checkpoint(Arc::clone(&new.checkpoint)));
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 

@@ -14,7 +14,7 @@ use super::{
     PolicySchema, Wishes,
     schemas::{add_fields, remove_fields},
 };
-use crate::definition::{Definition, DefinitionKey, Runs};
+use crate::definition::{Checkpoint, Definition, DefinitionKey, Runs};
 use crate::deletion::Deletion;
 use crate::grant::ClientGrants;
 use crate::id::{
@@ -177,6 +177,8 @@ pub enum MapChange {
     Runs(Arc<Runs>),
     /// All names are allowed from now on. Never sent to clients.
     AllNames,
+    /// The state of the continuous queries is different. Never sent to clients.
+    Checkpoint(Arc<Checkpoint>),
 }
 
 /// How a map, or news of it, travels.
@@ -291,6 +293,7 @@ impl MapChange {
             | Self::Definition(_)
             | Self::DefinitionGone(_)
             | Self::Runs(_)
+            | Self::Checkpoint(_)
             | Self::AllNames
             | Self::Wishes(_) => None,
         }
@@ -315,6 +318,7 @@ impl MapChange {
                 | Self::Definition(_)
                 | Self::DefinitionGone(_)
                 | Self::Runs(_)
+                | Self::Checkpoint(_)
                 | Self::AllNames
         )
     }
@@ -427,6 +431,7 @@ impl MapChange {
             Self::Definition(definition) => map.define(Definition::clone(definition)),
             Self::DefinitionGone(key) => map.definitions.retain(|known| known.key() != *key),
             Self::Runs(runs) => map.runs = Arc::clone(runs),
+            Self::Checkpoint(checkpoint) => map.checkpoint = Arc::clone(checkpoint),
             Self::AllNames => map.allows_all_names = true,
             Self::Deletion(deletion) => {
                 let inserted = map.insert_deletion(deletion.as_ref().clone());

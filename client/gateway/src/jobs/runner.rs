@@ -1,199 +1,181 @@
-//! Keeps one task for each continuous query and each subscription, while the gateway has the turn.
+//! Keeps the tasks of the continuous queries and subscriptions, while the gateway has the turn.
 //!
-//! Invariants: dropping the runner ends all of its tasks. A task starts from the progress that the cluster has, and a query
+//! Invariants: dropping the runner ends all of its tasks. A task starts from the records that the cluster has, and a query
 //! waits only for older queries, so no two wait for each other.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
-use quorate_client::{ClusterMap, admin::Definitions};
+use quorate_client::{Client, ClusterMap, admin::Definitions};
+use quorate_influxql::continuous::{Computer, Query, Relations};
 use quorate_protocol::{
-    definition::{ContinuousQuery, Progress, Subscription},
+    definition::{Checkpoint, ContinuousQuery, Progress, Runs},
+    id::MetaIndex,
     restore::Unfinished,
 };
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    backlog::Job,
     brief,
-    compute::Computer,
-    forward, late, lock,
-    query::{self, Place, Query},
-    queue::QueueMemory,
+    clock::Clock,
+    forward::Forwarding,
+    late::LatePoints,
+    query::{self, Slots},
+    records::Changes,
+    turn::Lease,
 };
 use crate::shared::Shared;
 
-/// A task, and the record that it keeps current.
-struct Job {
-    progress: Arc<Mutex<Progress>>,
-    /// The record as the cluster has it.
-    recorded: Progress,
-    query: Option<Arc<Query>>,
-    _task: Option<AbortOnDropHandle<()>>,
-}
-
 pub(super) struct Runner {
+    client: Client,
+    clock: Arc<Clock>,
     computer: Arc<Computer>,
-    horizon: Duration,
-    forwards: bool,
-    memory: QueueMemory,
-    jobs: BTreeMap<u64, Job>,
-    /// For each policy that queries read, those queries, and the task that follows its writes.
-    followers: BTreeMap<Place, (late::Readers, AbortOnDropHandle<()>)>,
+    slots: Arc<Slots>,
+    /// The records from which new tasks start.
+    pub(super) stored: (Runs, Checkpoint),
+    /// The end of the turn before this one. Runs that were due until then may have been executed.
+    previous_end: i64,
+    /// The edition of the definitions and the index of the map that the tasks follow.
+    followed: Option<(u64, MetaIndex)>,
+    jobs: BTreeMap<u64, (Arc<Job>, AbortOnDropHandle<()>)>,
+    /// The records of the queries that this gateway cannot read.
+    unreadable: BTreeMap<u64, Progress>,
+    late: LatePoints,
+    forwarding: Forwarding,
 }
 
 impl Runner {
-    pub(super) fn new(shared: &Shared) -> Self {
+    pub(super) fn new(
+        shared: &Shared,
+        (clock, lease): (Arc<Clock>, Arc<Lease>),
+        stored: (Runs, Checkpoint),
+        previous_end: i64,
+    ) -> Self {
+        let (client, time) = (shared.store.client().clone(), Arc::clone(&clock));
+        let while_lasting = move || lease.lasts().then(|| time.now());
+        let horizon = Duration::from_secs(shared.config.late_points_s);
         Self {
-            computer: Arc::new(Computer::new(shared.store.client().clone(), shared.engine.clone())),
-            horizon: Duration::from_secs(shared.config.late_points_s),
-            forwards: shared.config.subscriptions,
-            memory: QueueMemory::new(shared.memory_budget.clone()),
+            computer: Arc::new(Computer::new(client.clone(), shared.engine.clone(), while_lasting)),
+            slots: Arc::new(Slots::new(shared.engine.governor().limits())),
+            late: LatePoints::new(
+                client.clone(),
+                Arc::clone(&clock),
+                horizon,
+                stored.1.cursors.clone(),
+            ),
+            forwarding: Forwarding::new(shared),
+            client,
+            clock,
+            stored,
+            previous_end,
+            followed: None,
             jobs: BTreeMap::new(),
-            followers: BTreeMap::new(),
+            unreadable: BTreeMap::new(),
         }
     }
 
-    pub(super) fn has_turn(&self) -> bool {
-        self.computer.has_turn()
+    /// All records as they are now. This also brings the metrics up to date.
+    pub(super) fn snapshot(&self, stores_states: bool) -> Changes {
+        let mut all = self.of_queries(stores_states);
+        all.progress.extend(self.forwarding.progress());
+        all
     }
 
-    /// The records that the cluster does not have yet. This also brings the metrics up to date.
-    pub(super) fn changed_progress(&self) -> Vec<Progress> {
-        let now = super::now(&self.computer.client);
-        self.jobs
-            .values()
-            .filter_map(|job| job.query.as_ref())
-            .for_each(|query| query.publish(Some(now)));
-        let changed =
-            |job: &Job| Some(lock(&job.progress).clone()).filter(|it| *it != job.recorded);
-        self.jobs.values().filter_map(changed).collect()
+    /// Ends the queries, delivers the queues of subscriptions, and returns the last records.
+    pub(super) async fn finish(mut self, deadline: Instant, stores_states: bool) -> Changes {
+        let mut all = self.of_queries(stores_states);
+        self.jobs.clear();
+        all.progress.extend(self.forwarding.drain(deadline).await);
+        all
     }
 
-    /// Notes that the turn lasts until `end`, and that the cluster has these records.
-    pub(super) fn renewed(&mut self, end: Instant, recorded: Vec<Progress>) {
-        self.computer.extend_turn(end);
-        for progress in recorded {
-            if let Some(job) = self.jobs.get_mut(&progress.id) {
-                job.recorded = progress;
-            }
-        }
+    fn of_queries(&self, stores_states: bool) -> Changes {
+        // The cursors come first, so that the states have the windows of all arrivals before them.
+        let cursors = self.late.cursors().filter(|_| !self.jobs.is_empty());
+        let (map, now) = (self.client.map(), self.clock.now());
+        let records = self.jobs.values().map(|(job, _)| job.records(&map, now, stores_states));
+        let (mut progress, queries): (Vec<_>, _) = records.unzip();
+        progress.extend(self.unreadable.values().cloned());
+        Changes { progress, queries, cursors }
+    }
+
+    /// Whether [`Self::follow`] would start a query.
+    pub(super) fn has_new_queries(&self, known: &Definitions, map: &ClusterMap) -> bool {
+        let is_known = |id| self.jobs.contains_key(&id) || self.unreadable.contains_key(&id);
+        ready(known, map).any(|it| !is_known(it.id))
     }
 
     /// Starts and ends tasks, so that they are those of these definitions.
-    pub(super) fn follow(&mut self, known: &Definitions) {
-        let map = self.computer.client.map();
-        let is_ready =
-            |id| map.database(id).is_some_and(|database| Unfinished::of(database).is_none());
-        let before = Vec::from_iter(self.jobs.keys().copied());
-        let ids = BTreeSet::from_iter(
-            known.queries().map(|it| it.id).chain(known.subscriptions().map(|it| it.id)),
-        );
+    pub(super) fn follow(&mut self, known: &Definitions, map: &ClusterMap) {
+        self.forwarding.follow(known, map);
+        let before = self.followed.replace((known.edition, map.index));
+        if before == self.followed {
+            return;
+        }
+        let (ids, count) = (BTreeSet::from_iter(known.queries().map(|it| it.id)), self.jobs.len());
         self.jobs.retain(|id, _| ids.contains(id));
-        let recorded =
-            |id| known.runs.of(id).cloned().unwrap_or(Progress { id, ..Progress::default() });
-        for query in known.queries().filter(|it| is_ready(it.database)) {
-            if !self.jobs.contains_key(&query.id) {
-                self.jobs.insert(query.id, self.start_query(query, recorded(query.id)));
+        self.unreadable.retain(|id, _| ids.contains(id));
+        let (mut new, has_fewer) = (Vec::new(), self.jobs.len() < count);
+        for definition in ready(known, map) {
+            if let Some((job, _)) = self.jobs.get(&definition.id) {
+                job.ask_for_backfill(definition.backfill);
+                continue;
             }
-            if let Some(running) = self.jobs.get(&query.id).and_then(|job| job.query.as_ref()) {
-                running.ask_for_backfill(query.backfill);
-            }
+            let (id, (runs, checkpoint)) = (definition.id, &self.stored);
+            let query = match Query::parse(&definition.text) {
+                Ok(query) => query,
+                Err(error) => {
+                    let recorded = runs.of(id).cloned().unwrap_or_default();
+                    self.unreadable
+                        .insert(id, Progress { id, error: Some(brief(&error)), ..recorded });
+                    continue;
+                }
+            };
+            let stored = (runs.of(id), checkpoint.of(id));
+            let times = (self.previous_end, self.clock.now());
+            let has_cursors =
+                before.is_none() && stored.1.is_some_and(|it| !it.history.policies.is_empty());
+            new.push((Job::new(&self.computer, (query, definition), stored, times), has_cursors));
         }
-        for subscription in known.subscriptions().filter(|it| is_ready(it.database)) {
-            if !self.jobs.contains_key(&subscription.id) {
-                self.jobs.insert(
-                    subscription.id,
-                    self.start_subscription(&map, subscription, recorded(subscription.id)),
-                );
-            }
-        }
-        if !self.horizon.is_zero() && !self.jobs.keys().eq(&before) {
-            self.follow_sources();
+        if has_fewer || !new.is_empty() {
+            self.start(new);
         }
     }
 
-    fn queries(&self) -> impl Iterator<Item = &Arc<Query>> {
-        self.jobs.values().filter_map(|job| job.query.as_ref())
-    }
-
-    fn start_query(&self, definition: &ContinuousQuery, recorded: Progress) -> Job {
-        let progress = Arc::new(Mutex::new(Progress {
-            due: recorded.due.max(definition.due),
-            ..recorded.clone()
-        }));
-        let (query, done) = match Query::new(definition, Arc::clone(&progress)) {
-            Ok(both) => both,
-            Err(error) => {
-                lock(&progress).error = Some(brief(&error));
-                return Job { progress, recorded, query: None, _task: None };
-            }
-        };
-        let upstream = self.queries().filter(|older| older.id < query.id && older.feeds(&query));
-        let upstream = upstream.map(|older| older.done.clone()).collect();
-        let task = tokio::spawn(query::run(
-            Arc::clone(&query),
-            Arc::clone(&self.computer),
-            upstream,
-            done,
-        ));
-        Job { progress, recorded, query: Some(query), _task: Some(AbortOnDropHandle::new(task)) }
-    }
-
-    fn start_subscription(
-        &self,
-        map: &ClusterMap,
-        subscription: &Subscription,
-        recorded: Progress,
-    ) -> Job {
-        let error = (!self.forwards).then(|| {
-            "the setting `subscriptions` of the gateway that has the turn is off".to_owned()
-        });
-        let progress = Arc::new(Mutex::new(Progress { error, ..recorded.clone() }));
-        let database = map.database(subscription.database).filter(|_| self.forwards);
-        let place = database
-            .and_then(|it| Some((it.name.clone(), it.policy(subscription.policy)?.name.clone())));
-        let task = place.map(|place| {
-            let client = self.computer.client.clone();
-            AbortOnDropHandle::new(tokio::spawn(forward::run(
-                (client, &self.memory),
-                place,
-                subscription,
-                Arc::clone(&progress),
-            )))
-        });
-        Job { progress, recorded, query: None, _task: task }
-    }
-
-    /// Follows the writes of every policy that a query reads.
-    fn follow_sources(&mut self) {
-        let queries = Vec::from_iter(self.queries().cloned());
-        let mut wanted = BTreeMap::<Place, Vec<late::Reader>>::new();
-        for query in &queries {
-            let loops = Arc::new(late::loops(query, &queries));
-            for place in BTreeSet::from_iter(query.sources.iter().map(|(place, _)| place)) {
-                wanted
-                    .entry(place.clone())
-                    .or_default()
-                    .push(late::Reader::new(Arc::clone(query), Arc::clone(&loops)));
-            }
+    /// Starts the tasks of new queries, and tells all queries how they stand to each other.
+    fn start(&mut self, new: Vec<((Arc<Job>, query::Done), bool)>) {
+        let mut all = Vec::from_iter(self.jobs.values().map(|(job, _)| Arc::clone(job)));
+        let running = all.len();
+        all.extend(new.iter().map(|((job, _), _)| Arc::clone(job)));
+        let relations = Relations::of(&Vec::from_iter(all.iter().map(|job| &job.executor.query)));
+        for (job, relations) in all.iter().zip(&relations) {
+            job.executor.relate(relations.clone());
         }
-        self.followers.retain(|place, _| wanted.contains_key(place));
-        for (place, readers) in wanted {
-            let (known, _) = self.followers.entry(place.clone()).or_insert_with(|| {
-                let readers = late::Readers::default();
-                let task = tokio::spawn(late::follow(
-                    Arc::clone(&self.computer),
-                    place,
-                    Arc::clone(&readers),
-                    (self.horizon, self.memory.buffer_bytes()),
-                ));
-                (readers, AbortOnDropHandle::new(task))
-            });
-            *lock(known) = readers;
+        for (((job, done), has_cursors), relations) in new.into_iter().zip(&relations[running..]) {
+            if !has_cursors {
+                self.late.mark_horizon(&job);
+            }
+            let older = relations.upstream.iter().map(|at| &all[*at]).filter(|it| it.id < job.id);
+            let upstream = older.map(|it| it.done.clone()).collect();
+            let shared = (self.client.clone(), Arc::clone(&self.clock), Arc::clone(&self.slots));
+            let task = tokio::spawn(query::run(Arc::clone(&job), shared, upstream, done));
+            self.jobs.insert(job.id, (job, AbortOnDropHandle::new(task)));
         }
+        self.late.follow(all);
     }
+}
+
+/// The queries whose databases are not being restored.
+fn ready<'k>(
+    known: &'k Definitions,
+    map: &ClusterMap,
+) -> impl Iterator<Item = &'k ContinuousQuery> {
+    known
+        .queries()
+        .filter(|query| map.database(query.database).is_some_and(|it| Unfinished::of(it).is_none()))
 }

@@ -12,6 +12,7 @@ use crate::{
     Bound, Command, Schedule,
     admin::{Admin, ContinuousQuery},
     ast::{Input, Measurement, Select, Statement},
+    continuous,
     engine::{Context, Engine},
     error::Error,
     manage::fresh_map,
@@ -65,6 +66,12 @@ impl ContinuousQuery {
             }
         }
         Ok(())
+    }
+
+    /// Warns if the query will give partial results, because its source keeps points too briefly.
+    #[must_use]
+    pub fn warning(&self, map: &ClusterMap) -> Option<String> {
+        continuous::Query::of(&self.resolved(map).ok()?, 0).ok()?.warning(map)
     }
 
     /// The query with the names of all databases and policies, which must exist.

@@ -14,7 +14,7 @@ use crate::{
     Context,
     ast::{Expr, Select, Target},
     column::Column,
-    error::Error,
+    error::{Error, Limit},
     into::{BATCH_BYTES, Origin, Writer},
     plan::{Kinds, Plan, TagKeys},
     result::{Chunk, Series},
@@ -61,8 +61,7 @@ pub(super) async fn write(
     let batch_bytes = BATCH_BYTES.min(run.budget.most_bytes() / 64);
     let mut writer = Writer::new(target.measurement.clone(), batch_bytes);
     let mut held = run.budget.hold();
-    for (kinds, measurements) in parts {
-        let mut answer = Answer::new(run, plan_for(&kinds), measurements, select);
+    let mut copy = async |mut answer: Answer| {
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
             if let Some(existing) = map.schema(database, policy.id).measurement(&origin.measurement)
@@ -81,9 +80,30 @@ pub(super) async fn write(
                     writer.push(&origin, &chunk)?
                 };
                 if let Some(batch) = full {
-                    run.source.write(&database.name, &policy.name, context.level, &batch).await?;
+                    let written =
+                        run.source.write(&database.name, &policy.name, context.level, &batch);
+                    if let Err(error) = written.await {
+                        return Ok(Err(error));
+                    }
                 }
                 run.budget.pause().await;
+            }
+        }
+        Ok(Ok(()))
+    };
+    for (kinds, measurements) in parts {
+        let plan = plan_for(&kinds);
+        for name in measurements.into_iter().filter(|name| run.source.copies(name)) {
+            match copy(Answer::new(run, Arc::clone(&plan), [name.clone()].into(), select)).await {
+                // A failed write may have had the rows of other measurements too.
+                Ok(written) => written?,
+                Err(
+                    error @ (Error::Statement(_)
+                    | Error::Limit { limit: Limit::Series | Limit::Memory, .. }),
+                ) => {
+                    run.source.skip_failed(&name, error)?;
+                }
+                Err(error) => return Err(error),
             }
         }
     }

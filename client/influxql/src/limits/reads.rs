@@ -99,4 +99,12 @@ impl Source for Counted {
             self.source.write(database, policy, level, batch).await
         })
     }
+
+    fn copies(&self, measurement: &[u8]) -> bool {
+        self.source.copies(measurement)
+    }
+
+    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
+        self.source.skip_failed(measurement, error)
+    }
 }

@@ -1,8 +1,8 @@
-//! Stores continuous queries and subscriptions, the turn of the gateway that runs them, and the records of certificates.
-//! [`super::users`] has the users.
+//! Stores continuous queries and subscriptions, and the records of certificates. [`super::users`] has the users, and
+//! [`super::turn`] the progress.
 //!
 //! Invariants: a definition ends with its database, and a subscription with its policy too. A continuous query outlives
-//! the policies that it names, as in InfluxDB. Every record of progress belongs to a definition.
+//! the policies that it names, as in InfluxDB.
 
 use std::sync::Arc;
 
@@ -10,8 +10,7 @@ use quorate_protocol::{
     change::Outcome,
     code::Code,
     definition::{
-        Backfill, Certificate, ContinuousQuery, Definition, DefinitionKey, Edit, Progress,
-        Subscription, Turn, User,
+        Backfill, Certificate, ContinuousQuery, Definition, DefinitionKey, Edit, Subscription, User,
     },
     grant::granted,
     id::{DatabaseId, PolicyId},
@@ -20,7 +19,7 @@ use quorate_protocol::{
     restore::{is_new, is_restoring},
 };
 
-use super::{Refusal, policies, refuse, users};
+use super::{Refusal, policies, refuse, turn, users};
 
 /// The continuous queries and subscriptions that a cluster may have together.
 const MAX_JOBS: usize = 2_000;
@@ -28,8 +27,6 @@ const MAX_JOBS: usize = 2_000;
 const MAX_BYTES: (usize, usize) = (4 << 20, 64 << 10);
 const MAX_DESTINATIONS: usize = 16;
 const MAX_CERTIFICATES: usize = 10_000;
-/// The longest turn, in ns, so that no gateway can keep the others out for long.
-const MAX_TURN_NS: u64 = 60_000_000_000;
 
 pub(super) fn edit(
     map: &mut ClusterMap,
@@ -150,7 +147,7 @@ fn policy_id(
     Ok((id, policy.ok_or_else(policies::no_policy)?.id))
 }
 
-fn query_named<'m>(
+pub(super) fn query_named<'m>(
     map: &'m ClusterMap,
     database: DatabaseId,
     name: &str,
@@ -220,12 +217,7 @@ fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> R
 /// Keeps some definitions, and their progress.
 fn retain(map: &mut ClusterMap, stays: impl Fn(&Definition) -> bool) {
     map.definitions.retain(|it| stays(it));
-    let mut runs = Arc::clone(&map.runs);
-    let is_defined = |it: &Progress| map.definition(&DefinitionKey::Job(it.id)).is_some();
-    if !runs.progress.iter().all(is_defined) {
-        Arc::make_mut(&mut runs).progress.retain(is_defined);
-        map.runs = runs;
-    }
+    turn::forget_gone(map);
 }
 
 /// Whether the database or the policy of a definition exists.
@@ -288,33 +280,4 @@ fn restore_user(map: &mut ClusterMap, wanted: &User) -> Result<(), Refusal> {
         user.rights.set(grant.database, grant.access);
     }
     users::store(map, user)
-}
-
-pub(super) fn run(
-    map: &mut ClusterMap,
-    at_ns: u64,
-    (runner, name, for_ns): (u128, &str, u64),
-    progress: &[Progress],
-) -> Result<Outcome, Refusal> {
-    if let Some(other) = map.runs.turn_at(at_ns).filter(|turn| turn.runner != runner) {
-        return Err(refuse(Code::AlreadyExists, format!("gateway {} has the turn", other.name)));
-    }
-    let is_long =
-        |it: &Progress| it.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR);
-    if !name::is_label(name) || for_ns > MAX_TURN_NS || progress.iter().any(is_long) {
-        return Err(refuse(Code::Invalid, "the name, the turn or an error is too long"));
-    }
-    let mut runs = Arc::clone(&map.runs);
-    let changed = Arc::make_mut(&mut runs);
-    changed.turn =
-        Some(Turn { runner, name: name.to_owned(), until_ns: at_ns.saturating_add(for_ns) });
-    for record in progress.iter().filter(|it| map.definition(&DefinitionKey::Job(it.id)).is_some())
-    {
-        match changed.progress.binary_search_by_key(&record.id, |it| it.id) {
-            Ok(at) => changed.progress[at] = record.clone(),
-            Err(at) => changed.progress.insert(at, record.clone()),
-        }
-    }
-    map.runs = runs;
-    Ok(Outcome::Done)
 }

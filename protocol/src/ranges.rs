@@ -4,13 +4,17 @@
 
 use std::ops::Range;
 
-const MOST: usize = 256;
+use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ranges(Vec<Range<i64>>);
+const MOST: usize = 64;
+
+/// A set of times. It may hold more times than were added, but never fewer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ranges(Vec<Range<i64>>);
 
 impl Ranges {
-    pub(super) fn add(&mut self, mut new: Range<i64>) {
+    /// Adds times.
+    pub fn add(&mut self, mut new: Range<i64>) {
         if new.is_empty() {
             return;
         }
@@ -20,7 +24,12 @@ impl Ranges {
             new = new.start.min(known.start)..new.end.max(known.end);
         }
         self.0.insert(first, new);
-        if self.0.len() > MOST
+        self.coarsen(MOST);
+    }
+
+    /// Closes the narrowest gaps, until at most so many ranges are left.
+    pub fn coarsen(&mut self, most: usize) {
+        while self.0.len() > most
             && let Some(at) =
                 (1..self.0.len()).min_by_key(|at| self.0[*at].start.abs_diff(self.0[at - 1].end))
         {
@@ -28,7 +37,8 @@ impl Ranges {
         }
     }
 
-    pub(super) fn remove(&mut self, gone: &Range<i64>) {
+    /// Removes times.
+    pub fn remove(&mut self, gone: &Range<i64>) {
         if gone.is_empty() {
             return;
         }
@@ -37,12 +47,34 @@ impl Ranges {
         self.0 = self.0.iter().flat_map(sides).filter(|it| !it.is_empty()).collect();
     }
 
-    pub(super) fn as_slice(&self) -> &[Range<i64>] {
+    /// The parts of the set that lie within these times.
+    pub fn within(&self, times: Range<i64>) -> impl DoubleEndedIterator<Item = Range<i64>> {
+        let cut = self.0.iter().map(move |it| it.start.max(times.start)..it.end.min(times.end));
+        cut.filter(|it| !it.is_empty())
+    }
+
+    /// Whether the set has any of these times.
+    #[must_use]
+    pub fn overlaps(&self, times: &Range<i64>) -> bool {
+        self.within(times.clone()).next().is_some()
+    }
+
+    /// The ranges, ascending.
+    #[must_use]
+    pub fn as_slice(&self) -> &[Range<i64>] {
         &self.0
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    /// Whether the set has no time.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+impl Extend<Range<i64>> for Ranges {
+    fn extend<I: IntoIterator<Item = Range<i64>>>(&mut self, ranges: I) {
+        ranges.into_iter().for_each(|range| self.add(range));
     }
 }
 

@@ -1,0 +1,244 @@
+//! What one continuous query still has to do, and the records that say so.
+//!
+//! Invariant: a window leaves the records only when it was computed. While it is being computed, it is still a candidate. If
+//! that fails, it is among the failed windows, and the query shows as failing until none is left.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
+
+use quorate_client::ClusterMap;
+use quorate_influxql::{
+    Error,
+    continuous::{Computer, Executor, Outcome, Query},
+};
+use quorate_protocol::{
+    definition::{Backfill, ContinuousQuery, Progress, QueryState, Tally},
+    hlc::MAX_CLOCK_SKEW_NS,
+    ranges::Ranges,
+};
+use tokio::sync::{Notify, watch};
+
+use super::{brief, lock, query::Done, signed};
+
+/// The most measurements whose failed windows are kept apart.
+const NAMED: usize = 16;
+
+/// What the task of a query shares with the runner and with the reader of arrivals.
+pub(super) struct Job {
+    pub(super) id: u64,
+    pub(super) executor: Arc<Executor>,
+    /// The start of the first window that is this query's to compute, and when its first run is due.
+    pub(super) from: i64,
+    pub(super) first_due: i64,
+    /// Runs that are due until then may have been executed before this turn.
+    pub(super) resumed_until: i64,
+    /// When the first run is due that has not ended. The channel closes with the task.
+    pub(super) done: watch::Receiver<i64>,
+    pub(super) backlog: Mutex<Backlog>,
+    pub(super) wake: Notify,
+    is_corrected: bool,
+    /// The labels of its metrics.
+    labels: [(&'static str, String); 2],
+}
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The windows that may have got late points.
+    pub(super) candidates: Ranges,
+    /// Those among them that are the most likely to have some.
+    pub(super) urgent: Ranges,
+    /// The candidates that are being computed.
+    pub(super) working: Range<i64>,
+    /// The windows of failed runs and the last error, by measurement. The empty name stands for all.
+    pub(super) failed: BTreeMap<String, (Ranges, String)>,
+    /// The last error, if it was of a kind that passes.
+    passing: Option<String>,
+    pub(super) backfill: Option<Backfill>,
+    /// The id of a backfill, the time up to which it is done, and what it has done.
+    pub(super) backfilled: Option<(u64, i64, Tally)>,
+}
+
+impl Job {
+    /// Goes on from the stored records. Another gateway had the turn until `previous_end`.
+    pub(super) fn new(
+        computer: &Arc<Computer>,
+        (query, definition): (Query, &ContinuousQuery),
+        (progress, state): (Option<&Progress>, Option<&QueryState>),
+        (previous_end, now): (i64, i64),
+    ) -> (Arc<Self>, Done) {
+        // The clock of the program that has created the query may have been ahead.
+        let created = signed(definition.at_ns).min(now);
+        let is_ahead = definition.due
+            > query.schedule.next_due(created.saturating_add(signed(MAX_CLOCK_SKEW_NS)));
+        let corrected = is_ahead.then(|| query.schedule.times(created).start);
+        let corrected = state.and_then(|it| it.corrected_from).or(corrected);
+        let first_due = corrected.map_or(definition.due, |from| query.schedule.next_due(from));
+        let (sender, done) = watch::channel(progress.map_or(first_due, |it| it.due.max(first_due)));
+        let labels = [("database", query.database().to_owned()), ("name", definition.name.clone())];
+        let history = state.map(|it| it.history.clone());
+        let (state, progress) =
+            (state.cloned().unwrap_or_default(), progress.cloned().unwrap_or_default());
+        let error =
+            progress.error.unwrap_or_else(|| "a run has failed, and is tried again".to_owned());
+        let tally = |id| if state.backfill.0 == id { state.backfill.1 } else { Tally::default() };
+        let backlog = Backlog {
+            backfill: definition.backfill,
+            backfilled: progress.backfilled.map(|(id, done)| (id, done, tally(id))),
+            candidates: state.candidates,
+            failed: state
+                .failed
+                .into_iter()
+                .map(|(name, windows)| (name, (windows, error.clone())))
+                .collect(),
+            ..Backlog::default()
+        };
+        let job = Self {
+            id: definition.id,
+            executor: Executor::new(
+                Arc::clone(computer),
+                (query, definition),
+                history,
+                previous_end,
+            ),
+            from: corrected.unwrap_or(definition.from),
+            first_due,
+            // A restored query has run in its earlier life.
+            resumed_until: previous_end.max(created),
+            done,
+            backlog: Mutex::new(backlog),
+            wake: Notify::new(),
+            is_corrected: corrected.is_some(),
+            labels,
+        };
+        (Arc::new(job), sender)
+    }
+
+    /// Marks the finished windows of points at these times, which have arrived no later than `arrival`.
+    pub(super) fn mark_late(&self, times: Range<i64>, arrival: i64) {
+        let schedule = &self.executor.query.schedule;
+        let finished = schedule.finished_at(arrival);
+        let times = times.start..times.end.min(finished);
+        if times.is_empty() || !self.executor.is_repeatable() {
+            return;
+        }
+        let windows = |times| {
+            let all = schedule.affected(times);
+            all.start.max(self.from)..all.end.min(finished)
+        };
+        let mut backlog = lock(&self.backlog);
+        // A log knows that points lie at both ends of a range, and not whether any lie between them.
+        let step = schedule.step();
+        backlog.urgent.add(windows(times.start..times.start + 1));
+        backlog.urgent.add(windows(times.end.saturating_sub(step).max(times.start)..times.end));
+        backlog.candidates.add(windows(times));
+        self.wake.notify_one();
+    }
+
+    pub(super) fn ask_for_backfill(&self, backfill: Option<Backfill>) {
+        if std::mem::replace(&mut lock(&self.backlog).backfill, backfill) != backfill {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Notes how computing some windows has ended, for one measurement or for all. Returns whether that is final. If it is
+    /// not, the caller computes them again.
+    pub(super) fn settle(
+        &self,
+        windows: &Range<i64>,
+        only: Option<&str>,
+        outcome: &Result<Outcome, Error>,
+    ) -> bool {
+        let mut backlog = lock(&self.backlog);
+        let was_failing = backlog.error().is_some();
+        backlog.passing = outcome.as_ref().err().filter(|it| it.retryable()).map(brief);
+        let is_final = backlog.passing.is_none();
+        if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
+            failed.remove(windows);
+        }
+        let failures = match outcome {
+            Ok(outcome) => outcome.failures.clone(),
+            Err(error) if is_final => {
+                [(only.unwrap_or_default().to_owned(), error.to_string())].into()
+            }
+            Err(_) => BTreeMap::new(),
+        };
+        if !is_final || !failures.is_empty() {
+            metrics::counter!("quorate_gateway_continuous_runs_failed_total").increment(1);
+        }
+        for (name, error) in failures {
+            let has_room = backlog.failed.len() < NAMED || backlog.failed.contains_key(&name);
+            let known =
+                backlog.failed.entry(if has_room { name } else { String::new() }).or_default();
+            known.0.add(windows.clone());
+            known.1 = error;
+        }
+        backlog.failed.retain(|_, (windows, _)| !windows.is_empty());
+        if let Some(error) = backlog.error().filter(|_| !was_failing) {
+            let [(_, database), (_, name)] = &self.labels;
+            tracing::warn!(database, name, error, "a continuous query fails");
+        }
+        is_final
+    }
+
+    /// Its records, which also go into its metrics. Unless the cluster stores states, the progress stays before a failed run.
+    pub(super) fn records(
+        &self,
+        map: &ClusterMap,
+        now: i64,
+        stores_states: bool,
+    ) -> (Progress, QueryState) {
+        // A run notes its failures before it counts as ended.
+        let (due, history) = (*self.done.borrow(), self.executor.history(map));
+        let backlog = lock(&self.backlog);
+        let failed =
+            Vec::from_iter(backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())));
+        let first_failed =
+            failed.iter().filter_map(|it| Some(it.1.as_slice().first()?.start)).min();
+        let first_failed = first_failed.map(|start| self.executor.query.schedule.next_due(start));
+        let progress = Progress {
+            id: self.id,
+            due: first_failed.filter(|_| !stores_states).map_or(due, |failed| failed.min(due)),
+            backfilled: backlog.backfilled.map(|(id, done, _)| (id, done)),
+            error: backlog.error(),
+            ..Progress::default()
+        };
+        self.publish(now.saturating_sub(progress.due).max(0), progress.error.is_some());
+        let mut candidates = backlog.candidates.clone();
+        candidates.add(backlog.working.clone());
+        let state = QueryState {
+            id: self.id,
+            corrected_from: self.is_corrected.then_some(self.from),
+            history,
+            candidates,
+            failed,
+            backfill: backlog.backfilled.map(|(id, _, tally)| (id, tally)).unwrap_or_default(),
+        };
+        (progress, state)
+    }
+
+    fn publish(&self, lag_ns: i64, is_failing: bool) {
+        metrics::gauge!("quorate_gateway_continuous_query_lag_seconds", &self.labels)
+            .set(lag_ns as f64 / 1e9);
+        metrics::gauge!("quorate_gateway_continuous_query_failing", &self.labels)
+            .set(f64::from(u8::from(is_failing)));
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.publish(0, false);
+    }
+}
+
+impl Backlog {
+    fn error(&self) -> Option<String> {
+        let lasting = self.failed.values().next().map(|(_, error)| match self.failed.len() {
+            1 => brief(error),
+            _ => brief(&format_args!("several measurements fail, among them {error}")),
+        });
+        self.passing.clone().or(lasting)
+    }
+}

@@ -1,0 +1,150 @@
+//! Finds the records that the cluster does not have yet, and decides when they are worth a write to its disks.
+//!
+//! A successor makes up for old records by itself: it resumes runs that may have ended, and reads arrivals again. So most
+//! changes wait for minutes. Only what the map will not show for ever, and what a command waits for, is stored at once.
+//!
+//! Invariant: the cursors are stored last, so they never pass a late point whose window is not stored.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_protocol::definition::{Checkpoint, Cursor, History, Progress, QueryState, Runs};
+use tokio::time::Instant;
+
+/// How long a change may wait.
+const INTERVAL: Duration = Duration::from_secs(300);
+/// The bytes of records in one command or renewal. Nodes take four times as much by default.
+const COMMAND_BYTES: usize = 256 << 10;
+
+/// Records of continuous queries and subscriptions.
+#[derive(Clone, Default)]
+pub(super) struct Changes {
+    pub(super) progress: Vec<Progress>,
+    pub(super) queries: Vec<QueryState>,
+    pub(super) cursors: Option<Vec<Cursor>>,
+}
+
+fn bytes_of(progress: &Progress) -> usize {
+    size_of::<Progress>() + progress.error.as_ref().map_or(0, String::len)
+}
+
+impl Changes {
+    /// As much of the progress as fits into a renewal.
+    pub(super) fn latest_progress(&self) -> &[Progress] {
+        let mut bytes = 0;
+        let fits = |it: &&Progress| {
+            bytes += bytes_of(it);
+            bytes <= 2 * COMMAND_BYTES
+        };
+        &self.progress[..self.progress.iter().take_while(fits).count()]
+    }
+
+    /// Divides the records among at least one command. A state goes before the progress that relies on it.
+    pub(super) fn parts(&self) -> Vec<Self> {
+        let (mut parts, mut last, mut bytes) = (Vec::new(), Self::default(), 0);
+        let mut make_room = |last: &mut Self, more: usize| {
+            bytes += more;
+            if bytes > COMMAND_BYTES {
+                parts.push(std::mem::take(last));
+                bytes = more;
+            }
+        };
+        for state in &self.queries {
+            let History { policies, incomplete, erased, rolled_back, .. } = &state.history;
+            let sets = [incomplete, erased, rolled_back, &state.candidates].into_iter();
+            let ranges: usize =
+                sets.chain(state.failed.iter().map(|it| &it.1)).map(|it| it.as_slice().len()).sum();
+            let names: usize = state.failed.iter().map(|it| it.0.len()).sum();
+            make_room(&mut last, 100 + 20 * (ranges + policies.len()) + names);
+            last.queries.push(state.clone());
+        }
+        for record in &self.progress {
+            make_room(&mut last, bytes_of(record));
+            last.progress.push(record.clone());
+        }
+        parts.push(Self { cursors: self.cursors.clone(), ..last });
+        parts
+    }
+}
+
+/// What the cluster has.
+pub(super) struct Records {
+    progress: BTreeMap<u64, Progress>,
+    queries: BTreeMap<u64, QueryState>,
+    cursors: Vec<Cursor>,
+    stored_at: Instant,
+}
+
+impl Records {
+    pub(super) fn new(runs: &Runs, checkpoint: &Checkpoint) -> Self {
+        Self {
+            progress: runs.progress.iter().map(|it| (it.id, it.clone())).collect(),
+            queries: checkpoint.queries.iter().map(|it| (it.id, it.clone())).collect(),
+            cursors: checkpoint.cursors.clone(),
+            stored_at: Instant::now(),
+        }
+    }
+
+    /// Those of all records that differ from the stored ones. Before all members are upgraded, they store only progress.
+    pub(super) fn changes(&mut self, mut all: Changes, is_upgraded: bool) -> Changes {
+        all.progress.sort_unstable_by_key(|it| it.id);
+        let exists = |id: &u64| all.progress.binary_search_by_key(id, |it| it.id).is_ok();
+        self.progress.retain(|id, _| exists(id));
+        self.queries.retain(|id, _| exists(id));
+        all.progress.retain(|it| self.progress.get(&it.id) != Some(it));
+        all.queries.retain(|it| is_upgraded && self.queries.get(&it.id) != Some(it));
+        all.cursors.take_if(|it| !is_upgraded || *it == self.cursors);
+        all
+    }
+
+    pub(super) fn are_due(&self, changes: &Changes) -> bool {
+        let is_urgent = |new: &QueryState| {
+            self.queries.get(&new.id).is_none_or(|old| {
+                let (old, new) = (&old.history, &new.history);
+                (&old.policies, old.newest_node) != (&new.policies, new.newest_node)
+            })
+        };
+        let has_backfilled = |new: &Progress| {
+            self.progress.get(&new.id).and_then(|old| old.backfilled) != new.backfilled
+        };
+        let has_any = !changes.progress.is_empty()
+            || !changes.queries.is_empty()
+            || changes.cursors.is_some();
+        has_any && self.stored_at.elapsed() >= INTERVAL
+            || changes.queries.iter().any(is_urgent)
+            || changes.progress.iter().any(has_backfilled)
+    }
+
+    pub(super) fn stored(&mut self, changes: Changes) {
+        self.progress.extend(changes.progress.into_iter().map(|it| (it.id, it)));
+        self.queries.extend(changes.queries.into_iter().map(|it| (it.id, it)));
+        if let Some(cursors) = changes.cursors {
+            self.cursors = cursors;
+        }
+        self.stored_at = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_records_are_divided_and_the_cursors_come_last() {
+        let error = Some("x".repeat(Progress::MAX_ERROR));
+        let changes = Changes {
+            progress: (0..2_000)
+                .map(|id| Progress { id, error: error.clone(), ..Progress::default() })
+                .collect(),
+            queries: (0..2_000).map(|id| QueryState { id, ..QueryState::default() }).collect(),
+            cursors: Some(vec![Cursor::default()]),
+        };
+        let parts = changes.parts();
+        assert!(
+            parts.iter().all(|it| it.progress.iter().map(bytes_of).sum::<usize>() <= COMMAND_BYTES)
+        );
+        assert!(parts.iter().flat_map(|it| &it.progress).eq(&changes.progress));
+        assert!(parts.iter().flat_map(|it| &it.queries).eq(&changes.queries));
+        assert_eq!(parts.iter().position(|it| it.cursors.is_some()), Some(parts.len() - 1));
+        assert!(parts.len() > 1 && Changes::default().parts().len() == 1);
+    }
+}

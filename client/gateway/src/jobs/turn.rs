@@ -1,0 +1,284 @@
+//! Takes, renews and gives up the turn to run continuous queries and subscriptions.
+//!
+//! A command in the metadata takes the turn. It is then renewed in the memory of a majority of the nodes, and by another
+//! command only if no majority answers or records are to be stored. While a member runs version 0.1.3, every renewal is a command.
+//!
+//! Invariants: a gateway counts its turn from before it asked, and for less time than the nodes do. A turn that has ended never
+//! goes on: the gateway draws a new number, and competes like any other.
+
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::StreamExt;
+use quorate_client::{Change, Client, Code, admin::Definitions};
+use quorate_protocol::{
+    definition::{Checkpoint, Progress, Runs},
+    map::NodeState,
+    message::{KeepTurn, TurnKept},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    PAUSE, REQUEST, ROUND,
+    clock::Clock,
+    lock,
+    records::{Changes, Records},
+    runner::Runner,
+    signed,
+};
+use crate::shared::Shared;
+
+/// How long a turn lasts for the gateway that has it. The nodes count longer, which allows for the time of their answers.
+const OWN_LEASE: Duration = Duration::from_secs(12);
+/// How long the last command of a turn may take.
+const LAST_COMMAND: Duration = Duration::from_secs(1);
+
+/// The end of one turn, as its gateway counts it.
+pub(super) struct Lease(Mutex<Instant>);
+
+impl Lease {
+    pub(super) fn lasts(&self) -> bool {
+        Instant::now() < *lock(&self.0)
+    }
+
+    /// Notes a renewal that was asked for at this time.
+    fn renew(&self, asked: Instant) {
+        let mut end = lock(&self.0);
+        if Instant::now() < *end {
+            *end = asked + OWN_LEASE;
+        }
+    }
+}
+
+/// What the nodes say about the turn.
+#[derive(Default)]
+struct Answers {
+    /// The members that may vote, and the answers of those among them that have given one.
+    members: usize,
+    all: Vec<TurnKept>,
+}
+
+impl Answers {
+    fn is_renewed(&self) -> bool {
+        2 * self.all.iter().filter(|it| it.is_renewed).count() > self.members
+    }
+
+    /// Any half of the members includes one of each majority.
+    fn has_ended(&self) -> bool {
+        2 * self.all.iter().filter(|it| it.has_ended).count() >= self.members.max(1)
+    }
+}
+
+struct Held {
+    lease: Arc<Lease>,
+    runner: Runner,
+    records: Records,
+}
+
+pub(super) struct Contender {
+    shared: Arc<Shared>,
+    asker: Asker,
+    clock: Arc<Clock>,
+    held: Option<Held>,
+}
+
+/// The gateway as the nodes know it.
+struct Asker {
+    client: Client,
+    id: u128,
+    name: String,
+    /// Whether all members know [`KeepTurn`] and [`Change::Checkpoint`].
+    is_upgraded: bool,
+}
+
+impl Contender {
+    pub(super) fn new(shared: Arc<Shared>, name: String, clock: Arc<Clock>) -> Self {
+        let client = shared.store.client().clone();
+        let asker = Asker { id: client.env().next_u128(), client, name, is_upgraded: false };
+        Self { shared, asker, clock, held: None }
+    }
+
+    pub(super) const fn has_turn(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Starts and ends tasks, so that they are those of these definitions.
+    pub(super) async fn follow(&mut self, known: &Definitions) {
+        let Some(Held { runner, .. }) = self.held.as_mut().filter(|held| held.lease.lasts()) else {
+            return self.end();
+        };
+        let map = self.asker.client.map();
+        // A restore stores the states of its queries during a turn.
+        if self.asker.is_upgraded && runner.has_new_queries(known, &map) {
+            let Ok(stored) = timeout(REQUEST, self.asker.stored()).await else { return };
+            runner.stored = stored;
+        }
+        runner.follow(known, &map);
+    }
+
+    pub(super) async fn take_or_renew(&mut self, known: &Definitions, is_current: bool) {
+        if self.held.as_ref().is_some_and(|held| held.lease.lasts()) {
+            return self.renew().await;
+        }
+        self.end();
+        let answers = self.asker.keep(&[]).await;
+        let is_free = match self.asker.is_upgraded {
+            true => answers.has_ended(),
+            false => known.runs.turn_at(known.now_ns).is_none_or(|it| it.runner == self.asker.id),
+        };
+        if is_current && is_free {
+            self.take(known, &answers).await;
+        }
+    }
+
+    async fn take(&mut self, known: &Definitions, answers: &Answers) {
+        let lease = Arc::new(Lease(Mutex::new(Instant::now() + OWN_LEASE)));
+        if self.asker.commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST).await.is_err() {
+            return;
+        }
+        let stored = match self.asker.is_upgraded {
+            true => timeout(REQUEST, self.asker.stored()).await.ok(),
+            false => Some((known.runs.clone(), Checkpoint::default())),
+        };
+        let Some((runs, checkpoint)) = stored else {
+            let _ = self.asker.commit(0, &Changes::default(), LAST_COMMAND).await;
+            return;
+        };
+        tracing::info!("this gateway runs the continuous queries and subscriptions");
+        let (now, stated) =
+            (self.clock.now(), known.runs.turn.as_ref().map_or(0, |it| it.until_ns));
+        let latest = |of: fn(&TurnKept) -> u64| {
+            signed(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
+        };
+        report_gap(known, latest(|it| it.heard_ns), now);
+        let records = Records::new(&runs, &checkpoint);
+        let clock = (Arc::clone(&self.clock), Arc::clone(&lease));
+        let runner = Runner::new(&self.shared, clock, (runs, checkpoint), latest(|it| it.until_ns));
+        self.held = Some(Held { lease, runner, records });
+    }
+
+    async fn renew(&mut self) {
+        let Some(Held { lease, runner, records }) = &mut self.held else { return };
+        let (asked, snapshot) = (Instant::now(), runner.snapshot(self.asker.is_upgraded));
+        let changes = records.changes(snapshot, self.asker.is_upgraded);
+        let is_renewed = self.asker.keep(changes.latest_progress()).await.is_renewed();
+        if is_renewed {
+            lease.renew(asked);
+        }
+        if is_renewed && !records.are_due(&changes) {
+            return;
+        }
+        let asked = Instant::now();
+        match self.asker.commit(KeepTurn::LEASE_NS, &changes, REQUEST).await {
+            Ok(()) => {
+                lease.renew(asked);
+                records.stored(changes);
+            }
+            Err(Code::AlreadyExists) => self.end(),
+            Err(code) => {
+                tracing::debug!(%code, "the progress of continuous queries was not stored")
+            }
+        }
+    }
+
+    /// Delivers the queues of subscriptions until the deadline, stores all records, and gives the turn up.
+    pub(super) async fn hand_over(&mut self, deadline: Instant) {
+        if let Some(Held { runner, mut records, .. }) = self.held.take() {
+            let is_upgraded = self.asker.is_upgraded;
+            let mut finished = pin!(runner.finish(deadline, is_upgraded));
+            let snapshot = tokio::select! {
+                snapshot = &mut finished => snapshot,
+                () = self.asker.keep_while_stopping() => finished.await,
+            };
+            let _ =
+                self.asker.commit(0, &records.changes(snapshot, is_upgraded), LAST_COMMAND).await;
+            self.asker.leave();
+        }
+    }
+
+    fn end(&mut self) {
+        if self.held.take().is_some() {
+            self.asker.leave();
+        }
+    }
+}
+
+impl Asker {
+    fn leave(&mut self) {
+        self.id = self.client.env().next_u128();
+        tracing::info!("this gateway no longer runs continuous queries and subscriptions");
+    }
+
+    async fn keep(&mut self, progress: &[Progress]) -> Answers {
+        let map = self.client.map();
+        let voters = Vec::from_iter(
+            map.nodes.iter().filter(|it| it.state == NodeState::Active).map(|it| it.id),
+        );
+        let answers: Vec<_> =
+            self.client.admin().keep_turn(self.id, progress, ROUND).collect().await;
+        if !answers.is_empty() {
+            self.is_upgraded = answers.iter().any(|(_, kept)| kept.is_in_use);
+        }
+        let all = answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|it| it.1);
+        Answers { members: voters.len(), all: all.collect() }
+    }
+
+    /// Keeps the turn for as long as it can.
+    async fn keep_while_stopping(&mut self) {
+        loop {
+            sleep(ROUND).await;
+            if !self.keep(&[]).await.is_renewed()
+                && self.commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Stores records, and has the turn last for so many ns from then.
+    async fn commit(&self, for_ns: u64, changes: &Changes, within: Duration) -> Result<(), Code> {
+        let mut parts = changes.parts().into_iter().peekable();
+        while let Some(Changes { progress, queries, cursors }) = parts.next() {
+            let (runner, name) = (self.id, self.name.clone());
+            let for_ns = if parts.peek().is_some() { KeepTurn::LEASE_NS } else { for_ns };
+            let change = match self.is_upgraded {
+                true => Change::Checkpoint { runner, name, for_ns, progress, queries, cursors },
+                false => Change::Run { runner, name, for_ns, progress },
+            };
+            let done = timeout(within, self.client.admin().change_metadata(change)).await;
+            done.map_err(|_| Code::DeadlineExceeded)?.map_err(|error| error.code())?;
+        }
+        Ok(())
+    }
+
+    /// The stored records, from a node that knows of this gateway's turn, and so of everything before it.
+    async fn stored(&self) -> (Runs, Checkpoint) {
+        loop {
+            let mut answers = self.client.admin().checkpoints(REQUEST);
+            while let Some(stored) = answers.next().await {
+                if stored.1.runner == self.id {
+                    return stored;
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Logs and counts the time in which subscriptions had no gateway. The last one was heard at `heard`.
+fn report_gap(known: &Definitions, heard: i64, now: i64) {
+    let Some(oldest) = known.subscriptions().map(|it| signed(it.at_ns)).min() else { return };
+    let gap = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());
+    // The first subscription of a cluster always waits a moment for a gateway.
+    if heard >= oldest || gap > ROUND {
+        let seconds = gap.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX);
+        metrics::counter!("quorate_gateway_subscription_gap_seconds_total").increment(seconds);
+        tracing::warn!(
+            seconds,
+            "no gateway had the turn for up to so long, and the writes of that time were not forwarded"
+        );
+    }
+}

@@ -1,0 +1,233 @@
+//! Computes the windows of continuous queries, and decides which results may be written. A gateway says when.
+//!
+//! The rule: a finished result changes only if its own source has got a value since it was computed, and only if that
+//! source is still complete. `rule` states it for one result. `lineage` knows the source of a result, `history` and `losses`
+//! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule.
+//!
+//! Invariant: this file and `rule`, `lineage` and `history` are pure.
+
+mod history;
+mod lineage;
+mod losses;
+mod overwrite;
+mod pass;
+mod rule;
+mod stored;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use quorate_protocol::{
+    hash::series_hash,
+    id::Version,
+    map::{ClusterMap, Database, Policy},
+};
+
+use self::lineage::{Lineage, Origin};
+pub use self::{
+    overwrite::Overwrite,
+    pass::{Computer, Executor, Outcome},
+    rule::Purpose,
+};
+use crate::{
+    Schedule,
+    admin::ContinuousQuery,
+    ast::{Expr, Input, Matcher, Select},
+    error::Error,
+    source,
+    syntax::duration::short,
+};
+
+/// The versions of a query's results agree in so many low bits, which are a millisecond. A value that somebody else has
+/// written passes for one of them once in a million times.
+const MARK_BITS: u32 = 20;
+
+/// The names of a database and a policy.
+pub type Place = (String, String);
+
+/// What the text of a continuous query says about its schedule, its source and its target.
+#[derive(Debug)]
+pub struct Query {
+    /// When it runs.
+    pub schedule: Schedule,
+    database: String,
+    lineage: Lineage,
+    target: Place,
+    /// The measurement of its results, or `None` for `:MEASUREMENT`.
+    measurement: Option<String>,
+    /// The low bits of the versions of its results.
+    mark: u64,
+    /// Why it cannot be computed twice, whatever other queries do.
+    unrepeatable: Option<&'static str>,
+}
+
+impl Query {
+    /// Reads a stored `CREATE CONTINUOUS QUERY`.
+    ///
+    /// # Errors
+    /// The text is no continuous query that could run.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        Self::of(&ContinuousQuery::parse(text)?, series_hash(text.as_bytes()))
+    }
+
+    pub(crate) fn of(query: &ContinuousQuery, hash: u64) -> Result<Self, Error> {
+        let (select, schedule) = (&query.select, Schedule::of(query)?);
+        let target =
+            select.into.clone().ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
+        let unrepeatable = if schedule.follows_now() {
+            Some("its windows have now() as their offset")
+        } else if calls(select, &["top", "bottom", "distinct"]) || samples(select) {
+            Some("it chooses its own rows")
+        } else {
+            None
+        };
+        Ok(Self {
+            schedule,
+            database: query.database.clone(),
+            lineage: Lineage::of(select),
+            target: (target.database.unwrap_or_default(), target.policy.unwrap_or_default()),
+            measurement: target.measurement,
+            // Clocks that count in whole microseconds never give a version that ends like this.
+            mark: hash % (1 << MARK_BITS) | 0b111,
+            unrepeatable,
+        })
+    }
+
+    /// The database in whose list it stands.
+    #[must_use]
+    pub fn database(&self) -> &str {
+        &self.database
+    }
+
+    /// The policies that it reads.
+    pub fn sources(&self) -> impl Iterator<Item = &Place> {
+        BTreeSet::from_iter(self.lineage.origins.iter().map(|origin| &origin.place)).into_iter()
+    }
+
+    /// The policy that it writes.
+    #[must_use]
+    pub const fn target(&self) -> &Place {
+        &self.target
+    }
+
+    /// Whether another query may read what this one writes.
+    #[must_use]
+    pub fn feeds(&self, other: &Self) -> bool {
+        let overlaps = |own: &Matcher, read: &Matcher| match (own, read) {
+            (Matcher::Name(name), other) | (other, Matcher::Name(name)) => other.matches(name),
+            _ => true,
+        };
+        let is_written = |read: &Origin| match &self.measurement {
+            Some(name) => read.name.matches(name),
+            None => self.lineage.origins.iter().any(|own| overlaps(&own.name, &read.name)),
+        };
+        other.lineage.origins.iter().any(|read| read.place == self.target && is_written(read))
+            && self.lineage.may_write_what(&other.lineage)
+    }
+
+    /// Warns if the source keeps its points for less time than they have to wait for their run.
+    #[must_use]
+    pub fn warning(&self, map: &ClusterMap) -> Option<String> {
+        let needed = self.schedule.longest_wait();
+        self.sources().find_map(|place| {
+            let (_, policy) = find(map, place)?;
+            let kept = Duration::from_nanos(policy.duration);
+            (policy.duration > 0 && kept < needed).then(|| {
+                format!(
+                    "the source policy {:?} keeps points for {}, and the query needs those of {}, so its results are partial; \
+                     lengthen the policy with ALTER RETENTION POLICY, or read the results of a query with shorter windows",
+                    policy.name,
+                    short(kept),
+                    short(needed),
+                )
+            })
+        })
+    }
+
+    /// The start of the first window for which the source has a shard group.
+    #[must_use]
+    pub fn first_window(&self, map: &ClusterMap) -> i64 {
+        let starts = self.sources().filter_map(|it| Some(find(map, it)?.1.groups.first()?.start));
+        starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start)
+    }
+
+    fn is_own(&self, version: Version) -> bool {
+        version.0 % (1 << MARK_BITS) == self.mark
+    }
+
+    /// The lowest version for a result that is at least `lowest`.
+    fn version_from(&self, lowest: u64) -> Version {
+        Version(lowest.saturating_add(self.mark.wrapping_sub(lowest) % (1 << MARK_BITS)))
+    }
+}
+
+/// How one query stands to the others of its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Relations {
+    /// The positions of the queries whose results it may read.
+    pub upstream: Vec<usize>,
+    /// Whether it reads its own results, directly or through other queries.
+    pub reads_itself: bool,
+    /// Why it cannot be computed twice, and so gets no late points.
+    pub unrepeatable: Option<&'static str>,
+}
+
+impl Relations {
+    /// The relations of each of these queries.
+    #[must_use]
+    pub fn of(queries: &[&Query]) -> Vec<Self> {
+        let mut writers = BTreeMap::<&Place, Vec<usize>>::new();
+        for (at, query) in queries.iter().enumerate() {
+            writers.entry(&query.target).or_default().push(at);
+        }
+        let upstream = Vec::from_iter(queries.iter().map(|query| {
+            let near = query.sources().filter_map(|place| writers.get(place)).flatten();
+            Vec::from_iter(near.copied().filter(|at| queries[*at].feeds(query)))
+        }));
+        let relations = |(at, query): (usize, &&Query)| {
+            let (mut reached, mut open) = (BTreeSet::new(), vec![at]);
+            while let Some(next) = open.pop().filter(|_| !reached.contains(&at)) {
+                open.extend(upstream[next].iter().filter(|it| reached.insert(**it)));
+            }
+            let reads_itself = reached.contains(&at);
+            let unrepeatable =
+                query.unrepeatable.or(reads_itself.then_some("it reads its own results"));
+            Self { upstream: upstream[at].clone(), reads_itself, unrepeatable }
+        };
+        queries.iter().enumerate().map(relations).collect()
+    }
+}
+
+/// The database and the policy with these names.
+#[must_use]
+pub fn find<'m>(map: &'m ClusterMap, place: &Place) -> Option<(&'m Database, &'m Policy)> {
+    let database = map.database_named(&place.0)?;
+    Some((database, source::policy(database, Some(&place.1)).ok()?))
+}
+
+const fn moment(time: i64) -> Range<i64> {
+    time..time.saturating_add(1)
+}
+
+fn signed(ns: u64) -> i64 {
+    i64::try_from(ns).unwrap_or(i64::MAX)
+}
+
+/// Whether a statement has one of these functions as a whole column, so that the function decides the rows.
+fn calls(select: &Select, names: &[&str]) -> bool {
+    let is_one =
+        |it: &Expr| matches!(it, Expr::Call { name, .. } if names.contains(&name.as_str()));
+    select.fields.iter().any(|field| is_one(&field.expr))
+}
+
+fn samples(select: &Select) -> bool {
+    let is_sample = |it: &Expr| matches!(it, Expr::Call { name, .. } if name == "sample");
+    select.fields.iter().any(|field| field.expr.find(&is_sample).is_some())
+        || select.from.iter().any(|input| matches!(input, Input::Subquery(inner) if samples(inner)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,72 @@
+//! Notes what the source and the target of a query lose, while the map still shows it.
+//!
+//! Invariant: what was once incomplete stays so. Only times in the future, which a wrong clock has added, are taken back.
+
+use quorate_protocol::{
+    definition::History,
+    hlc::MAX_CLOCK_SKEW_NS,
+    id::{Epoch, PolicyId},
+    map::{ClusterMap, DeleteReason, Policy},
+};
+
+use super::{Query, find, signed};
+
+/// Points count as expired this long after their policy's duration, in ns, unless their group goes earlier. So the last run
+/// of a window still finds it complete, if the policy keeps points for exactly one window.
+const GRACE: i64 = 60_000_000_000;
+
+impl Query {
+    /// Brings a history up to date with a map. The query has written no result after `written_until`.
+    pub(super) fn observe(
+        &self,
+        history: &mut History,
+        map: &ClusterMap,
+        now: i64,
+        written_until: i64,
+    ) {
+        let places = [&self.target].into_iter().chain(self.sources());
+        let policies =
+            Vec::from_iter(places.map(|place| find(map, place).map(|(_, policy)| policy)));
+        let seen =
+            |policy: Option<&Policy>| policy.map_or((PolicyId(0), 0), |it| (it.id, it.duration));
+        let newest_node = map.nodes.last().map(|node| node.id).unwrap_or_default();
+        if history.policies.len() != policies.len() {
+            history.policies = policies.iter().copied().map(seen).collect();
+            history.newest_node = newest_node;
+        }
+        history.incomplete.remove(&(now.saturating_add(signed(MAX_CLOCK_SKEW_NS))..i64::MAX));
+        let History { incomplete, erased, .. } = history;
+        let finished_at = |time: i64| self.schedule.window(time).start;
+        for (at, (known, policy)) in history.policies.iter_mut().zip(policies).enumerate() {
+            // This map is older than the one that the history has seen.
+            if known.0.0 >= map.next.policy {
+                continue;
+            }
+            let before = std::mem::replace(known, seen(policy));
+            let is_gone = before.0 != PolicyId(0) && before.0 != known.0;
+            let stones = policy.into_iter().flat_map(|policy| &policy.deleted);
+            let asked = stones.clone().filter(|it| it.reason == DeleteReason::Asked);
+            let dropped = asked.map(|it| it.start..it.end.min(finished_at(signed(it.at_ns))));
+            if at == 0 {
+                erased.extend(dropped.chain(is_gone.then(|| i64::MIN..finished_at(written_until))));
+                continue;
+            }
+            let expired = stones.filter(|it| it.reason == DeleteReason::Expired).map(|it| it.end);
+            let durations = [before.1, known.1].into_iter().filter(|duration| *duration > 0);
+            let edges = durations.map(|it| now.saturating_sub_unsigned(it).saturating_sub(GRACE));
+            let complete_from = expired.chain(edges).chain(is_gone.then_some(now)).max();
+            incomplete.extend(dropped.chain(complete_from.map(|from| i64::MIN..from.min(now))));
+            // A node that is the only owner of an old shard as soon as it appears has taken the place of a lost disk.
+            let groups = policy
+                .filter(|_| newest_node > history.newest_node)
+                .into_iter()
+                .flat_map(|it| &it.groups);
+            let lost = groups.filter(|group| {
+                let mut shards = group.shards.iter().filter(|shard| shard.epoch > Epoch(1));
+                shards.any(|shard| matches!(shard.owners[..], [only] if only > history.newest_node))
+            });
+            incomplete.extend(lost.map(|group| group.start..group.end.min(now)));
+        }
+        history.newest_node = history.newest_node.max(newest_node);
+    }
+}

@@ -1,0 +1,236 @@
+//! Finds the source of a result from the text of its query: the measurements, series and fields that it is computed from.
+//!
+//! Invariant: every answer may be a false yes, but is never a false no.
+
+use quorate_protocol::{
+    deletion::{MEASUREMENT_KEY, Predicate},
+    point::key::SeriesName,
+    select::Matcher as Condition,
+};
+
+use super::Place;
+use crate::ast::{Expr, Field, Input, Matcher, Operator, Select};
+
+/// The value of a tag, or `None` if it is not known. A tag that a series lacks has the empty value.
+type Tags<'a> = &'a dyn Fn(&[u8]) -> Option<&'a [u8]>;
+
+/// Stored points that a query reads.
+#[derive(Debug)]
+pub(super) struct Origin {
+    pub(super) place: Place,
+    pub(super) name: Matcher,
+    /// The conditions of the statement that names it, and of the statements around that.
+    conditions: Vec<Expr>,
+    /// The columns of the statement that names it.
+    columns: Vec<Field>,
+}
+
+#[derive(Debug)]
+pub(super) struct Lineage {
+    pub(super) origins: Vec<Origin>,
+    columns: Vec<Field>,
+    group_by: Vec<Expr>,
+    has_subquery: bool,
+    /// Whether each result goes into the measurement that it came from.
+    keeps_names: bool,
+}
+
+impl Lineage {
+    pub(super) fn of(select: &Select) -> Self {
+        let (mut origins, mut open) = (Vec::new(), vec![(select, Vec::new())]);
+        while let Some((select, mut conditions)) = open.pop() {
+            conditions.extend(select.condition.clone());
+            for input in &select.from {
+                match input {
+                    Input::Subquery(inner) => open.push((inner, conditions.clone())),
+                    Input::Measurement(it) => origins.push(Origin {
+                        place: (
+                            it.database.clone().unwrap_or_default(),
+                            it.policy.clone().unwrap_or_default(),
+                        ),
+                        name: it.name.clone(),
+                        conditions: conditions.clone(),
+                        columns: select.fields.clone(),
+                    }),
+                }
+            }
+        }
+        Self {
+            origins,
+            columns: select.fields.clone(),
+            group_by: select.group_by.clone(),
+            has_subquery: select.from.iter().any(|it| matches!(it, Input::Subquery(_))),
+            keeps_names: select.into.as_ref().is_some_and(|it| it.measurement.is_none()),
+        }
+    }
+
+    /// Whether two rows of one run may have the same series and time.
+    pub(super) fn may_collide(&self) -> bool {
+        let is_regex = |it: &Origin| matches!(it.name, Matcher::Regex(_));
+        self.origins.len() > 1 || !self.keeps_names && self.origins.iter().any(is_regex)
+    }
+
+    /// Whether a result of this query may have a field that the other one reads.
+    pub(super) fn may_write_what(&self, other: &Self) -> bool {
+        let is_written = |expr: &Expr| match expr {
+            Expr::Name { name, .. } => self.columns.iter().any(|it| may_be_named(it, name)),
+            _ => false,
+        };
+        other.origins.iter().any(|origin| {
+            let columns = origin.columns.iter().map(|it| &it.expr);
+            columns.clone().any(has_wildcard)
+                || columns.chain(&origin.conditions).any(|it| it.find(&is_written).is_some())
+        })
+    }
+
+    /// The measurement of an origin that a result comes from, if that is one.
+    pub(super) fn measurement<'a>(
+        &self,
+        origin: &'a Origin,
+        result: &'a SeriesName,
+    ) -> Option<&'a [u8]> {
+        match &origin.name {
+            _ if self.keeps_names => Some(&result.measurement),
+            Matcher::Name(name) => Some(name.as_bytes()),
+            Matcher::Regex(_) => None,
+        }
+    }
+
+    /// The value that a tag has in every source of a result, if the query groups by it.
+    pub(super) fn tag<'a>(&self, result: &'a SeriesName, key: &[u8]) -> Option<&'a [u8]> {
+        let is_grouped = self.group_by.iter().any(|it| match it {
+            Expr::Name { name, .. } => name.as_bytes() == key,
+            Expr::Regex(pattern) => pattern.is_match(&String::from_utf8_lossy(key)),
+            other => matches!(other, Expr::Wildcard(_)),
+        });
+        // A subquery may have dropped a tag that its sources have.
+        let absent = (!self.has_subquery).then_some(&b""[..]);
+        result.tag(key).or(absent).filter(|_| is_grouped)
+    }
+
+    /// Whether a series of an origin is a source of a result.
+    pub(super) fn is_source(
+        &self,
+        origin: &Origin,
+        series: &SeriesName,
+        result: &SeriesName,
+    ) -> bool {
+        let mut keys = series.tags.iter().chain(&result.tags).map(|(key, _)| key);
+        self.may_read(origin, &series.measurement, result)
+            && keys.all(|key| {
+                self.tag(result, key).is_none_or(|it| it == series.tag(key).unwrap_or_default())
+            })
+            && origin.admits(&|key| series.tag(key))
+    }
+
+    /// Whether a deletion in the policy of an origin may have taken a series that is a source of a result.
+    pub(super) fn is_touched(
+        &self,
+        origin: &Origin,
+        (predicate, condition): (&Predicate, &Condition),
+        result: &SeriesName,
+    ) -> bool {
+        let name = predicate.measurement.as_deref().or_else(|| self.measurement(origin, result));
+        let tags = |key: &[u8]| if key == MEASUREMENT_KEY { name } else { self.tag(result, key) };
+        let parts = match condition {
+            Condition::All(parts) => parts,
+            other => std::slice::from_ref(other),
+        };
+        let is_unread = |part: &Condition| match part {
+            Condition::TagIn(key, names) if key == MEASUREMENT_KEY => {
+                !names.iter().any(|name| self.may_read(origin, name, result))
+            }
+            Condition::TagIn(key, values) => {
+                !values.iter().any(|value| origin.admits(&|it| (it == key).then_some(&value[..])))
+            }
+            _ => false,
+        };
+        name.is_none_or(|name| self.may_read(origin, name, result))
+            && decide(condition, &tags) != Some(false)
+            && !parts.iter().any(is_unread)
+    }
+
+    /// Whether a field of an origin goes into the results with this name.
+    pub(super) fn is_input(&self, origin: &Origin, field: &[u8], result: &[u8]) -> bool {
+        let [field, result] = [field, result].map(String::from_utf8_lossy);
+        let names_it = |expr: &Expr| {
+            expr.find(&|it| matches!(it, Expr::Name { name, .. } if *name == field)).is_some()
+        };
+        // A wildcard gives each result the name of its field behind a prefix.
+        let expands_to_it = self.has_subquery || result.contains(&format!("_{field}"));
+        let mut columns =
+            origin.columns.iter().filter(|it| self.has_subquery || may_be_named(it, &result));
+        columns.any(|it| names_it(&it.expr) || expands_to_it && has_wildcard(&it.expr))
+            || origin.conditions.iter().any(names_it)
+    }
+
+    fn may_read(&self, origin: &Origin, measurement: &[u8], result: &SeriesName) -> bool {
+        (!self.keeps_names || measurement == result.measurement)
+            && origin.name.matches(&String::from_utf8_lossy(measurement))
+    }
+}
+
+impl Origin {
+    /// Whether a series with these tags may meet the conditions.
+    fn admits(&self, tags: Tags<'_>) -> bool {
+        self.conditions.iter().all(|it| may_hold(it, tags))
+    }
+}
+
+fn has_wildcard(expr: &Expr) -> bool {
+    expr.find(&|it| matches!(it, Expr::Wildcard(_) | Expr::Regex(_))).is_some()
+}
+
+/// Whether a column may get this name. Wildcards and repeated names add a suffix.
+fn may_be_named(column: &Field, name: &str) -> bool {
+    match (&column.alias, &column.expr) {
+        (Some(own), _) | (None, Expr::Call { name: own, .. }) => name
+            .strip_prefix(own.as_str())
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('_')),
+        _ => true,
+    }
+}
+
+fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
+    match condition {
+        Expr::And(parts) => parts.iter().all(|it| may_hold(it, tags)),
+        Expr::Or(parts) => parts.iter().any(|it| may_hold(it, tags)),
+        Expr::Binary { op, left, right } => {
+            let Expr::Name { name, .. } = &**left else { return true };
+            let Some(value) = tags(name.as_bytes()).map(String::from_utf8_lossy) else {
+                return true;
+            };
+            match (op, &**right) {
+                (Operator::Equal, Expr::Text(text)) => value == *text,
+                (Operator::NotEqual, Expr::Text(text)) => value != *text,
+                (Operator::Matches, Expr::Regex(pattern)) => pattern.is_match(&value),
+                (Operator::MatchesNot, Expr::Regex(pattern)) => !pattern.is_match(&value),
+                _ => true,
+            }
+        }
+        _ => true,
+    }
+}
+
+/// Judges the condition of a deletion. Returns `None` if the verdict depends on a tag that is not known.
+fn decide(condition: &Condition, tags: Tags<'_>) -> Option<bool> {
+    // One part with the `decisive` verdict decides the whole list.
+    let list = |parts: &[Condition], decisive: bool| {
+        let verdicts = Vec::from_iter(parts.iter().map(|it| decide(it, tags)));
+        if verdicts.contains(&Some(decisive)) {
+            return Some(decisive);
+        }
+        (!verdicts.contains(&None)).then_some(!decisive)
+    };
+    match condition {
+        Condition::All(parts) => list(parts, false),
+        Condition::Any(parts) => list(parts, true),
+        Condition::Not(inner) => decide(inner, tags).map(|verdict| !verdict),
+        Condition::TagIn(key, values) => {
+            tags(key).map(|value| values.binary_search_by(|known| known[..].cmp(value)).is_ok())
+        }
+        Condition::TagMatches(key, pattern) => tags(key).map(|value| pattern.is_match(value)),
+        Condition::TagsEqual(one, other) => Some(tags(one)? == tags(other)?),
+        Condition::Field(..) | Condition::FieldMatches(..) => None,
+    }
+}

@@ -1,0 +1,71 @@
+//! The only exception to the rule: a user has the results of some windows replaced by what their source gives now.
+//!
+//! Invariant: the same steps count the results and replace them. Replacing twice changes nothing more.
+
+use std::{ops::Range, sync::Arc};
+
+use quorate_client::{Client, admin::Definitions};
+use quorate_protocol::definition::ContinuousQuery;
+use tokio::time::Instant;
+
+use super::{Computer, Executor, Outcome, Purpose, Query, Relations, signed};
+use crate::{Engine, Limits, error::Error};
+
+/// Some windows of a continuous query, to be computed in this process whatever their source has lost.
+pub struct Overwrite {
+    executor: Arc<Executor>,
+    times: Range<i64>,
+    /// When the first run is due that lies in the future.
+    due: i64,
+}
+
+impl Overwrite {
+    /// The windows that overlap `times`. The definitions must be fresh.
+    ///
+    /// # Errors
+    /// The query cannot be read.
+    pub fn new(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+    ) -> Result<Self, Error> {
+        let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
+        let others = known.queries().filter(|it| it.id != query.id);
+        let others = Vec::from_iter(others.filter_map(|it| Query::parse(&it.text).ok()));
+        let relations =
+            Relations::of(&Vec::from_iter([&own].into_iter().chain(&others))).swap_remove(0);
+        let clock =
+            move || Some(now.saturating_add(i64::try_from(began.elapsed().as_nanos()).ok()?));
+        let computer =
+            Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
+        let times = times.start.max(own.first_window(&client.map()))..times.end.min(now);
+        let due = own.schedule.next_due(now);
+        let executor = Executor::new(Arc::new(computer), (own, query), None, now);
+        executor.relate(relations);
+        Ok(Self { executor, times, due })
+    }
+
+    /// Computes the windows, and writes the results if `writes` is set. `progress` gets the percentage that is done.
+    ///
+    /// # Errors
+    /// A run has failed as a whole. The windows before it are done.
+    pub async fn run(&self, writes: bool, mut progress: impl FnMut(u64)) -> Result<Outcome, Error> {
+        let (Range { start, end }, mut all) = (self.times.clone(), Outcome::default());
+        let mut done = start;
+        while done < end {
+            progress(
+                (100 * u128::from(done.abs_diff(start)) / u128::from(end.abs_diff(start))) as u64,
+            );
+            let step = (self.executor.query.schedule.step_from(done..end), self.due);
+            done = step.0.end;
+            let outcome = match writes {
+                true => self.executor.repeat(Purpose::Overwrite, step, None).await?,
+                false => self.executor.preview(step).await?,
+            };
+            all.tally += outcome.tally;
+            all.failures.extend(outcome.failures);
+        }
+        Ok(all)
+    }
+}

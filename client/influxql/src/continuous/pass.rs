@@ -1,0 +1,494 @@
+//! Executes the runs of continuous queries at quorum, and writes what the rule allows.
+//!
+//! Invariants: the version of a result follows the cluster's time and bears the mark of its query. It is ahead of that time
+//! only as far as a value that it replaces, or a deletion, makes necessary. A run takes each version while its gateway has the
+//! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt, future::BoxFuture};
+use quorate_client::{
+    Batch, Client, ClusterMap, Code, Level, WriteOptions,
+    read::{Rows, SeriesWindows},
+};
+use quorate_protocol::{
+    definition::{self, History, Tally},
+    deletion::Deletions,
+    hash::series_hash,
+    hlc::MAX_CLOCK_SKEW_NS,
+    id::{MetaIndex, Version},
+    point::key::SeriesName,
+    select::{Grid, Listed},
+};
+
+use super::{
+    MARK_BITS, Purpose, Query, Relations, find,
+    losses::{Losses, Recorded},
+    signed,
+    stored::{Cell, Cells, Comparison, Selected},
+};
+use crate::{
+    Context, Engine, Held, Run,
+    error::Error,
+    source::{self, Items, Source},
+};
+
+/// While results are compared, they take this many times the size of their batch.
+const COMPARED: usize = 12;
+/// The most measurements that are named when they fail.
+const NAMED: usize = 16;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What all queries of a gateway share.
+pub struct Computer {
+    client: Client,
+    engine: Engine,
+    clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
+    /// The deletions of each database, as of an index.
+    deletions: Mutex<BTreeMap<String, (MetaIndex, Arc<Deletions>)>>,
+}
+
+impl Computer {
+    /// `clock` gives the cluster's time in ns, and `None` once nothing may be written any more.
+    pub fn new(
+        client: Client,
+        engine: Engine,
+        clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
+    ) -> Self {
+        Self { client, engine, clock: Box::new(clock), deletions: Mutex::default() }
+    }
+
+    fn now(&self) -> Result<i64, Error> {
+        (self.clock)().ok_or(Error::Interrupted)
+    }
+
+    async fn deletions(&self, query: &Query, map: &ClusterMap) -> Result<Recorded, Error> {
+        let mut all = Recorded::new();
+        for (name, _) in query.sources().chain([&query.target]) {
+            let Some(database) = map.database_named(name) else { continue };
+            let known = lock(&self.deletions).get(name).cloned();
+            let set = match known.filter(|(_, set)| set.database() == database.id) {
+                Some((index, set)) if index >= map.index => set,
+                known => {
+                    let list = self.client.admin().deletions(name).await?;
+                    let set = match known.filter(|(_, set)| set.iter().eq(&list)) {
+                        Some((_, set)) => set,
+                        None => {
+                            let mut set = Deletions::new(database.id);
+                            let inserted = list.into_iter().try_for_each(|it| set.insert(it));
+                            inserted.map_err(|why| Error::statement(why.to_string()))?;
+                            Arc::new(set)
+                        }
+                    };
+                    let mut cache = lock(&self.deletions);
+                    cache.insert(name.clone(), (map.index, Arc::clone(&set)));
+                    if cache.len() > map.databases.len() {
+                        cache.retain(|name, _| map.database_named(name).is_some());
+                    }
+                    set
+                }
+            };
+            all.insert(name.clone(), set);
+        }
+        Ok(all)
+    }
+}
+
+/// What some runs have done.
+#[derive(Clone, Debug, Default)]
+pub struct Outcome {
+    /// What has become of the results that were compared with the target.
+    pub tally: Tally,
+    /// The measurements that have failed, each with a sentence that names it. An empty name stands for any of them.
+    pub failures: BTreeMap<String, String>,
+}
+
+/// Computes the windows of one query.
+pub struct Executor {
+    /// The query.
+    pub query: Query,
+    computer: Arc<Computer>,
+    history: Mutex<History>,
+    relations: Mutex<Relations>,
+    /// The highest version that was taken.
+    version: Mutex<Version>,
+    /// Until this time, a result of another gateway may be ahead of the clocks.
+    wary_until: i64,
+}
+
+impl Executor {
+    /// Goes on from a stored history. No other gateway has written a result after `written_until`.
+    #[must_use]
+    pub fn new(
+        computer: Arc<Computer>,
+        (query, definition): (Query, &definition::ContinuousQuery),
+        history: Option<History>,
+        written_until: i64,
+    ) -> Arc<Self> {
+        let mut history = history.unwrap_or_else(|| {
+            // The backup of an earlier version has no history. A restored query is due since before its restore.
+            let mut history = History::default();
+            if query.target.0 != query.database {
+                let backup = query.schedule.times(definition.due).start;
+                history.rolled_back.add(backup..signed(definition.at_ns));
+            }
+            history
+        });
+        let now = computer.now().unwrap_or(written_until);
+        query.observe(&mut history, &computer.client.map(), now, written_until.min(now));
+        Arc::new(Self {
+            query,
+            computer,
+            history: Mutex::new(history),
+            relations: Mutex::default(),
+            version: Mutex::default(),
+            wary_until: written_until.saturating_add(signed(MAX_CLOCK_SKEW_NS)),
+        })
+    }
+
+    /// Says how the query stands to the others.
+    pub fn relate(&self, relations: Relations) {
+        *lock(&self.relations) = relations;
+    }
+
+    /// Whether its windows can be computed twice.
+    pub fn is_repeatable(&self) -> bool {
+        lock(&self.relations).unrepeatable.is_none()
+    }
+
+    /// Whether it reads the results of a query.
+    pub fn is_fed(&self) -> bool {
+        !lock(&self.relations).upstream.is_empty()
+    }
+
+    /// Its history, with what this map shows.
+    pub fn history(&self, map: &ClusterMap) -> History {
+        let mut history = lock(&self.history);
+        if let Ok(now) = self.computer.now() {
+            self.query.observe(&mut history, map, now, now);
+        }
+        history.clone()
+    }
+
+    /// Executes one scheduled run, and writes those of its results that lie in `kept`.
+    ///
+    /// # Errors
+    /// The run has failed as a whole. It may have written some results.
+    pub async fn run(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        run: Run,
+        kept: Range<i64>,
+    ) -> Result<Outcome, Error> {
+        self.pass(Pass::new(self, purpose, kept), vec![run]).await
+    }
+
+    /// Computes these windows as the runs before `due` would, for one measurement of the source or for all.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub async fn repeat(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        (windows, due): (Range<i64>, i64),
+        only: Option<&str>,
+    ) -> Result<Outcome, Error> {
+        let runs = self.query.schedule.runs_into(windows.clone(), due.saturating_sub(1)).collect();
+        self.pass(Pass { only: only.map(str::to_owned), ..Pass::new(self, purpose, windows) }, runs)
+            .await
+    }
+
+    /// Counts what [`Purpose::Overwrite`] would do, and writes nothing.
+    pub(super) async fn preview(
+        self: &Arc<Self>,
+        (windows, due): (Range<i64>, i64),
+    ) -> Result<Outcome, Error> {
+        let runs = self.query.schedule.runs_into(windows.clone(), due.saturating_sub(1)).collect();
+        self.pass(Pass { writes: false, ..Pass::new(self, Purpose::Overwrite, windows) }, runs)
+            .await
+    }
+
+    async fn pass(self: &Arc<Self>, mut pass: Pass, runs: Vec<Run>) -> Result<Outcome, Error> {
+        let Computer { client, engine, .. } = &*self.computer;
+        let duration = find(&client.map(), &self.query.target).map_or(0, |(_, it)| it.duration);
+        if duration > 0 {
+            pass.kept.start =
+                pass.kept.start.max(self.computer.now()?.saturating_sub_unsigned(duration));
+        }
+        if pass.kept.is_empty() {
+            return Ok(Outcome::default());
+        }
+        if runs.windows(2).any(|two| two[0].times.end > two[1].times.start)
+            || self.query.lineage.may_collide()
+        {
+            pass.decided = Some(Mutex::new((HashSet::new(), engine.governor().budget().hold())));
+        }
+        let pass = Arc::new(pass);
+        // Of two runs with a result in one place, the later one decides.
+        for run in runs.into_iter().rev() {
+            let map = client.map();
+            let recorded = self.computer.deletions(&self.query, &map).await?;
+            let deleted = recorded.get(&self.query.target.0).map(|set| set.version());
+            let (version, times) =
+                (self.version_above(deleted.unwrap_or_default())?, run.times.clone());
+            let context = Context {
+                database: Some(self.query.target.0.clone()),
+                now: self.query.schedule.now_of(&run),
+                ..Context::default()
+            };
+            let source = Running { pass: Arc::clone(&pass), run, index: map.index, version };
+            let answer = engine
+                .through(Arc::new(source))
+                .run(&self.query.schedule.statement(&times), &context);
+            answer.try_for_each(|_| std::future::ready(Ok(()))).await?;
+        }
+        Ok(lock(&pass.outcome).clone())
+    }
+
+    fn version_above(&self, other: Version) -> Result<Version, Error> {
+        let now = self.computer.now()?.max(0).unsigned_abs();
+        let mut last = lock(&self.version);
+        // A version that no node would accept was taken while the cluster's clock was ahead.
+        let own = Some(*last).filter(|last| last.0 <= now.saturating_add(MAX_CLOCK_SKEW_NS));
+        let above = other.max(own.unwrap_or_default()).0.saturating_add(1);
+        *last = self.query.version_from(above.max(now.saturating_sub(1 << MARK_BITS)));
+        Ok(*last)
+    }
+}
+
+/// The runs that compute some windows for one purpose.
+struct Pass {
+    executor: Arc<Executor>,
+    purpose: Purpose,
+    kept: Range<i64>,
+    only: Option<String>,
+    writes: bool,
+    /// Hashes of the results that were judged, if one may come twice.
+    decided: Option<Mutex<(HashSet<u64>, Held)>>,
+    outcome: Mutex<Outcome>,
+}
+
+impl Pass {
+    fn new(executor: &Arc<Executor>, purpose: Purpose, kept: Range<i64>) -> Self {
+        let executor = Arc::clone(executor);
+        Self {
+            executor,
+            purpose,
+            kept,
+            only: None,
+            writes: true,
+            decided: None,
+            outcome: Mutex::default(),
+        }
+    }
+
+    fn fail(&self, measurement: Option<&[u8]>, why: &dyn std::fmt::Display) {
+        let failures = &mut lock(&self.outcome).failures;
+        let name = measurement.map(String::from_utf8_lossy).unwrap_or_default();
+        let text =
+            if name.is_empty() { why.to_string() } else { format!("measurement {name:?}: {why}") };
+        let name = if failures.len() < NAMED { name.into_owned() } else { String::new() };
+        failures.entry(name).or_insert(text);
+    }
+
+    /// Notes the failure of a result in this measurement of the target.
+    fn fail_result(&self, measurement: &[u8], why: &dyn std::fmt::Display) {
+        self.fail(self.executor.query.measurement.is_none().then_some(measurement), why);
+    }
+
+    /// The results of a batch that are still to be judged, by series.
+    fn undecided(&self, batch: &Batch) -> Result<Vec<(Bytes, SeriesName, Cells)>, Error> {
+        let mut all = BTreeMap::<Bytes, Cells>::new();
+        for point in batch.points().filter(|point| self.kept.contains(&point.time())) {
+            let cells = point
+                .fields()
+                .iter()
+                .map(|(name, value)| ((point.time(), name.clone()), Cell::new(value.clone())));
+            all.entry(point.key().clone()).or_default().extend(cells);
+        }
+        if let Some(decided) = &self.decided {
+            let (known, held) = &mut *lock(decided);
+            let count = known.len() + all.values().map(Cells::len).sum::<usize>();
+            held.set(3 * size_of::<u64>() * count)?;
+            all.retain(|key, cells| {
+                cells.retain(|(time, field), _| {
+                    known.insert(series_hash(&[key, &time.to_le_bytes()[..], field].concat()))
+                });
+                !cells.is_empty()
+            });
+        }
+        let mut all = Vec::from_iter(
+            all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
+        );
+        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        Ok(all)
+    }
+}
+
+/// The cluster as one run sees it: its writes go through the rule.
+struct Running {
+    pass: Arc<Pass>,
+    run: Run,
+    /// The index of the map and the version with which the run began.
+    index: MetaIndex,
+    version: Version,
+}
+
+impl Running {
+    fn client(&self) -> &Client {
+        &self.pass.executor.computer.client
+    }
+
+    async fn store(&self, level: Level, batch: &Batch) -> Result<(), Error> {
+        let Pass { executor, purpose, kept, only, .. } = &*self.pass;
+        let Executor { query, computer, .. } = &**executor;
+        // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
+        let map = self.client().map();
+        let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
+        let ignores_drops =
+            *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
+        let losses = Losses::of(
+            (query, &history),
+            (&map, &recorded),
+            (*purpose, ignores_drops),
+            kept.clone(),
+            self.index,
+        );
+        let (losses, now) = (losses.ok_or(Error::Interrupted)?, computer.now()?);
+        let is_wary = now < executor.wary_until && query.schedule.overlaps_earlier_runs();
+        if *purpose == Purpose::Scheduled && !is_wary && !losses.concern_source() {
+            if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
+                return self.send(level, batch, self.version).await;
+            }
+            let mut inside = Batch::new();
+            batch.points().filter(|it| kept.contains(&it.time())).for_each(|it| inside.push(&it));
+            return self.send(level, &inside, self.version).await;
+        }
+        let budget = computer.engine.governor().budget();
+        let _held = budget.reserve(COMPARED * batch.approximate_bytes()).await?;
+        let Relations { unrepeatable, reads_itself, .. } = lock(&executor.relations).clone();
+        let comparison = Comparison {
+            client: self.client(),
+            query,
+            losses: &losses,
+            purpose: *purpose,
+            due: Version(self.run.due.max(0).unsigned_abs()),
+            begun: self.version,
+            latest: Version(now.max(0).unsigned_abs().saturating_add(MAX_CLOCK_SKEW_NS)),
+            is_repeatable: unrepeatable.is_none(),
+            reads_itself,
+        };
+        let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
+        for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
+            comparison.select(series, &mut selected).await?;
+            if std::mem::take(&mut selected.is_blocked) {
+                let why = "a result was written while the clocks were ahead, and cannot be replaced before that time";
+                self.pass.fail_result(&series[0].1.measurement, &why);
+            }
+        }
+        let version = match selected.replaced {
+            replaced if replaced >= self.version => executor.version_above(replaced)?,
+            _ => self.version,
+        };
+        self.send(level, &selected.batch, version).await?;
+        lock(&self.pass.outcome).tally += selected.tally;
+        Ok(())
+    }
+
+    async fn send(&self, consistency: Level, batch: &Batch, version: Version) -> Result<(), Error> {
+        if batch.is_empty() || !self.pass.writes {
+            return Ok(());
+        }
+        let (database, policy) = &self.pass.executor.query.target;
+        let map = self.client().map();
+        let policy = source::policy(source::database(&map, Some(database))?, Some(policy))?;
+        let (retention_policy, version) = (Some(policy.name.clone()), Some(version));
+        let options = WriteOptions {
+            consistency,
+            retention_policy,
+            version,
+            ..self.client().options().clone()
+        };
+        let Err(error) = self.client().write(database, batch, &options).await else {
+            return Ok(());
+        };
+        // A deletion is newer than this run. The next attempt is another run, with another version.
+        if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
+            return Err(Error::Interrupted);
+        }
+        if error.retryable() {
+            return Err(error.into());
+        }
+        for failed in &error.failed {
+            let mut measurements =
+                Vec::from_iter(failed.rows.iter().map(|row| row.measurement as usize));
+            measurements.dedup();
+            for measurement in
+                measurements.into_iter().filter_map(|at| batch.measurements().get(at))
+            {
+                self.pass.fail_result(
+                    measurement.name(),
+                    &format_args!("{}: {}", failed.code, failed.detail),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Source for Running {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.client().map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.client().confirm(level)
+    }
+
+    fn rows(&self, query: quorate_client::Query) -> Items<(Bytes, Rows)> {
+        self.client().rows(query)
+    }
+
+    fn windows(&self, query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows> {
+        self.client().windows(query, grid)
+    }
+
+    fn list(&self, query: quorate_client::Query, listed: Listed) -> Items<Bytes> {
+        Source::list(self.client(), query, listed)
+    }
+
+    fn within(
+        &self,
+        query: &quorate_client::Query,
+        bytes: usize,
+    ) -> Option<(Arc<dyn Source>, usize)> {
+        self.client().within(query, bytes)
+    }
+
+    fn write<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.store(level, batch))
+    }
+
+    fn copies(&self, measurement: &[u8]) -> bool {
+        self.pass.only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
+    }
+
+    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
+        self.pass.fail(Some(measurement), &error);
+        Ok(())
+    }
+}

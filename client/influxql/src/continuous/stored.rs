@@ -1,0 +1,263 @@
+//! Compares computed results with what the target has, and selects those that the rule allows to be written.
+//!
+//! Invariant: memory grows with the batch of results, and not with what the target or the source holds.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use quorate_client::{Batch, Client, Point};
+use quorate_protocol::{
+    definition::Tally,
+    id::Version,
+    message::TagMatch,
+    point::{Value, key::SeriesName},
+};
+
+use super::{
+    Place, Purpose, Query,
+    losses::Losses,
+    rule::{Facts, Stored, Verdict, is_same, judge},
+};
+use crate::{error::Error, source::Source};
+
+/// The bytes of series keys whose results are read with one request.
+const KEY_BYTES: usize = 32 << 10;
+
+/// The computed values of one series, by time and field.
+pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
+
+pub(super) struct Cell {
+    value: Value,
+    stored: Option<Stored>,
+}
+
+impl Cell {
+    pub(super) const fn new(value: Value) -> Self {
+        Self { value, stored: None }
+    }
+}
+
+/// The results that are to be written.
+#[derive(Default)]
+pub(super) struct Selected {
+    pub(super) batch: Batch,
+    /// The highest version of a value that they replace.
+    pub(super) replaced: Version,
+    pub(super) tally: Tally,
+    /// Whether a result cannot be replaced, because its version is too far ahead.
+    pub(super) is_blocked: bool,
+}
+
+/// The comparison of one run's results.
+pub(super) struct Comparison<'a> {
+    pub(super) client: &'a Client,
+    pub(super) query: &'a Query,
+    pub(super) losses: &'a Losses<'a>,
+    pub(super) purpose: Purpose,
+    /// When the run was due.
+    pub(super) due: Version,
+    /// The lowest version that the run writes.
+    pub(super) begun: Version,
+    /// The highest version that the nodes accept.
+    pub(super) latest: Version,
+    pub(super) is_repeatable: bool,
+    pub(super) reads_itself: bool,
+}
+
+type Series = (Bytes, SeriesName, Cells);
+
+impl Comparison<'_> {
+    /// Selects among the results of one measurement, whose series ascend by key.
+    pub(super) async fn select(
+        &self,
+        mut all: &mut [Series],
+        selected: &mut Selected,
+    ) -> Result<(), Error> {
+        while !all.is_empty() {
+            let mut bytes = 0;
+            let fits = |(key, ..): &&Series| {
+                bytes += key.len();
+                bytes <= KEY_BYTES || !self.is_repeatable
+            };
+            let count = all.iter().take_while(fits).count().max(1);
+            let some;
+            (some, all) = all.split_at_mut(count);
+            let windows = self.read_target(some).await?;
+            for series in &*some {
+                self.select_in(series, &windows, selected).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes what the target has in the place of each value. For a query that cannot be computed twice, it returns the
+    /// highest version of an earlier result in each window.
+    async fn read_target(&self, all: &mut [Series]) -> Result<BTreeMap<i64, Version>, Error> {
+        let (schedule, mut windows) = (&self.query.schedule, BTreeMap::new());
+        let cells = all.iter().flat_map(|(_, _, cells)| cells.keys());
+        let fields = BTreeSet::from_iter(cells.clone().map(|(_, field)| field.clone()));
+        let read = quorate_client::Query {
+            measurement: all.first().map(|(_, name, _)| name.measurement.clone().into()),
+            tags: narrowest_tag(all).filter(|_| self.is_repeatable).into_iter().collect(),
+            fields: fields.into_iter().collect(),
+            ..scan(&self.query.target, self.windows_of(cells.map(|(time, _)| *time)))
+        };
+        let mut answer = self.client.rows(read);
+        while let Some((key, rows)) = answer.try_next().await? {
+            let mut cells = all.binary_search_by(|it| it.0.cmp(&key)).ok().map(|at| &mut all[at].2);
+            for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
+                let is_own = self.query.is_own(version);
+                let is_earlier = if is_own { version < self.begun } else { !self.reads_itself };
+                if !self.is_repeatable && is_earlier {
+                    let highest = windows.entry(schedule.window(time).start).or_default();
+                    *highest = version.max(*highest);
+                }
+                let Some(cells) = &mut cells else { continue };
+                for column in &rows.columns {
+                    if let Some(value) = column.get(row)
+                        && let Some(cell) = cells.get_mut(&(time, column.name.clone()))
+                    {
+                        let (is_same, is_rolled_back) =
+                            (is_same(&cell.value, value), self.losses.is_rolled_back(version));
+                        cell.stored = Some(Stored { version, is_same, is_own, is_rolled_back });
+                    }
+                }
+            }
+        }
+        Ok(windows)
+    }
+
+    async fn select_in(
+        &self,
+        (key, name, cells): &Series,
+        windows: &BTreeMap<i64, Version>,
+        selected: &mut Selected,
+    ) -> Result<(), Error> {
+        let (schedule, losses) = (&self.query.schedule, self.losses.of_series(key, name));
+        let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
+            let window = schedule.window(*time);
+            let facts = Facts {
+                stored: cell.stored,
+                is_incomplete: losses.is_incomplete(&window, field),
+                is_deleted: losses.is_deleted(&window, *time, field),
+                window: windows.get(&window.start).copied(),
+            };
+            (*time, field, cell, judge(self.purpose, self.due, facts))
+        }));
+        let foreign = judged.iter().filter(|it| it.3 == Verdict::Foreign).map(|it| it.0);
+        let sources = self.read_sources(name, self.windows_of(foreign)).await?;
+        for row in judged.chunk_by(|one, other| one.0 == other.0) {
+            let (time, mut values) = (row[0].0, Vec::new());
+            for &(_, field, cell, mut verdict) in row {
+                let stored = cell.stored.map(|it| it.version).unwrap_or_default();
+                if verdict == Verdict::Foreign && self.has_later(&sources, (time, field), stored) {
+                    verdict = Verdict::Replace;
+                }
+                if verdict == Verdict::Replace && stored > self.latest {
+                    selected.is_blocked = true;
+                    continue;
+                }
+                verdict.count(&mut selected.tally);
+                if matches!(verdict, Verdict::Add | Verdict::Replace) {
+                    selected.replaced = selected.replaced.max(stored);
+                    values.push((field, cell.value.clone()));
+                }
+            }
+            if !values.is_empty() {
+                let series = name
+                    .tags
+                    .iter()
+                    .fold(Point::builder(&name.measurement), |it, (k, v)| it.tag(k, v));
+                let point =
+                    values.into_iter().fold(series, |it, (field, value)| it.field(field, value));
+                selected
+                    .batch
+                    .push(&point.at(time).map_err(|why| Error::statement(why.to_string()))?);
+            }
+        }
+        Ok(())
+    }
+
+    /// The highest versions in the sources of a series of results.
+    async fn read_sources(
+        &self,
+        result: &SeriesName,
+        windows: Range<i64>,
+    ) -> Result<Versions, Error> {
+        let (Query { schedule, lineage, .. }, mut versions) = (self.query, Versions::new());
+        for (at, origin) in lineage.origins.iter().enumerate().filter(|_| !windows.is_empty()) {
+            let grouped = result.tags.iter().filter(|(key, _)| lineage.tag(result, key).is_some());
+            let read = quorate_client::Query {
+                measurement: lineage.measurement(origin, result).map(Bytes::copy_from_slice),
+                tags: grouped.map(|(key, value)| tag_in(key, [value])).collect(),
+                ..scan(&origin.place, schedule.read_by(windows.clone(), false))
+            };
+            let mut answer = self.client.rows(read);
+            while let Some((key, rows)) = answer.try_next().await? {
+                if !lineage.is_source(origin, &SeriesName::parse(&key), result) {
+                    continue;
+                }
+                for (row, (time, version)) in rows.times.iter().zip(&rows.versions).enumerate() {
+                    let fields = versions.entry(schedule.window(*time).start).or_default();
+                    for column in rows.columns.iter().filter(|column| column.present.get(row)) {
+                        let highest = fields.entry((at, column.name.clone())).or_default();
+                        *highest = (*version).max(*highest);
+                    }
+                }
+            }
+        }
+        Ok(versions)
+    }
+
+    /// Whether the source of a result has a value with a higher version than `stored`.
+    fn has_later(
+        &self,
+        sources: &Versions,
+        (time, result): (i64, &Bytes),
+        stored: Version,
+    ) -> bool {
+        let Query { schedule, lineage, .. } = self.query;
+        let read = schedule.read_by(schedule.window(time), false);
+        let mut fields =
+            sources.range(schedule.window(read.start).start..read.end).flat_map(|it| it.1);
+        fields.any(|((at, field), version)| {
+            *version > stored && lineage.is_input(&lineage.origins[*at], field, result)
+        })
+    }
+
+    /// The windows from that of the earliest time to that of the latest.
+    fn windows_of(&self, times: impl Iterator<Item = i64> + Clone) -> Range<i64> {
+        let window = |time| self.query.schedule.window(time);
+        times
+            .clone()
+            .min()
+            .zip(times.max())
+            .map_or(0..0, |(first, last)| window(first).start..window(last).end)
+    }
+}
+
+/// For each window, the highest version of each field of each origin.
+type Versions = BTreeMap<i64, BTreeMap<(usize, Bytes), Version>>;
+
+/// A read without conditions on fields, because only such a read returns versions.
+fn scan((database, policy): &Place, times: Range<i64>) -> quorate_client::Query {
+    let (policy, Range { start: from, end: to }) = (Some(policy.clone()), times);
+    quorate_client::Query { policy, from, to, ..quorate_client::Query::all(database) }
+}
+
+fn tag_in<V: AsRef<[u8]>>(key: &[u8], values: impl IntoIterator<Item = V>) -> TagMatch {
+    let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref())).collect();
+    TagMatch { key: Bytes::copy_from_slice(key), values, pattern: None }
+}
+
+/// A condition that all of these series meet, and few others: on the tag of the first one that has the most values.
+fn narrowest_tag(all: &[Series]) -> Option<TagMatch> {
+    let values =
+        |key| BTreeSet::from_iter(all.iter().map(|(_, name, _)| name.tag(key).unwrap_or_default()));
+    let tags = all.first()?.1.tags.iter().map(|(key, _)| (key, values(key)));
+    tags.max_by_key(|(_, values)| values.len()).map(|(key, values)| tag_in(key, values))
+}

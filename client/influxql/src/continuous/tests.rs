@@ -1,0 +1,119 @@
+use proptest::prelude::*;
+use quorate_protocol::{
+    deletion::Predicate,
+    point::{Value, ValueRef, key::SeriesName},
+    select::Condition,
+};
+
+use super::{
+    rule::{Facts, Stored, Verdict, is_same, judge},
+    *,
+};
+
+fn query(select: &str) -> Query {
+    Query::parse(&format!("CREATE CONTINUOUS QUERY c ON d BEGIN {select} END")).unwrap()
+}
+
+#[test]
+fn only_queries_that_would_give_other_rows_are_not_repeated() {
+    let repeats = |selects: &[&str]| {
+        let queries = Vec::from_iter(selects.iter().map(|it| query(it)));
+        let relations = Relations::of(&Vec::from_iter(&queries));
+        Vec::from_iter(relations.iter().map(|it| it.unrepeatable.is_none()))
+    };
+    for (select, expected) in [
+        ("SELECT sum(v) AS v INTO n FROM m GROUP BY time(1m)", true),
+        ("SELECT mean(v) INTO m FROM m GROUP BY time(1m)", true),
+        ("SELECT count(distinct(v)) INTO n FROM m GROUP BY time(1m)", true),
+        ("SELECT mean(*) INTO d.long.:MEASUREMENT FROM d.raw./.*/ GROUP BY time(1m)", true),
+        ("SELECT sum(v) AS v INTO m FROM m GROUP BY time(1m)", false),
+        ("SELECT mean(*) INTO :MEASUREMENT FROM /.*/ GROUP BY time(1m)", false),
+        ("SELECT top(v, 2) INTO n FROM m GROUP BY time(1m)", false),
+        ("SELECT sum(sample) INTO n FROM (SELECT sample(v, 2) FROM m) GROUP BY time(1m)", false),
+        ("SELECT sum(v) INTO n FROM m GROUP BY time(1m, now())", false),
+    ] {
+        assert_eq!(repeats(&[select]), [expected], "{select}");
+    }
+    let circle = [
+        "SELECT sum(v) AS v INTO b FROM a GROUP BY time(1m)",
+        "SELECT sum(v) AS v INTO a FROM b GROUP BY time(1m)",
+        "SELECT sum(v) AS v INTO c FROM b GROUP BY time(1m)",
+    ];
+    assert_eq!(repeats(&circle), [false, false, true]);
+}
+
+#[test]
+fn a_deletion_touches_only_the_results_that_its_series_may_go_into() {
+    let touches = |rest: &str, measurement: &str, host: &str, result: &str| {
+        let lineage = query(&format!("SELECT sum(v) INTO :MEASUREMENT FROM /.*/ {rest}")).lineage;
+        let predicate = Predicate {
+            measurement: Some(measurement.to_owned().into()),
+            tags: Condition::tag("host", host),
+            ..Predicate::default()
+        };
+        let deletion = (&predicate, &predicate.matcher().unwrap());
+        lineage.is_touched(&lineage.origins[0], deletion, &SeriesName::parse(result.as_bytes()))
+    };
+    assert!(touches("GROUP BY time(1m), *", "m", "a", "m,host=a"));
+    assert!(!touches("GROUP BY time(1m), *", "m", "a", "m,host=b"));
+    assert!(!touches("GROUP BY time(1m), *", "m", "a", "m"));
+    assert!(!touches("GROUP BY time(1m), *", "other", "a", "m,host=a"));
+    assert!(touches("GROUP BY time(1m), dc", "m", "a", "m,dc=x"));
+    assert!(touches("WHERE host =~ /a/ GROUP BY time(1m)", "m", "a", "m"));
+    assert!(!touches("WHERE host != 'a' AND v > 0 GROUP BY time(1m)", "m", "a", "m"));
+}
+
+#[test]
+fn a_field_goes_only_into_the_results_that_are_computed_from_it() {
+    let is_input = |columns: &str, field: &str, result: &str| {
+        let lineage = query(&format!(
+            "SELECT {columns} INTO n FROM m WHERE on_duty = true GROUP BY time(1m)"
+        ))
+        .lineage;
+        lineage.is_input(&lineage.origins[0], field.as_bytes(), result.as_bytes())
+    };
+    assert!(is_input("mean(*)", "a", "mean_a") && !is_input("mean(*)", "b", "mean_a"));
+    assert!(
+        is_input("sum(a) AS x, sum(b) AS y", "b", "y")
+            && !is_input("sum(a) AS x, sum(b) AS y", "b", "x")
+    );
+    assert!(is_input("sum(a) / sum(b)", "b", "sum_sum") && is_input("sum(a)", "on_duty", "sum"));
+}
+
+#[test]
+fn the_last_bits_of_a_float_are_no_difference() {
+    assert!(is_same(&Value::Float(0.1 + 0.2 + 0.3), ValueRef::Float(0.3 + 0.2 + 0.1)));
+    assert!(!is_same(&Value::Float(1e12), ValueRef::Float(1e12 + 1.0)));
+    assert!(!is_same(&Value::Float(1.0), ValueRef::Integer(1)));
+}
+
+proptest! {
+    #[test]
+    fn a_version_bears_the_mark_and_is_less_than_a_step_ahead(lowest in 0..u64::MAX / 2) {
+        let query = query("SELECT sum(v) INTO n FROM m GROUP BY time(1m)");
+        let version = query.version_from(lowest);
+        prop_assert!(query.is_own(version) && (lowest..lowest + (1 << MARK_BITS)).contains(&version.0));
+    }
+
+    #[test]
+    fn no_purpose_but_overwriting_spoils_a_result(
+        purpose in prop::sample::select(vec![Purpose::Scheduled, Purpose::Resumed, Purpose::Again, Purpose::Retry]),
+        stored in prop::option::of((0..3_u64, any::<[bool; 3]>())),
+        (is_incomplete, is_deleted, window) in (any::<bool>(), any::<bool>(), prop::option::of(0..3_u64)),
+    ) {
+        let stored = stored.map(|(version, [is_same, is_own, is_rolled_back])| {
+            Stored { version: Version(version), is_same, is_own, is_rolled_back }
+        });
+        let verdict = judge(purpose, Version(1), Facts { stored, is_incomplete, is_deleted, window: window.map(Version) });
+        let is_as_influxdb = purpose == Purpose::Scheduled && !is_incomplete;
+        match verdict {
+            Verdict::Add => prop_assert!(stored.is_none() && (is_as_influxdb || !is_deleted)),
+            Verdict::Replace => {
+                let it = stored.unwrap();
+                prop_assert!(!is_incomplete && !(it.is_own && it.is_rolled_back));
+                prop_assert!(is_as_influxdb || it.is_own && !it.is_same);
+            }
+            _ => prop_assert!(stored.is_some() || is_deleted || window.is_some()),
+        }
+    }
+}

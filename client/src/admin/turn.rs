@@ -1,0 +1,82 @@
+//! The calls of the gateway that runs continuous queries and subscriptions.
+//!
+//! Invariant: a call to all nodes ends within its timeout, and leaves out the nodes that are silent or of an earlier version.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
+use quorate_protocol::{
+    definition::{Checkpoint, Cursor, Progress, Runs},
+    id::NodeId,
+    message::{
+        ArrivedTimes, ArrivedTimesList, KeepTurn, ListArrivedTimes, ReadCheckpoint, Request,
+        TurnKept,
+    },
+};
+use tokio::time::Instant;
+
+use super::{Admin, MAX_ANSWER};
+
+impl Admin<'_> {
+    /// Renews the turn of `runner` on every node, or learns whether another gateway's has ended. The answers come as they
+    /// arrive.
+    #[doc(hidden)]
+    pub fn keep_turn(
+        self,
+        runner: u128,
+        progress: &[Progress],
+        timeout: Duration,
+    ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
+        let payload = postcard::to_allocvec(progress).unwrap_or_default().into();
+        self.ask_all(|_| KeepTurn { runner }, &payload, timeout).map(|(node, kept, _)| (node, kept))
+    }
+
+    /// The stored progress and the state of the continuous queries, as each node has them.
+    #[doc(hidden)]
+    pub fn checkpoints(
+        self,
+        timeout: Duration,
+    ) -> impl Stream<Item = (Runs, Checkpoint)> + Unpin + use<> {
+        let meta_index = self.core.topology.map().index;
+        let answers = self.ask_all(|_| ReadCheckpoint { meta_index }, &Bytes::new(), timeout);
+        answers
+            .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
+    }
+
+    /// The times of the rows that have entered each node behind its cursor.
+    #[doc(hidden)]
+    pub fn arrived_times(
+        self,
+        cursors: &[Cursor],
+        timeout: Duration,
+    ) -> impl Stream<Item = (NodeId, ArrivedTimesList, Vec<ArrivedTimes>)> + Unpin + use<> {
+        let request = |node| ListArrivedTimes {
+            after: cursors.iter().find(|it| it.node == node).map(|it| it.position),
+        };
+        self.ask_all(request, &Bytes::new(), timeout).filter_map(|(node, list, payload)| {
+            std::future::ready(postcard::from_bytes(&payload).ok().map(|times| (node, list, times)))
+        })
+    }
+
+    fn ask_all<R>(
+        self,
+        request: impl Fn(NodeId) -> R,
+        payload: &Bytes,
+        timeout: Duration,
+    ) -> futures_util::stream::BoxStream<'static, (NodeId, R::Reply, Bytes)>
+    where
+        R: Request<Reply: Send> + Send + Sync + 'static,
+    {
+        let deadline = Instant::now() + timeout;
+        let nodes = self.core.pool.up().into_iter();
+        let calls = nodes.filter(|it| it.welcome().minor >= KeepTurn::MINOR).map(|connection| {
+            let (request, payload) = (request(connection.node()), payload.clone());
+            async move {
+                let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
+                answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))
+            }
+        });
+        FuturesUnordered::from_iter(calls).filter_map(std::future::ready).boxed()
+    }
+}

@@ -1,0 +1,282 @@
+//! `quorate cq backfill`: has a continuous query compute past windows, and says what it has left out.
+//!
+//! Invariant: a gateway does the work, and the cluster stores its progress, so a backfill goes on without this command. Only
+//! `--overwrite` works in this process, so that nothing is replaced which the user has not just confirmed.
+
+use std::{ops::Range, time::Duration};
+
+use clap::Args;
+use futures_util::StreamExt;
+use indicatif::ProgressBar;
+use quorate_client::{Client, ClusterMap, admin::Definitions};
+use quorate_influxql::continuous::{Outcome, Overwrite, Query, find};
+use quorate_protocol::{
+    definition::{ContinuousQuery, Edit, QueryState, Tally},
+    name::shell_word,
+};
+use serde_json::json;
+
+use super::NO_RUNNER;
+use crate::{
+    confirm::confirm,
+    connect::{Connect, database, map_with},
+    fail::Fail,
+    output::Output,
+    progress::{Throttle, animate},
+    tell,
+    time::{Time, parse_time},
+};
+
+const POLL: Duration = Duration::from_millis(500);
+/// The time between two lines of progress where there is no bar, and between two warnings.
+const LINE_GAP: Duration = Duration::from_secs(10);
+
+/// Compute the windows of a continuous query for points that are already stored
+#[derive(Args, Debug)]
+#[command(
+    after_help = "A gateway does the work, and goes on if this command is interrupted. It leaves a result as it is if its source\nhas lost points, if it was deleted, or if somebody else has written it, and says so.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z"
+)]
+pub(crate) struct Backfill {
+    /// The database
+    #[arg(value_name = "DB")]
+    database: String,
+    /// The continuous query
+    name: String,
+    /// Start of the time range: a date, RFC 3339, now-7d or ns [default: the oldest point]
+    #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
+    from: Option<Time>,
+    /// End of the time range, excluded [default: now]
+    #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
+    to: Option<Time>,
+    /// Also write the results that a backfill leaves out; counts them first, and asks
+    #[arg(long, requires_all = ["from", "to"])]
+    overwrite: bool,
+    /// Overwrite without asking
+    #[arg(long, requires = "overwrite")]
+    yes: bool,
+    #[command(flatten)]
+    pub(super) connect: Connect,
+}
+
+pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
+    let (map, known) =
+        (map_with(client, &args.database).await?, client.admin().definitions().await?);
+    let id = database(&map, &args.database)?.id;
+    let query = known.queries().find(|it| it.database == id && it.name == args.name);
+    let query = query.ok_or_else(|| args.missing())?;
+    let times = args.times(&known, query, &map)?;
+    let (tally, failure) = match args.overwrite {
+        true => overwrite(client, args, (&known, query), times.clone()).await?,
+        false => have_computed(client, args, query.id, times.clone()).await?,
+    };
+    let mut out = Output::new();
+    if args.connect.json {
+        let counts = tally.map(|it| {
+            let left_out = json!({
+                "incomplete": it.incomplete, "deleted": it.deleted, "foreign": it.foreign, "unrepeatable": it.unrepeatable,
+            });
+            json!({"added": it.added, "replaced": it.replaced, "left_out": left_out})
+        });
+        let (database, name) = (&args.database, &args.name);
+        out.json(&json!({"database": database, "name": name, "from": times.start, "to": times.end, "results": counts}))?;
+    } else {
+        let counts =
+            tally.map(|it| format!(": {} added, {} replaced", results(it.added), it.replaced));
+        let name = shell_word(&args.name);
+        out.line(&format!("computed the past windows of {name}{}", counts.unwrap_or_default()))?;
+    }
+    out.flush()?;
+    args.explain(tally);
+    warn_of_retention(query, &map, times.start, known.now_ns);
+    failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
+}
+
+impl Backfill {
+    fn missing(&self) -> Fail {
+        let Self { database, name, .. } = self;
+        Fail::failed(format!(
+            "database {database:?} has no continuous query {name:?}; 'quorate cq ls' lists them"
+        ))
+    }
+
+    fn times(
+        &self,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        map: &ClusterMap,
+    ) -> Result<Range<i64>, Fail> {
+        let (now, to) = (known.now_ns, self.to.map(|time| time.resolve(known.now_ns)));
+        let end = to.unwrap_or(now.cast_signed());
+        let starts = map.policies().filter_map(|policy| Some(policy.groups.first()?.start));
+        let oldest = starts.fold(end.saturating_sub(1), i64::min);
+        let from = self.from.map_or(oldest, |time| time.resolve(now));
+        if from >= end {
+            return Err(Fail::failed("the time range is empty: its start must be before its end"));
+        }
+        // An unfinished backfill that covers these times goes on, because times such as "now" have moved since it began.
+        let unfinished = query
+            .backfill
+            .filter(|it| !self.overwrite && known.runs.backfilled(query) < Some(it.to));
+        let covering = unfinished
+            .filter(|it| it.from <= from && to.map_or(it.to >= query.from, |to| to <= it.to));
+        Ok(covering.map_or(from..end, |it| it.from..it.to))
+    }
+
+    /// Says what was left out, and how to get it.
+    fn explain(&self, tally: Option<Tally>) {
+        let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
+            return tell(
+                "warning: what the backfill has left out is not known until all nodes and gateways are upgraded",
+            );
+        };
+        for (count, why) in [
+            (incomplete, "whose source has lost points, by a deletion, its retention or a restore"),
+            (deleted, "in times in which results were deleted"),
+            (foreign, "in whose place the target has a value that this query has not written"),
+            (
+                unrepeatable,
+                "in windows that have some, because this query cannot be computed twice; delete those first",
+            ),
+        ] {
+            if count > 0 {
+                tell(&format!("left out {} {why}", results(count)));
+            }
+        }
+        if incomplete + deleted + foreign > 0 {
+            let (database, name) = (shell_word(&self.database), shell_word(&self.name));
+            tell(&format!(
+                "to write them all the same: quorate cq backfill {database} {name} --overwrite --from T --to T"
+            ));
+        }
+    }
+
+    fn bar(&self, template: &str) -> ProgressBar {
+        let bar = if self.connect.json { ProgressBar::hidden() } else { ProgressBar::new(100) };
+        animate(&bar, template);
+        bar
+    }
+}
+
+fn results(count: u64) -> String {
+    format!("{count} result{}", if count == 1 { "" } else { "s" })
+}
+
+/// Warns if the source has points from `from` on whose results the target would not keep.
+fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_ns: u64) {
+    let Ok(query) = Query::parse(&query.text) else { return };
+    let Some((_, policy)) = find(map, query.target()).filter(|(_, it)| it.duration > 0) else {
+        return;
+    };
+    if from.max(query.first_window(map))
+        < now_ns.cast_signed().saturating_sub_unsigned(policy.duration)
+    {
+        tell(&format!(
+            "left out the windows that are older than the policy {:?} keeps results",
+            policy.name
+        ));
+    }
+}
+
+/// What a backfill has done, if that is known, and why some of its windows have failed.
+type Report = (Option<Tally>, Option<String>);
+
+async fn overwrite(
+    client: &Client,
+    args: &Backfill,
+    (known, query): (&Definitions, &ContinuousQuery),
+    times: Range<i64>,
+) -> Result<Report, Fail> {
+    let work = Overwrite::new(client, known, query, times).map_err(Fail::failed)?;
+    let run = async |writes, doing: &str| {
+        let (bar, lines) = (
+            args.bar(&format!("{doing} {{wide_bar}} {{pos}}%")),
+            Throttle::new(LINE_GAP, LINE_GAP),
+        );
+        let show = |percent| {
+            bar.set_position(percent);
+            if bar.is_hidden() && lines.allows() {
+                tell(&format!("{doing}: {percent}%"));
+            }
+        };
+        let outcome = work.run(writes, show).await;
+        bar.finish_and_clear();
+        outcome.map_err(|why| {
+            Fail::failed(format!("{doing} has stopped: {why}; the same command starts it again"))
+        })
+    };
+    let Tally { added, replaced, .. } = run(false, "counting").await?.tally;
+    tell(&format!(
+        "this would replace {} and add {added}, from the points that the source has now; replaced values are gone for good",
+        results(replaced)
+    ));
+    if added + replaced > 0 && !args.yes {
+        confirm(&args.name)?;
+    }
+    // Without a confirmation nothing is written, not even a result that has changed since it was counted.
+    let Outcome { tally, failures } = run(added + replaced > 0, "computing").await?;
+    Ok((
+        Some(tally),
+        failures.into_values().next().map(|why| format!("some windows have failed: {why}")),
+    ))
+}
+
+/// Asks the gateway for a backfill, and waits for it.
+async fn have_computed(
+    client: &Client,
+    args: &Backfill,
+    id: u64,
+    times: Range<i64>,
+) -> Result<Report, Fail> {
+    let (admin, Range { start: from, end: to }) = (client.admin(), times);
+    let (database, name) = (args.database.clone(), args.name.clone());
+    admin.define(Edit::Backfill { database, name, from, to }).await?;
+    let (mut known, bar) = (admin.definitions().await?, args.bar("computing {wide_bar} {pos}%"));
+    let [lines, warnings] = [(); 2].map(|()| Throttle::new(LINE_GAP, LINE_GAP));
+    loop {
+        let query = known.queries().find(|it| it.id == id).ok_or_else(|| args.missing())?;
+        let asked = query.backfill.filter(|it| (it.from, it.to) == (from, to));
+        let (asked, done) = asked.zip(known.runs.backfilled(query)).ok_or_else(|| {
+            Fail::failed("another backfill of this query has taken the place of this one")
+        })?;
+        let error = known.runs.of(id).and_then(|progress| progress.error.as_deref());
+        if done >= to {
+            bar.finish_and_clear();
+            let state = final_state(client, id, (asked.id, done)).await;
+            let has_failed = state
+                .as_ref()
+                .is_some_and(|it| it.failed.iter().any(|it| it.1.overlaps(&(from..to))));
+            let failure = has_failed.then(|| {
+                format!(
+                    "some windows have failed, and the gateway keeps trying them: {}",
+                    error.unwrap_or("see 'quorate cq ls'")
+                )
+            });
+            return Ok((state.map(|it| it.backfill.1), failure));
+        }
+        bar.set_position(
+            (100 * u128::from(done.abs_diff(from)) / u128::from(to.abs_diff(from))) as u64,
+        );
+        let obstacle =
+            if known.runs.turn_at(known.now_ns).is_none() { Some(NO_RUNNER) } else { error };
+        if let Some(obstacle) = obstacle.filter(|_| warnings.allows()) {
+            bar.suspend(|| tell(&format!("warning: {obstacle}")));
+        } else if bar.is_hidden() && lines.allows() {
+            tell(&format!("{}% computed", bar.position()));
+        }
+        tokio::time::sleep(POLL).await;
+        if let Err(error) = admin.update_definitions(&mut known, LINE_GAP).await {
+            bar.suspend(|| tell(&format!("warning: the progress is unknown: {error}")));
+        }
+    }
+}
+
+/// The state of a query from a node that has this progress of its backfill. Earlier versions store none.
+async fn final_state(client: &Client, id: u64, backfilled: (u64, i64)) -> Option<QueryState> {
+    let mut answers = client.admin().checkpoints(LINE_GAP);
+    while let Some((runs, checkpoint)) = answers.next().await {
+        if runs.of(id).is_some_and(|it| it.backfilled == Some(backfilled)) {
+            return checkpoint.of(id).filter(|it| it.backfill.0 == backfilled.0).cloned();
+        }
+    }
+    None
+}

@@ -1,0 +1,114 @@
+//! Stores which gateway runs the continuous queries and subscriptions, and what it records about them.
+//!
+//! Invariants: a gateway gets the turn only when the stored one has ended, and only the gateway that has it records anything.
+//! Every record belongs to a definition.
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    change::Outcome,
+    code::Code,
+    definition::{Cursor, DefinitionKey, History, Progress, QueryState, Turn},
+    id::DatabaseId,
+    map::ClusterMap,
+    name,
+    restore::is_restoring,
+};
+
+use super::{Refusal, definitions::query_named, refuse, restore};
+
+type Request<'a> = (u128, &'a str, u64);
+
+pub(super) fn run(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    request: Request<'_>,
+    progress: &[Progress],
+) -> Result<Outcome, Refusal> {
+    check_free(map.runs.turn_at(at_ns), request)?;
+    take(map, at_ns, request, progress)
+}
+
+/// Like [`run`], with the other records. A turn that a wrong clock has stored keeps nobody out.
+pub(super) fn checkpoint(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    request @ (runner, _, for_ns): Request<'_>,
+    (progress, queries, cursors): (&[Progress], &[QueryState], Option<&[Cursor]>),
+) -> Result<Outcome, Refusal> {
+    check_free(map.runs.turn_at(at_ns).filter(|turn| turn.is_credible(at_ns)), request)?;
+    take(map, at_ns, request, progress)?;
+    let mut stored = Arc::clone(&map.checkpoint);
+    let changed = Arc::make_mut(&mut stored);
+    (changed.runner, changed.at_ns) = (if for_ns == 0 { 0 } else { runner }, at_ns);
+    if let Some(cursors) = cursors {
+        changed.cursors = cursors.to_vec();
+    }
+    queries.iter().filter(|it| is_defined(map, it.id)).for_each(|it| changed.put(it.clone()));
+    map.checkpoint = stored;
+    Ok(Outcome::Done)
+}
+
+/// Gives restored queries their states. The ids of policies and nodes in a backup mean nothing here.
+pub(super) fn restore_states(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    states: &[(DatabaseId, String, QueryState)],
+) -> Result<Outcome, Refusal> {
+    let mut stored = Arc::clone(&map.checkpoint);
+    for (database, name, state) in states {
+        let query = query_named(map, *database, name).filter(|_| is_restoring(map, *database));
+        let History { incomplete, erased, mut rolled_back, .. } = state.history.clone();
+        // The backup has left the last range open.
+        rolled_back.remove(&(i64::try_from(at_ns).unwrap_or(i64::MAX)..i64::MAX));
+        let history = History { incomplete, erased, rolled_back, ..History::default() };
+        let id = query.ok_or_else(restore::ended)?.id;
+        Arc::make_mut(&mut stored).put(QueryState { id, history, ..state.clone() });
+    }
+    map.checkpoint = stored;
+    Ok(Outcome::Done)
+}
+
+/// Forgets the records of definitions that are gone.
+pub(super) fn forget_gone(map: &mut ClusterMap) {
+    if !map.runs.progress.iter().all(|it| is_defined(map, it.id)) {
+        let mut runs = Arc::clone(&map.runs);
+        Arc::make_mut(&mut runs).progress.retain(|it| is_defined(map, it.id));
+        map.runs = runs;
+    }
+    if !map.checkpoint.queries.iter().all(|it| is_defined(map, it.id)) {
+        let mut checkpoint = Arc::clone(&map.checkpoint);
+        Arc::make_mut(&mut checkpoint).queries.retain(|it| is_defined(map, it.id));
+        map.checkpoint = checkpoint;
+    }
+}
+
+fn is_defined(map: &ClusterMap, id: u64) -> bool {
+    map.definition(&DefinitionKey::Job(id)).is_some()
+}
+
+fn check_free(turn: Option<&Turn>, (runner, ..): Request<'_>) -> Result<(), Refusal> {
+    turn.filter(|turn| turn.runner != runner).map_or(Ok(()), |other| {
+        Err(refuse(Code::AlreadyExists, format!("gateway {} has the turn", other.name)))
+    })
+}
+
+fn take(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    (runner, name, for_ns): Request<'_>,
+    progress: &[Progress],
+) -> Result<Outcome, Refusal> {
+    let is_long =
+        |it: &Progress| it.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR);
+    if !name::is_label(name) || for_ns > Turn::MAX_NS || progress.iter().any(is_long) {
+        return Err(refuse(Code::Invalid, "the name, the turn or an error is too long"));
+    }
+    let mut runs = Arc::clone(&map.runs);
+    let changed = Arc::make_mut(&mut runs);
+    changed.turn =
+        Some(Turn { runner, name: name.to_owned(), until_ns: at_ns.saturating_add(for_ns) });
+    progress.iter().filter(|it| is_defined(map, it.id)).for_each(|it| changed.put(it.clone()));
+    map.runs = runs;
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,226 @@
+//! Keeps the turn of the gateway that runs continuous queries and subscriptions alive in memory, so that renewals cost no
+//! write to a disk.
+//!
+//! The metadata says which gateway has the turn. That gateway renews it on every node, and goes on while a majority answers.
+//! Another gateway takes it when at least half of the nodes say that it has ended.
+//!
+//! Invariants: a node says that a turn has ended only a whole lease after the last renewal that it has answered. It may have
+//! answered one just before it started, so its start counts as a renewal.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    definition::{Progress, Runs},
+    map::ClusterMap,
+    message::{
+        ArrivedTimes, ArrivedTimesList, CheckpointRead, Failure, KeepTurn, ListArrivedTimes,
+        Notice, RaftRole, ReadCheckpoint, TurnKept,
+    },
+};
+use tokio::time::Instant;
+
+use super::Core;
+use crate::notice::notice;
+
+const LEASE: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
+/// The most ranges of one policy in an answer to [`ListArrivedTimes`].
+const RANGES: usize = 64;
+
+/// What this node has heard from gateways since it started.
+pub(crate) struct Renewals(Mutex<Heard>);
+
+struct Heard {
+    /// The gateway that has renewed its turn last, or 0.
+    runner: u128,
+    /// When it did so, or when this node started.
+    at: Instant,
+    /// Its records that were newer than the stored ones.
+    progress: Vec<Progress>,
+    /// When any gateway last used [`KeepTurn`], which earlier versions do not know.
+    asked: Option<Instant>,
+}
+
+impl Default for Renewals {
+    fn default() -> Self {
+        Self(Mutex::new(Heard { runner: 0, at: Instant::now(), progress: Vec::new(), asked: None }))
+    }
+}
+
+impl Renewals {
+    fn lock(&self) -> MutexGuard<'_, Heard> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Heard {
+    fn at_ns(&self, now_ns: u64) -> u64 {
+        now_ns.saturating_sub(u64::try_from(self.at.elapsed().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// The end of the latest turn, with its renewals.
+    fn until_ns(&self, map: &ClusterMap, now_ns: u64) -> u64 {
+        let stored = map.runs.turn.as_ref().filter(|turn| turn.is_credible(now_ns));
+        let renewed = renewing(map).map(|_| self.at_ns(now_ns).saturating_add(KeepTurn::LEASE_NS));
+        // The gateway of a turn that a wrong clock has stored may have run until now.
+        let unknown = map.runs.turn.as_ref().map(|_| now_ns);
+        stored.map(|turn| turn.until_ns).max(renewed).or(unknown).unwrap_or(0)
+    }
+}
+
+/// The gateway that has the latest turn, if it renews that turn in memory.
+fn renewing(map: &ClusterMap) -> Option<u128> {
+    let runner = map.runs.turn.as_ref()?.runner;
+    (runner != 0 && runner == map.checkpoint.runner).then_some(runner)
+}
+
+impl Core {
+    /// The newest map, with the turn and the progress as this node has last heard of them.
+    pub(super) fn map_with_renewals(&self) -> ClusterMap {
+        let (mut map, heard) = (ClusterMap::clone(&self.cx.meta.map()), self.renewals.lock());
+        let mut runs = Runs::clone(&map.runs);
+        if let Some(turn) = &mut runs.turn {
+            turn.until_ns = heard.until_ns(&map, self.cx.clocks.now());
+        }
+        for record in heard.progress.iter().filter(|_| renewing(&map) == Some(heard.runner)) {
+            // A backfill counts as done only when its tally is stored.
+            let backfilled = map.runs.of(record.id).and_then(|stored| stored.backfilled);
+            runs.put(Progress { backfilled, ..record.clone() });
+        }
+        map.runs = Arc::new(runs);
+        map
+    }
+
+    pub(super) fn keep_turn(&self, request: KeepTurn, payload: &[u8]) -> Result<TurnKept, Failure> {
+        let progress = postcard::from_bytes(payload)
+            .map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
+        let (map, now_ns, mut heard) =
+            (self.cx.meta.map(), self.cx.clocks.now(), self.renewals.lock());
+        let is_in_use = self.cx.meta.all_speak(&map, KeepTurn::MINOR);
+        let is_renewed = renewing(&map) == Some(request.runner);
+        if is_renewed {
+            (heard.runner, heard.at, heard.progress) = (request.runner, Instant::now(), progress);
+        }
+        heard.asked = is_in_use.then(Instant::now);
+        let until_ns = heard.until_ns(&map, now_ns);
+        let heard_ns = match renewing(&map) {
+            Some(runner) if runner == heard.runner => heard.at_ns(now_ns),
+            Some(_) => map.checkpoint.at_ns,
+            None => until_ns,
+        };
+        Ok(TurnKept { is_in_use, is_renewed, has_ended: until_ns <= now_ns, until_ns, heard_ns })
+    }
+
+    /// Refuses the turn to a gateway of an earlier version, while a newer one has it or asks for it.
+    pub(super) fn check_earlier_runner(&self, change: &Change) -> Result<(), String> {
+        let Change::Run { for_ns: 1.., .. } = change else { return Ok(()) };
+        let (map, heard) = (self.cx.meta.map(), self.renewals.lock());
+        let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE;
+        if is_kept || heard.asked.is_some_and(|at| at.elapsed() < LEASE) {
+            return Err("a gateway of a later version takes the turn; upgrade this one".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Reports a gateway of an earlier version that has the turn. Only the leader does, so that it shows once.
+    pub(crate) fn earlier_runner_notice(&self) -> Option<Notice> {
+        let map = self.cx.meta.map();
+        let turn = map.runs.turn_at(self.cx.clocks.now())?;
+        let is_earlier = renewing(&map).is_none()
+            && self.cx.meta.all_speak(&map, KeepTurn::MINOR)
+            && self.renewals.lock().asked.is_none_or(|at| at.elapsed() >= LEASE);
+        (is_earlier && self.cx.meta.role() == RaftRole::Leader).then(|| {
+            let detail = format!(
+                "gateway {} runs the continuous queries with version 0.1.3, which can spoil finished results; upgrade it",
+                turn.name
+            );
+            notice("old_runner", false, detail)
+        })
+    }
+
+    pub(super) async fn read_checkpoint(
+        &self,
+        request: ReadCheckpoint,
+    ) -> Result<(CheckpointRead, Bytes), Failure> {
+        self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
+        let map = self.cx.meta.map();
+        Ok((CheckpointRead {}, self.encoded(&(&map.runs, &map.checkpoint))?))
+    }
+
+    pub(super) fn arrived_times(
+        &self,
+        request: ListArrivedTimes,
+    ) -> Result<(ArrivedTimesList, Bytes), Failure> {
+        let (position, arrived) = self.replicas.ledger.times_after(request.after);
+        // A shard is in the routing table before it takes rows, so this one has every shard that is not dropped.
+        let snapshot = self.cx.routing.current();
+        let of_policy = arrived.into_iter().filter_map(|(shard, times, age_ms)| {
+            let route = snapshot.shard(shard)?;
+            let to = times.end.min(route.end);
+            Some(ArrivedTimes { policy: route.policy, from: times.start, to, age_ms })
+        });
+        let is_complete = request.after.is_some_and(|after| after <= position);
+        Ok((
+            ArrivedTimesList { position, is_complete },
+            self.encoded(&joined(of_policy.collect()))?,
+        ))
+    }
+}
+
+/// Joins the ranges that overlap, and then the closest ones of each policy that has too many.
+fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
+    let join_within = |list: &mut Vec<ArrivedTimes>, gap: i64| {
+        list.dedup_by(|next, known| {
+            let is_near = next.from.saturating_sub(known.to) <= gap;
+            if is_near {
+                (known.to, known.age_ms) = (known.to.max(next.to), known.age_ms.min(next.age_ms));
+            }
+            is_near
+        });
+    };
+    all.sort_unstable();
+    let policies = all.chunk_by(|one, other| one.policy == other.policy).flat_map(|list| {
+        let mut list = list.to_vec();
+        join_within(&mut list, 0);
+        let mut gaps =
+            Vec::from_iter(list.windows(2).map(|it| it[1].from.saturating_sub(it[0].to)));
+        gaps.sort_unstable();
+        if let Some(surplus) = gaps.len().checked_sub(RANGES) {
+            join_within(&mut list, gaps[surplus]);
+        }
+        list
+    });
+    policies.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+    use quorate_protocol::id::PolicyId;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn joined_ranges_are_few_and_cover_every_arrival(
+            arrivals in vec((1..3_u32, -9_000..9_000_i64, 1..9_i64, 0..99_u32), 0..400),
+        ) {
+            let all = Vec::from_iter(arrivals.into_iter().map(|(policy, from, length, age_ms)| {
+                ArrivedTimes { policy: PolicyId(policy), from, to: from + length, age_ms }
+            }));
+            let list = joined(all.clone());
+            prop_assert!(list.chunk_by(|a, b| a.policy == b.policy).all(|it| it.len() <= RANGES));
+            for one in all {
+                let covers = |it: &ArrivedTimes| {
+                    it.policy == one.policy && it.from <= one.from && one.to <= it.to && it.age_ms <= one.age_ms
+                };
+                prop_assert!(list.iter().any(covers));
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! What the gateway that has the turn leaves to its successor, beside the [progress](super::Progress). Since minor 5.
+//!
+//! Invariants: nodes store these records and give them no meaning. A checkpoint may be minutes old, but it is consistent:
+//! whatever has arrived before its cursors is in the results, or among the windows that a query still has to compute.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{NodeId, PolicyId},
+    ranges::Ranges,
+};
+
+/// The stored state of all continuous queries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The gateway that has stored it, or 0 once that gateway has given the turn up.
+    pub runner: u128,
+    /// When it was stored, in ns since the Unix epoch.
+    pub at_ns: u64,
+    /// How far the arrivals of each node were read, ascending by node.
+    pub cursors: Vec<Cursor>,
+    /// Ascending by id.
+    pub queries: Vec<QueryState>,
+}
+
+impl Checkpoint {
+    /// The state of a query, if it has one yet.
+    #[must_use]
+    pub fn of(&self, id: u64) -> Option<&QueryState> {
+        self.queries.get(self.queries.binary_search_by_key(&id, |it| it.id).ok()?)
+    }
+
+    /// Stores the state of a query, in the place of its earlier one.
+    pub fn put(&mut self, state: QueryState) {
+        crate::map::put(&mut self.queries, state, |known| known.id);
+    }
+}
+
+/// A position in the log of arrivals of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The node.
+    pub node: NodeId,
+    /// The last position that was read.
+    pub position: u64,
+    /// When it was read, in ns since the Unix epoch.
+    pub at_ns: i64,
+}
+
+/// What one continuous query knows of its data, and what it still has to do. Times are in ns since the Unix epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueryState {
+    /// The query.
+    pub id: u64,
+    /// The start of its first window, if the one in its definition came from a wrong clock.
+    pub corrected_from: Option<i64>,
+    /// What its source and its target have lost.
+    pub history: History,
+    /// The windows that may have got late points.
+    pub candidates: Ranges,
+    /// The windows whose runs have failed, each with the measurement that has failed, or an empty name for all.
+    pub failed: Vec<(String, Ranges)>,
+    /// The id of the latest backfill, and what it has done so far.
+    pub backfill: (u64, Tally),
+}
+
+/// What the source and the target of a query have lost, other than by deletions, which have records of their own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The id and the duration of the target's policy, and then of each source's, as they were last seen. The id of a
+    /// missing policy is 0. The list is empty before the first look, and after a restore.
+    pub policies: Vec<(PolicyId, u64)>,
+    /// The highest id of any node at the last look.
+    pub newest_node: NodeId,
+    /// The times at which the source may lack points that it once had. They only grow.
+    pub incomplete: Ranges,
+    /// The times at which results were dropped with their policy or shard group.
+    pub erased: Ranges,
+    /// The times between a backup and its restore. A result that was written then may rest on points that are lost.
+    pub rolled_back: Ranges,
+}
+
+/// What has become of the results that were computed. It counts the values of single fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// The results that the target did not have.
+    pub added: u64,
+    /// The results that have replaced another value.
+    pub replaced: u64,
+    /// The results that were left out because their source has lost points.
+    pub incomplete: u64,
+    /// The results that were left out because they had been deleted.
+    pub deleted: u64,
+    /// The results that were left out because the target has a value from somebody else.
+    pub foreign: u64,
+    /// The results that were left out because their window has some, and the query cannot be computed twice.
+    pub unrepeatable: u64,
+}
+
+impl std::ops::AddAssign for Tally {
+    fn add_assign(&mut self, other: Self) {
+        self.added += other.added;
+        self.replaced += other.replaced;
+        self.incomplete += other.incomplete;
+        self.deleted += other.deleted;
+        self.foreign += other.foreign;
+        self.unrepeatable += other.unrepeatable;
+    }
+}

@@ -1,0 +1,79 @@
+//! What the gateway that runs continuous queries and subscriptions asks of every node. Since minor 5.
+//!
+//! Invariant: none of these ops writes to a disk.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{MetaIndex, PolicyId};
+
+/// Renews a turn in the memory of one node, or asks whether it has ended. Op `0x0080`, on its own stream. The payload is the
+/// postcard of a list of [`Progress`](crate::definition::Progress), with the records that differ from the stored ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeepTurn {
+    /// The number that the gateway has drawn.
+    pub runner: u128,
+}
+
+impl KeepTurn {
+    /// The minor version that this op, [`ReadCheckpoint`] and [`ListArrivedTimes`] came with.
+    pub const MINOR: u16 = 5;
+    /// How long a turn lasts for a node after a renewal, in ns.
+    pub const LEASE_NS: u64 = 15_000_000_000;
+}
+
+/// The answer to [`KeepTurn`]. Times are in ns since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnKept {
+    /// Whether all members know this op. Until then, turns are kept with [`Change::Run`](crate::change::Change::Run).
+    pub is_in_use: bool,
+    /// Whether the requester has the turn, which is now renewed on this node.
+    pub is_renewed: bool,
+    /// Whether the latest turn has ended, as far as this node knows.
+    pub has_ended: bool,
+    /// The end of the latest turn, or 0 if there was none.
+    pub until_ns: u64,
+    /// The latest time at which its gateway is known to have run.
+    pub heard_ns: u64,
+}
+
+/// Asks for the stored state of the continuous queries. Op `0x0081`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadCheckpoint {
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+}
+
+/// The payload is the postcard of the stored [`Runs`](crate::definition::Runs), and then of the
+/// [`Checkpoint`](crate::definition::Checkpoint).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointRead {}
+
+/// Asks for the times of the rows that have entered a node's shards, by a write, a hint or a repair. Op `0x0082`, on its own
+/// stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListArrivedTimes {
+    /// The position of an earlier answer. Without it, the answer has only the position.
+    pub after: Option<u64>,
+}
+
+/// The answer to [`ListArrivedTimes`]. The payload is the postcard of a list of [`ArrivedTimes`], ascending by policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArrivedTimesList {
+    /// The node's latest position.
+    pub position: u64,
+    /// Whether the list covers everything behind the requested position.
+    pub is_complete: bool,
+}
+
+/// A range of times in which rows may have arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ArrivedTimes {
+    /// The policy.
+    pub policy: PolicyId,
+    /// The first time, in ns, or `i64::MIN` if the node does not know it.
+    pub from: i64,
+    /// The end of the times, exclusive.
+    pub to: i64,
+    /// The last of the rows arrived at least so many ms ago.
+    pub age_ms: u32,
+}
