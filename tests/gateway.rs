@@ -10,6 +10,7 @@ mod continuous;
 mod continuous_faults;
 mod contract;
 mod definitions;
+mod destinations;
 mod distance;
 pub(crate) mod encoded;
 mod evidence;

@@ -7,6 +7,8 @@
 //! text. Invariants: TLS 1.3 only, both sides authenticated, no resumption, no early data. A private key is never
 //! readable by others, and never replaced unless that was asked for.
 //!
+//! [`foreign`] is for servers outside the cluster, to which those invariants do not apply.
+//!
 //! The modules that make certificates, [`authority`] and [`mod@request`], are behind the feature `authority`, which is
 //! on by default and alone needs `rcgen`. Without it this crate loads, verifies and reloads certificates.
 //!
@@ -19,6 +21,7 @@ pub mod authority;
 pub mod credentials;
 pub mod files;
 pub mod folder;
+pub mod foreign;
 #[cfg(feature = "forge")]
 pub mod forge;
 pub mod identity;

@@ -5,7 +5,12 @@
 //! dials: a sender that dials a free port of its own address again and again meets itself there one day, and keeps the port.
 
 use std::{
-    ffi::OsString, fs::File, net::SocketAddr, path::PathBuf, process::Stdio, time::Duration,
+    ffi::OsString,
+    fs::File,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
 };
 
 use quorate_tests::harness::process::{Processes, isolated};
@@ -70,6 +75,13 @@ impl GatewayProcess {
         let script = format!("ulimit -S -n {files} && exec \"$0\" \"$@\"");
         let before = ["-c", &script, BINARY, "gateway", "--listen"].map(OsString::from).to_vec();
         Self::launch(cluster, "few-files", "sh", before, connection(cluster).to_vec()).await
+    }
+
+    /// `quorate gateway` on a system that trusts the certificates in this file.
+    pub async fn trusting(cluster: &Processes, file: &Path) -> Self {
+        let variable = format!("SSL_CERT_FILE={}", file.display());
+        let before = [&variable, BINARY, "gateway", "--listen"].map(OsString::from).to_vec();
+        Self::launch(cluster, "trusting", "env", before, connection(cluster).to_vec()).await
     }
 
     /// A gateway with these settings, as TOML.

@@ -13,7 +13,7 @@ use quorate_protocol::{definition::Edit, id::ShardId, name::shell_word};
 pub use self::statistics::Statistic;
 use crate::{
     Command, Loss,
-    admin::{Admin, SubscriptionName},
+    admin::{Admin, DestinationUrl, SubscriptionName},
     engine::{Context, Engine},
     error::Error,
     manage::fresh_map,
@@ -113,18 +113,7 @@ async fn resolved(client: &Client, place: &SubscriptionName) -> Result<Subscript
 }
 
 fn check_destination(url: &str) -> Result<(), Error> {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let host = rest.rsplit('@').next().and_then(|it| it.split('/').next()).unwrap_or_default();
-    let has_port = host
-        .rsplit_once(':')
-        .is_some_and(|(name, port)| !name.is_empty() && port.parse::<u16>().is_ok());
-    match scheme {
-        "http" | "https" if !host.is_empty() && !host.contains(char::is_whitespace) => Ok(()),
-        "udp" if has_port => Ok(()),
-        _ => Err(Error::statement(
-            "invalid subscription URL: use http://HOST:PORT, https://HOST:PORT or udp://HOST:PORT",
-        )),
-    }
+    DestinationUrl::parse(url).map(drop).map_err(|error| Error::statement(error.to_string()))
 }
 
 /// Deletes the group of a shard. As in InfluxDB, a shard that does not exist is no error.

@@ -12,6 +12,7 @@ pub mod admin;
 pub mod ast;
 mod bound;
 mod chains;
+mod destination;
 pub(crate) mod duration;
 mod forms;
 mod lexer;

@@ -1,7 +1,7 @@
 //! Sends line protocol to one destination of a subscription, over HTTP, HTTPS or UDP.
 //!
-//! Invariants: a redirect is not followed, and HTTPS trusts only the system's roots. Every wait has a deadline. No failure
-//! repeats the password of a URL, or the body of an answer.
+//! Invariants: a redirect is not followed, and HTTPS trusts only the system's certificates. Nothing is sent for a URL that is
+//! not valid. Every wait has a deadline. No failure repeats the password of a URL, or the body of an answer.
 
 use std::{
     error::Error,
@@ -14,13 +14,15 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
-    Request, StatusCode, Uri,
+    Request, StatusCode,
     client::conn::http1::{SendRequest, handshake},
     header::{AUTHORIZATION, HOST, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
-use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs, pki_types::ServerName};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use quorate_client::certs::foreign;
+use quorate_influxql::admin::DestinationUrl;
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UdpSocket, lookup_host},
@@ -37,6 +39,8 @@ const DATAGRAM_BYTES: usize = 1_400;
 const MAX_DATAGRAM_BYTES: usize = 65_507;
 /// The most that is read of an answer.
 const ANSWER_BYTES: usize = 64 << 10;
+/// The characters that a user may write in a URL, but that a request cannot carry.
+const UNSENDABLE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// A connection, and the task that drives it.
@@ -50,21 +54,25 @@ pub(super) struct Failure {
 
 pub(super) struct Destination {
     pub(super) url: String,
-    /// The parameters of a write.
-    query: String,
+    /// The path and the parameters of a write.
+    target: String,
     connection: Option<Connection>,
 }
 
 impl Destination {
-    pub(super) fn new(url: &str, (database, policy): &Place) -> Self {
-        let pairs = [("db", database.as_str()), ("rp", policy.as_str()), ("precision", "ns")];
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
-        Self { url: url.to_owned(), query, connection: None }
+    pub(super) fn new(url: &str, place: &Place) -> Self {
+        let target = DestinationUrl::parse(url).map(|url| target(&url, place)).unwrap_or_default();
+        Self { url: url.to_owned(), target, connection: None }
     }
 
     pub(super) async fn send(&mut self, lines: Bytes) -> Result<(), Failure> {
+        // Earlier versions have stored URLs that are refused now.
+        let url = DestinationUrl::parse(&self.url).map_err(|error| Failure {
+            why: format!("{error}; drop the subscription and create it again"),
+            may_pass: false,
+        })?;
         let passing = |why| Failure { why, may_pass: true };
-        let sent = timeout(TIMEOUT, self.attempt(lines))
+        let sent = timeout(TIMEOUT, attempt(url, &self.target, &mut self.connection, lines))
             .await
             .map_err(|_| passing("it does not answer".to_owned()))?;
         match sent.map_err(|error| passing(error.to_string()))? {
@@ -81,60 +89,73 @@ impl Destination {
             }
         }
     }
+}
 
-    async fn attempt(&mut self, lines: Bytes) -> Outcome<StatusCode> {
-        let (scheme, rest) = self.url.split_once("://").ok_or("this is no URL")?;
-        // A password may have any character, so it is removed before the rest is parsed.
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let uri: Uri = format!("http://{rest}").parse()?;
-        let authority = uri.authority().ok_or("the URL has no host")?;
-        let port = uri.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 });
-        let address = (authority.host().trim_matches(['[', ']']), port);
-        if scheme == "udp" {
-            return send_datagrams(address, &lines).await;
+/// The path and the parameters of a write. As in InfluxDB, the URL cannot override those that describe the lines.
+fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
+    let own = [("db", database.as_str()), ("rp", policy.as_str()), ("precision", "ns")];
+    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(own).finish();
+    let mut target = format!("{}/write?{query}", url.path.trim_end_matches('/'));
+    for parameter in url.parameters.split('&') {
+        let name = form_urlencoded::parse(parameter.as_bytes()).next().map(|(name, _)| name);
+        if name.is_some_and(|name| own.iter().all(|(taken, _)| name != *taken)) {
+            target.extend(["&", parameter]);
         }
-        let mut request =
-            Request::post(format!("{}/write?{}", uri.path().trim_end_matches('/'), self.query))
-                .header(HOST, authority.as_str())
-                .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
-        if !login.is_empty() {
-            let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(login)));
-            request = request.header(AUTHORIZATION, format!("Basic {login}"));
-        }
-        let mut connection = match self.connection.take().filter(|(sender, _)| !sender.is_closed())
-        {
-            Some(open) => open,
-            None => connect(address, scheme == "https").await?,
-        };
-        connection.0.ready().await?;
-        let (head, body) =
-            connection.0.send_request(request.body(Full::new(lines))?).await?.into_parts();
-        if Limited::new(body, ANSWER_BYTES).collect().await.is_ok() {
-            self.connection = Some(connection);
-        }
-        Ok(head.status)
     }
+    utf8_percent_encode(&target, UNSENDABLE).to_string()
+}
+
+/// Sends lines once. `kept` holds the connection from one attempt to the next.
+async fn attempt(
+    url: DestinationUrl<'_>,
+    target: &str,
+    kept: &mut Option<Connection>,
+    lines: Bytes,
+) -> Outcome<StatusCode> {
+    let address = (url.host, url.port);
+    if url.scheme == "udp" {
+        return send_datagrams(address, &lines).await;
+    }
+    let mut request = Request::post(target)
+        .header(HOST, url.authority)
+        .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
+    if !url.login.is_empty() {
+        let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(url.login)));
+        request = request.header(AUTHORIZATION, format!("Basic {login}"));
+    }
+    let mut connection = match kept.take().filter(|(sender, _)| !sender.is_closed()) {
+        Some(open) => open,
+        None => connect(address, url.scheme == "https").await?,
+    };
+    connection.0.ready().await?;
+    let (head, body) =
+        connection.0.send_request(request.body(Full::new(lines))?).await?.into_parts();
+    if Limited::new(body, ANSWER_BYTES).collect().await.is_ok() {
+        *kept = Some(connection);
+    }
+    Ok(head.status)
 }
 
 async fn connect(address: (&str, u16), is_https: bool) -> Outcome<Connection> {
-    static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Arc::new(roots)
+    const TRUST: &str = "start the gateway with SSL_CERT_FILE naming its certificate or CA";
+    static TLS: LazyLock<Option<TlsConnector>> = LazyLock::new(|| {
+        let config = foreign::client_config(rustls_native_certs::load_native_certs().certs)?;
+        Some(Arc::new(config).into())
     });
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     if !is_https {
         return speak_http(Box::new(stream)).await;
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let config =
-        config.with_safe_default_protocol_versions()?.with_root_certificates(Arc::clone(&ROOTS));
-    let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
-    speak_http(Box::new(
-        connector.connect(ServerName::try_from(address.0.to_owned())?, stream).await?,
-    ))
-    .await
+    let tls = TLS.as_ref().ok_or_else(|| format!("the system trusts no certificate; {TRUST}"))?;
+    let stream = tls.connect(ServerName::try_from(address.0.to_owned())?, stream).await;
+    let stream = stream.map_err(|error| {
+        match error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>()) {
+            Some(rustls::Error::InvalidCertificate(_)) => format!("{error}; {TRUST}"),
+            _ => error.to_string(),
+        }
+    })?;
+    speak_http(Box::new(stream)).await
 }
 
 /// A stream behind a pointer, so that hyper's client is compiled once.

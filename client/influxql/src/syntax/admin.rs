@@ -9,6 +9,7 @@ use std::{
 
 use quorate_protocol::grant::Access;
 
+pub use super::destination::{DestinationUrl, InvalidUrl, without_login};
 use super::{
     ast::{Select, Statement},
     duration::short,
@@ -116,7 +117,7 @@ impl fmt::Debug for Password {
     }
 }
 
-const REDACTED: &str = "[REDACTED]";
+pub(super) const REDACTED: &str = "[REDACTED]";
 
 /// What a `SHOW` lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,14 +141,6 @@ pub enum List {
     Stats(Option<String>),
     /// Facts about the process, or only those of this module.
     Diagnostics(Option<String>),
-}
-
-/// A URL without the user and the password that it may have.
-#[must_use]
-pub fn without_login(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    rest.rsplit_once('@')
-        .map_or_else(|| url.to_owned(), |(_, host)| format!("{scheme}://{REDACTED}@{host}"))
 }
 
 impl Command {

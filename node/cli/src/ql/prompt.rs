@@ -57,7 +57,9 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
             Err(error) => return Err(terminal(error)),
         };
         let lower = line.to_ascii_lowercase();
-        if !(lower.contains("password") || lower.contains("destinations") && lower.contains('@')) {
+        if !(lower.contains("password")
+            || lower.contains("destinations") && lower.contains(['@', '?']))
+        {
             let _ = editor.add_history_entry(line.trim());
         }
         if let Some(Err(error)) = history.as_ref().map(|file| editor.append_history(file)) {

@@ -1,0 +1,76 @@
+//! TLS to servers outside the cluster, such as the source of an import or the destination of a subscription.
+//!
+//! Invariant: the server is always verified. Its certificate is either valid for its name under a trusted certificate, or is
+//! itself a trusted one. In both cases the server must prove that it has the key.
+
+use std::sync::Arc;
+
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::aws_lc_rs,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+/// The configuration of a client that trusts these certificates, both as roots and as the certificates of servers. Returns
+/// `None` if none of them can be read.
+#[must_use]
+pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConfig> {
+    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(aws_lc_rs::default_provider()));
+    roots.add_parsable_certificates(trusted.iter().cloned());
+    let by_roots = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let verifier = Arc::new(Verifier { trusted, by_roots: by_roots.build().ok()? });
+    // The default provider supports the default versions.
+    let config =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Some(config.ok()?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// Also accepts the trusted certificates as the server's own. The usual self-signed certificate is marked as a CA and has no
+/// alternative name, so it would fail the ordinary checks.
+#[derive(Debug)]
+struct Verifier {
+    trusted: Vec<CertificateDer<'static>>,
+    by_roots: Arc<WebPkiServerVerifier>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.trusted.iter().any(|trusted| trusted.as_ref() == certificate.as_ref()) {
+            return Ok(ServerCertVerified::assertion());
+        }
+        self.by_roots.verify_server_cert(certificate, intermediates, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.by_roots.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.by_roots.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.by_roots.supported_verify_schemes()
+    }
+}
