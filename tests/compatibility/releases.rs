@@ -6,6 +6,7 @@
 //! a second policy, grants, and undelivered hints for the third node. Beside them is the text that every replica must
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
+//! That of ad405003 adds users, a continuous query, a subscription, and a field with another type in each policy.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -114,20 +115,46 @@ fn the_data_of_3e7cdcc_opens_whole_and_its_token_is_valid() {
     real(async { check_token(&reopen("3e7cdcc").await).await });
 }
 
+/// Restores the backup of an archive under other names, and compares the result with the expected exports.
+async fn check_backup(cluster: &Processes) {
+    let backup = cluster.root().join("backup");
+    for database in ["metrics", "events"] {
+        let name = format!("restored_{database}");
+        let restore = ["restore", backup.to_str().unwrap(), "--database", database, "--as", &name];
+        let ended = cluster.quorate(&restore).await;
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        check_export(cluster, &[&name], &format!("backup-{database}.lp")).await;
+    }
+}
+
 #[test]
 fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
     real(async {
         let cluster = reopen("d85c4fd0").await;
         check_token(&cluster).await;
-        let backup = cluster.root().join("backup");
-        for database in ["metrics", "events"] {
-            let name = format!("restored_{database}");
-            let restore =
-                ["restore", backup.to_str().unwrap(), "--database", database, "--as", &name];
-            let ended = cluster.quorate(&restore).await;
-            assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-            check_export(&cluster, &[&name], &format!("backup-{database}.lp")).await;
+        check_backup(&cluster).await;
+    });
+}
+
+#[test]
+fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
+    real(async {
+        let cluster = reopen("ad405003").await;
+        let read = |name| std::fs::read_to_string(cluster.root().join(name)).unwrap();
+        let listed = cluster.quorate(&["ql", "--format", "csv", &read("definitions.iql")]).await;
+        assert_eq!(listed.stdout, read("definitions.csv"), "{}", listed.stderr);
+        // No gateway may forward to the port that the archive names, which is not this test's.
+        let dropped =
+            cluster.quorate(&["ql", r#"DROP SUBSCRIPTION alerts ON "zähler 1".year"#]).await;
+        assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
+        check_token(&cluster).await;
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        for (password, status) in [("s%C3%A9cond", 204), ("first", 401)] {
+            let request = Request::new(&format!("POST /write?db=metrics&u=meter&p={password}"));
+            let answer = ask(gateway.addr(), &request.body("cpu,host=user usage=3")).await.unwrap();
+            assert_eq!(answer.status, status, "{}", answer.text());
         }
+        check_backup(&cluster).await;
     });
 }
 
