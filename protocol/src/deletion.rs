@@ -136,7 +136,13 @@ impl Predicate {
     /// The measurements that the predicate names, if nothing else limits it but the name of a field.
     #[must_use]
     pub fn whole_measurements(&self) -> Option<&[Bytes]> {
-        let is_always = (self.from, self.to) == (i64::MIN, i64::MAX) && self.policy.is_none();
+        self.measurements_in_policy().filter(|_| self.policy.is_none())
+    }
+
+    /// Like [`Self::whole_measurements`], but the predicate may also be limited to a policy.
+    #[must_use]
+    pub fn measurements_in_policy(&self) -> Option<&[Bytes]> {
+        let is_always = (self.from, self.to) == (i64::MIN, i64::MAX);
         match (&self.measurement, conjuncts(&self.tags)) {
             (Some(name), []) if is_always => Some(std::slice::from_ref(name)),
             (None, [only]) if is_always => listed_measurements(only),
@@ -201,15 +207,28 @@ pub struct DeletionRequest {
     /// The values to delete.
     pub predicate: Predicate,
     /// Whether the field, or all fields of the measurement, also lose their types. The predicate must then name a
-    /// measurement or list several under [`MEASUREMENT_KEY`], perhaps name a field, and have nothing else.
+    /// measurement or list several under [`MEASUREMENT_KEY`], perhaps name a field and a policy, and have nothing else.
     pub drops: bool,
 }
 
 impl DeletionRequest {
+    /// The minor version from which a drop may be limited to one policy.
+    pub const POLICY_DROP_MINOR: u16 = 5;
+
+    /// The policy, if this is a drop that spares the other policies.
+    #[must_use]
+    pub fn dropped_in(&self) -> Option<PolicyId> {
+        self.predicate.policy.filter(|_| self.drops)
+    }
+
     /// The minor version of the protocol that all members must speak, so that they agree on what the request covers.
     #[must_use]
     pub fn minor(&self) -> u16 {
-        if self.predicate.tests_measurement() { 4 } else { 3 }
+        match self.dropped_in() {
+            Some(_) => Self::POLICY_DROP_MINOR,
+            None if self.predicate.tests_measurement() => 4,
+            None => 3,
+        }
     }
 
     /// Checks what can be checked without a map.
@@ -217,7 +236,7 @@ impl DeletionRequest {
     /// # Errors
     /// See [`DeletionError`].
     pub fn check(&self) -> Result<(), DeletionError> {
-        if self.drops && self.predicate.whole_measurements().is_none() {
+        if self.drops && self.predicate.measurements_in_policy().is_none() {
             return Err(DeletionError::PartialDrop);
         }
         self.predicate.matcher().map(drop)
@@ -233,7 +252,8 @@ pub struct Deletion {
     pub request: DeletionRequest,
     /// The highest version that it covers.
     pub version: Version,
-    /// The ids of dropped fields, ascending. Their values are covered whatever their versions.
+    /// The ids of dropped fields, ascending. Their values are covered whatever their versions, but only in the
+    /// predicate's policy if it has one, because policies share ids.
     pub retired: Vec<FieldId>,
     /// The index of the command that recorded it.
     pub index: MetaIndex,
@@ -277,7 +297,7 @@ pub enum DeletionError {
     /// The name of the measurement or of the field is empty.
     #[error("the name of a measurement or field cannot be empty")]
     EmptyName,
-    /// A drop names no measurement, or is limited to a policy, to tags or to times.
-    #[error("a field or measurement is dropped as a whole, in all policies, series and times")]
+    /// A drop names no measurement, or is limited to tags or to times.
+    #[error("a field or measurement is dropped as a whole, in all series and times")]
     PartialDrop,
 }

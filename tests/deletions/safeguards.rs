@@ -2,6 +2,7 @@
 
 mod commands;
 mod measurements;
+mod policies;
 mod slips;
 mod writes;
 

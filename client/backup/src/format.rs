@@ -25,6 +25,8 @@ const MAGIC: &[u8; 8] = b"QBACKUP\n";
 const FORMAT: u32 = 1;
 /// The format of a manifest with schemas or definitions. Earlier versions must refuse it, because they would lose those.
 const EXTENDED: u32 = 2;
+/// The same layout, for a manifest with a drop in one policy. An earlier cluster would give that policy the retired id again.
+const POLICY_DROPS: u32 = 3;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
 
@@ -56,16 +58,18 @@ impl Manifest {
 
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
-        let Metadata { schemas, definitions, .. } = &self.metadata;
-        if !schemas.is_empty() || !definitions.is_empty() {
-            return seal_as(EXTENDED, &(self, &self.lost, schemas, definitions));
+        let Metadata { schemas, definitions, deletions, .. } = &self.metadata;
+        let has_policy_drops = deletions.iter().any(|it| it.request.dropped_in().is_some());
+        if has_policy_drops || !schemas.is_empty() || !definitions.is_empty() {
+            let format = if has_policy_drops { POLICY_DROPS } else { EXTENDED };
+            return seal_as(format, &(self, &self.lost, schemas, definitions));
         }
         if self.lost.is_empty() { seal(self) } else { seal(&(self, &self.lost)) }
     }
 
     /// Reads the file of a complete or an incomplete snapshot.
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
-        if let (EXTENDED, record) = open(file, path)? {
+        if let (EXTENDED | POLICY_DROPS, record) = open(file, path)? {
             let (manifest, lost, schemas, definitions): (Self, _, _, _) = decode(record, path)?;
             let metadata = Metadata { schemas, definitions, ..manifest.metadata };
             return Ok(Self { metadata, lost, ..manifest });

@@ -132,6 +132,22 @@ impl Admin<'_> {
         self.send_deletion(&query, true).await
     }
 
+    /// Like [`Self::drop_field`], but in one retention policy. The other policies keep their values and their types.
+    ///
+    /// # Errors
+    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.5, and [`Code::Invalid`]
+    /// while the policies of the database still share their fields after an upgrade.
+    pub async fn drop_field_in_policy(
+        self,
+        database: &str,
+        policy: &str,
+        measurement: impl AsRef<[u8]>,
+        field: impl AsRef<[u8]>,
+    ) -> Result<Deleted, Error> {
+        let query = DeleteQuery::all(database).policy(policy).measurement(measurement).field(field);
+        self.send_deletion(&query, true).await
+    }
+
     /// Like [`Self::drop_field`], for all fields of a measurement.
     ///
     /// # Errors

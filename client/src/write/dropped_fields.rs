@@ -32,6 +32,17 @@ const REFRESH: Duration = Duration::from_millis(250);
 pub(crate) struct Drops(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
 
 impl Drops {
+    /// Reads the answer to [`ListDrops`] for a write to this policy. Earlier nodes send only the first of its two lists.
+    fn decode(payload: &[u8], policy: PolicyId) -> postcard::Result<Self> {
+        let (mut names, rest): (BTreeSet<_>, _) = postcard::take_from_bytes(payload)?;
+        if !rest.is_empty() {
+            let in_policies: Vec<(PolicyId, Bytes, Option<Bytes>)> = postcard::from_bytes(rest)?;
+            let own = in_policies.into_iter().filter(|(of, ..)| *of == policy);
+            names.extend(own.map(|(_, measurement, field)| (Some(measurement), field)));
+        }
+        Ok(Self(names))
+    }
+
     pub(super) fn has(&self, measurement: &[u8], field: &[u8]) -> bool {
         if self.0.is_empty() {
             return false;
@@ -72,7 +83,7 @@ impl Call<'_> {
             cluster::refresh(self.core, self.halfway_deadline().min(Instant::now() + REFRESH))
                 .await;
         }
-        let drops = match self.list_drops(database).await {
+        let drops = match self.list_drops(database, policy).await {
             Ok(drops) if drops.0.is_empty() && conflicts.is_empty() => return Some(rest),
             drops => drops,
         };
@@ -92,7 +103,7 @@ impl Call<'_> {
         }
     }
 
-    async fn list_drops(&self, database: DatabaseId) -> Result<Drops, Error> {
+    async fn list_drops(&self, database: DatabaseId, policy: PolicyId) -> Result<Drops, Error> {
         // A write that has yet to get its version is newer than all drops.
         if !self.stamped {
             return Ok(Drops::default());
@@ -100,8 +111,7 @@ impl Call<'_> {
         let (version, deadline) = (self.version, self.goal.deadline);
         let request = |meta_index, _| ListDrops { database, version, meta_index };
         match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
-            Ok((_, (_, list))) => postcard::from_bytes(&list)
-                .map(Drops)
+            Ok((_, (_, list))) => Drops::decode(&list, policy)
                 .map_err(|why| Error::refused(Code::Internal, why.to_string())),
             // A cluster drops nothing while it has a member of an earlier version.
             Err(error) if error.code() == Code::Unsupported => Ok(Drops::default()),

@@ -78,7 +78,8 @@ pub(crate) fn route(
         out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
     };
     for (index, measurement) in batch.measurements().iter().enumerate() {
-        let fates = fates((database, schema), measurement, index, drops, only, &mut router.out);
+        let fates =
+            fates((database, policy, schema), measurement, index, drops, only, &mut router.out);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -100,7 +101,7 @@ pub(crate) fn route(
 
 /// Returns the fate of each row if some rows have new or conflicting fields, and `None` if all rows can be sent.
 fn fates(
-    (database, schema): (&Database, Schema<'_>),
+    (database, policy, schema): (&Database, &Policy, Schema<'_>),
     measurement: &MeasurementBuilder,
     index: usize,
     drops: &Drops,
@@ -143,7 +144,12 @@ fn fates(
                 shard: None,
                 code: Code::TypeConflict,
                 certainty: Certainty::Definite,
-                detail: conflict((database, is_shared()), measurement, field, column.kind()),
+                detail: conflict(
+                    (database, policy, is_shared()),
+                    measurement,
+                    field,
+                    column.kind(),
+                ),
             }),
             Some(_) => {}
             None => {
@@ -164,7 +170,7 @@ fn fates(
 
 /// Describes a type conflict, and names the command that ends it.
 fn conflict(
-    (database, is_shared): (&Database, bool),
+    (database, policy, is_shared): (&Database, &Policy, bool),
     measurement: &MeasurementBuilder,
     field: &Field,
     given: FieldType,
@@ -175,13 +181,19 @@ fn conflict(
         let is_safe = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
         !name.starts_with('-') && name.chars().all(is_safe)
     };
-    let words = [(&*database.name, "DB"), (&*of, "MEASUREMENT"), (&*name, "FIELD")];
+    // The policy comes first, so that a message that is cut short never names a command for all policies.
+    let words = [
+        (&*policy.name, "POLICY"),
+        (&*database.name, "DB"),
+        (&*of, "MEASUREMENT"),
+        (&*name, "FIELD"),
+    ];
     let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
     let advice = if is_shared {
         "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
     } else {
         format!(
-            "'quorate drop-field {words}' deletes its values in all policies, and frees its type"
+            "'quorate drop-field --rp {words}' deletes its values in this policy, and frees its type"
         )
     };
     format!("field {name:?} of {of:?} is {}, not {}; {advice}", field.kind.name(), given.name())
@@ -408,13 +420,19 @@ mod tests {
     fn a_conflict_names_a_command_that_is_safe_to_paste() {
         let (mut database, batch) = (database(0), batch(&[("a", "f", Value::Integer(1), 5)]));
         assert!(
-            run(&database, &batch, 1).refused[0].detail.contains("'quorate drop-field db m f'")
+            run(&database, &batch, 1).refused[0]
+                .detail
+                .contains("'quorate drop-field --rp default db m f'")
         );
         database.name = "-db".to_owned();
         let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
-        let text =
-            conflict((&database, false), &batch.measurements()[0], &field, FieldType::Integer);
-        assert!(text.contains("'quorate drop-field DB m FIELD'"), "{text}");
+        let text = conflict(
+            (&database, &database.policies[0], false),
+            &batch.measurements()[0],
+            &field,
+            FieldType::Integer,
+        );
+        assert!(text.contains("'quorate drop-field --rp default DB m FIELD'"), "{text}");
         database.policies.push(Arc::clone(&database.policies[0]));
         let text = &run(&database, &batch, 1).refused[0].detail;
         assert!(text.contains("upgrade") && !text.contains("drop-field"), "{text}");

@@ -137,7 +137,11 @@ impl Procedure {
         let is_drop = removal == Removal::Drop;
         let what = if is_drop { describe::dropped(query) } else { describe::values(query) };
         let all = async |client: &Client| {
-            resolve(client, &query.database, Level::Quorum, |map| check_names(map, query)).await?;
+            let check = |map: &ClusterMap| {
+                check_names(map, query)?;
+                if is_drop { drop::check_policy(map, query) } else { Ok(()) }
+            };
+            resolve(client, &query.database, Level::Quorum, check).await?;
             if let Removal::Values { start } = removal {
                 check_slips(client, query, start).await?;
             }

@@ -86,6 +86,8 @@ fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
     let deletions = snapshot.map.deletions_of(database.id).into_iter().flat_map(|set| set.iter());
+    let deletions =
+        deletions.filter(|it| it.predicate().overlaps(place.policy, i64::MIN, i64::MAX));
     let dropped = deletions.flat_map(|deletion| &deletion.retired).map(|id| (*id, None));
     let live = snapshot.map.schema(database, place.policy).fields();
     let fields = dropped.chain(live.map(|(_, field)| (field.id, Some(field.clone())))).collect();

@@ -76,8 +76,11 @@ impl Replicas {
         else {
             return Ok(snapshot);
         };
+        // The check takes the values of a retired id out, and they must not bring their type back.
+        let deletions = map.deletions_of(own.database);
+        let is_retired = |field| deletions.is_some_and(|it| it.is_retired_in(own.policy, field));
         let mut unlisted = Vec::new();
-        for (measurement, column) in columns {
+        for (measurement, column) in columns.into_iter().filter(|(_, it)| !is_retired(it.field)) {
             let Some(first) =
                 database.field(&measurement, &column.name).filter(|it| it.id == column.field)
             else {

@@ -157,7 +157,8 @@ impl Core {
         Ok((DeletionList { index: map.index }, self.encoded(&list)?))
     }
 
-    /// Lists the measurements and fields of which every value up to a version is covered.
+    /// Lists the measurements and fields of which every value up to a version is covered: first those of all policies, and
+    /// then those that one policy has dropped.
     pub(crate) async fn drop_list(
         &self,
         peer: &Peer,
@@ -171,7 +172,13 @@ impl Core {
         }
         let newer = map.deletions_in(request.database).filter(|it| request.version <= it.version);
         let mut names: Vec<(Option<&Bytes>, &Option<Bytes>)> = Vec::new();
-        for predicate in newer.map(Deletion::predicate) {
+        let mut in_policies = Vec::new();
+        for Deletion { request, .. } in newer {
+            let predicate = &request.predicate;
+            if let Some(policy) = request.dropped_in() {
+                let listed = predicate.measurements_in_policy().into_iter().flatten();
+                in_policies.extend(listed.map(|it| (policy, it, &predicate.field)));
+            }
             match predicate.whole_measurements() {
                 Some(listed) => names.extend(listed.iter().map(|it| (Some(it), &predicate.field))),
                 None => {
@@ -179,7 +186,10 @@ impl Core {
                 }
             }
         }
-        Ok((DropList {}, self.encoded(&names)?))
+        if peer.minor < DeletionRequest::POLICY_DROP_MINOR {
+            return Ok((DropList {}, self.encoded(&names)?));
+        }
+        Ok((DropList {}, self.encoded(&(names, in_policies))?))
     }
 
     pub(super) async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {

@@ -173,6 +173,15 @@ impl Deletions {
             || !self.retired.is_empty() && fields.any(|field| self.retired.get(&field).is_some())
     }
 
+    /// Whether a drop in this policy alone has retired a field id. Other policies may still use the id.
+    #[must_use]
+    pub fn is_retired_in(&self, policy: PolicyId, field: FieldId) -> bool {
+        let retires = |it: &Deletion| {
+            it.request.dropped_in() == Some(policy) && it.retired.binary_search(&field).is_ok()
+        };
+        self.retired.get(&field).is_some() && self.iter().any(retires)
+    }
+
     /// Adds a record, in the place of the one with the same id.
     ///
     /// # Errors

@@ -3,8 +3,8 @@
 //! A database lists the first id and type of every field name, which is all that clients before minor 4 know. While it has
 //! one policy, that list is also the policy's. With a second policy, each gets a [`PolicySchema`].
 //!
-//! Invariants: within a database, one name and type have one id, and the database lists every name of its policies. While
-//! a policy's stored fields are in an [inventory](FieldInventory), the database's list counts for it.
+//! Invariants: an id stands for one name and type, and the database lists every name of its policies. Policies share the id of a
+//! name and type, unless one of them has dropped it. While a policy's stored fields are in an [inventory](FieldInventory), the database's list counts for it.
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub struct PolicySchema {
     pub database: DatabaseId,
     /// The policy.
     pub policy: PolicyId,
-    /// Whether some name has another type here than in the database's list.
+    /// Whether some name has another type or id here than in the database's list.
     pub has_other_types: bool,
     /// The search for the fields that the policy had before it got this list, until that has ended.
     pub inventory: Option<FieldInventory>,

@@ -28,8 +28,8 @@ fn a_field_with_a_wrong_type_is_dropped_with_the_command_that_the_conflict_names
         // The type outlives the only point.
         script(&cluster, "rp delete-group m 1 --yes").await;
         let said = write(&cluster, "temp value=21.5 2\n").await.unwrap_err();
-        assert!(said.contains("'quorate drop-field m temp value'"), "{said}");
-        script(&cluster, "drop-field m temp value").await;
+        assert!(said.contains("'quorate drop-field --rp autogen m temp value'"), "{said}");
+        script(&cluster, "drop-field --rp autogen m temp value").await;
         write(&cluster, "temp value=21.5 2\n").await.unwrap();
         assert_eq!(script(&cluster, "export m").await.0, "temp value=21.5 2\n");
         script(&cluster, "drop-measurement m temp").await;

@@ -104,7 +104,7 @@ impl Rejected {
             hint.push_str("; all times lie in January 1970: did you forget precision=s?");
         }
         if self.reasons.iter().any(|reason| reason.starts_with(Code::TypeConflict.text())) {
-            hint.push_str("; 'quorate drop-field DB MEASUREMENT FIELD' deletes a field's values and frees its type");
+            hint.push_str("; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type");
         }
         hint
     }

@@ -28,9 +28,10 @@ pub(crate) fn dropped(query: &DeleteQuery) -> String {
     let Some(measurement) = query.measurement.as_deref().map(quoted) else {
         return format!("{}, with their types", values(query));
     };
+    let place = query.policy.as_ref().map(|it| format!(" in policy {it:?}")).unwrap_or_default();
     match &query.field {
-        Some(field) => format!("field {} of {measurement} with its type", quoted(field)),
-        None => format!("measurement {measurement} with the types of its fields"),
+        Some(field) => format!("field {} of {measurement}{place} with its type", quoted(field)),
+        None => format!("measurement {measurement}{place} with the types of its fields"),
     }
 }
 

@@ -1,9 +1,10 @@
 //! `quorate drop-field` and `quorate drop-measurement`.
 //!
-//! Invariant: a drop concerns all policies, series and times, because a name has one type in its whole database.
+//! Invariant: a drop concerns all series and times, because a name has one type in a whole policy.
 
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use quorate_client::{Client, Env, admin::DeleteQuery};
+use quorate_protocol::{map::ClusterMap, name::shell_word};
 
 use super::{Procedure, Removal};
 use crate::fail::Fail;
@@ -23,6 +24,9 @@ pub(crate) struct DropField {
     measurement: String,
     /// The field
     field: String,
+    /// Only in this retention policy; the others keep their values and types [default: all]
+    #[arg(long, value_name = "POLICY", value_parser = NonEmptyStringValueParser::new())]
+    rp: Option<String>,
     #[command(flatten)]
     procedure: Procedure,
 }
@@ -41,10 +45,13 @@ pub(crate) struct DropMeasurement {
 }
 
 pub(crate) async fn drop_field(args: DropField, env: Env) -> Result<(), Fail> {
-    let DropField { database, measurement, field, procedure } = &args;
-    let query = DeleteQuery::all(database).measurement(measurement).field(field);
-    let work =
-        async |client: &Client| client.admin().drop_field(database, measurement, field).await;
+    let DropField { database, measurement, field, rp, procedure } = &args;
+    let mut query = DeleteQuery::all(database).measurement(measurement).field(field);
+    query.policy.clone_from(rp);
+    let work = async |client: &Client| match rp {
+        Some(rp) => client.admin().drop_field_in_policy(database, rp, measurement, field).await,
+        None => client.admin().drop_field(database, measurement, field).await,
+    };
     procedure.run(&env, &query, Removal::Drop, work).await
 }
 
@@ -53,4 +60,26 @@ pub(crate) async fn drop_measurement(args: DropMeasurement, env: Env) -> Result<
     let query = DeleteQuery::all(database).measurement(measurement);
     let work = async |client: &Client| client.admin().drop_measurement(database, measurement).await;
     procedure.run(&env, &query, Removal::Drop, work).await
+}
+
+/// Refuses to drop a field in a policy that does not exist, or that lacks the field.
+pub(super) fn check_policy(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
+    let (Some(policy), Some(measurement), Some(field)) =
+        (&query.policy, &query.measurement, &query.field)
+    else {
+        return Ok(());
+    };
+    let database = shell_word(&query.database);
+    match map.schema_named(&query.database, Some(policy)) {
+        Some(schema) if schema.field(measurement, field).is_some() => Ok(()),
+        Some(_) => Err(Fail::failed(format!(
+            "measurement {:?} has no field {:?} in policy {policy:?}; 'quorate schema {database} --rp {}' lists what there is",
+            String::from_utf8_lossy(measurement),
+            String::from_utf8_lossy(field),
+            shell_word(policy)
+        ))),
+        None => Err(Fail::failed(format!(
+            "there is no policy {policy:?}; 'quorate rp ls {database}' lists the policies"
+        ))),
+    }
 }

@@ -35,13 +35,20 @@ pub(super) fn delete(
         return Err(refuse(Code::PolicyNotFound, "no such policy"));
     }
     request.check().map_err(invalid)?;
+    if request.dropped_in().is_some() {
+        schemas::check_separate(map, database)?;
+    }
     let mut included =
         map.deletions_of(id).map(|set| set.included_in(predicate)).unwrap_or_default();
-    included.retain(|known| known.version <= version);
+    // A record takes over the retired ids of those that it replaces, and other policies may still use the ids of such a drop.
+    included.retain(|known| {
+        known.version <= version && (request.drops || known.request.dropped_in().is_none())
+    });
     let dropped = dropped_fields(map, database, request);
     let inherited = included.iter().flat_map(|known| &known.retired);
     let mut retired: Vec<FieldId> = inherited.chain(&dropped).copied().collect();
     retired.sort_unstable();
+    retired.dedup();
     let deletion = record(map, (index, at_ns), request.clone(), version, retired);
     check_room(map, [&deletion], included.iter().copied().map(Deletion::weight).sum())?;
 
@@ -49,7 +56,7 @@ pub(super) fn delete(
     map.insert_deletion(deletion).map_err(invalid)?;
     map.remove_deletions(id, &included);
     if !dropped.is_empty() {
-        schemas::drop_fields(map, id, &dropped);
+        schemas::drop_fields(map, (id, predicate.policy), &dropped);
     }
     Ok(Outcome::Done)
 }
@@ -125,8 +132,12 @@ fn dropped_fields(
     database: &Database,
     request: &DeletionRequest,
 ) -> BTreeSet<FieldId> {
-    let names = request.predicate.whole_measurements().filter(|_| request.drops);
-    let named = |name| map.schemas_of(database).filter_map(move |it| it.measurement(name));
+    let names = request.predicate.measurements_in_policy().filter(|_| request.drops);
+    let lists = match request.predicate.policy {
+        Some(policy) => vec![map.schema(database, policy)],
+        None => Vec::from_iter(map.schemas_of(database)),
+    };
+    let named = |name| lists.iter().filter_map(move |it| it.measurement(name));
     let known = names.into_iter().flatten().flat_map(|name| named(&name[..]));
     let (fields, only) = (known.flat_map(|known| &known.fields), request.predicate.field.as_ref());
     fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()

@@ -1,7 +1,8 @@
 //! Gives policies their own fields; [`quorate_protocol::map::PolicySchema`] describes the lists.
 //!
-//! Invariants: one name and type have one id in a database. An inventory ends only when every member has searched under the
-//! present owners of all shards, so a policy lists every field that an owner or a hint can hold.
+//! Invariants: policies share the id of a name and type, but no policy lists an id that is retired in it. An inventory ends only
+//! when every member has searched under the present owners of all shards, so a policy lists every field that an owner or a hint
+//! can hold.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -86,7 +87,8 @@ fn register_one(
     fields::check(database, new, measurement.map_or(0, |it| it.fields.len()))?;
     let namesakes =
         map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
-    let namesakes = Vec::from_iter(namesakes);
+    let is_retired = |field| map.deletions_of(id).is_some_and(|it| it.is_retired_in(policy, field));
+    let namesakes = Vec::from_iter(namesakes.filter(|it| !is_retired(it.id)));
     // Until its inventory ends, the policy may store the name under its first id.
     let is_bound = own.inventory.is_some();
     let field = match namesakes.iter().find(|it| is_bound || it.kind == new.kind) {
@@ -120,26 +122,57 @@ fn add(
     }
 }
 
-/// Removes dropped fields from all lists of a database.
-pub(super) fn drop_fields(map: &mut ClusterMap, id: DatabaseId, dropped: &BTreeSet<FieldId>) {
-    let remove = |list: &mut Vec<Arc<Measurement>>| {
-        list.retain_mut(|known| {
-            if known.fields.iter().any(|field| dropped.contains(&field.id)) {
-                Arc::make_mut(known).fields.retain(|field| !dropped.contains(&field.id));
-            }
-            !known.fields.is_empty()
-        });
+/// Refuses a drop in one policy while it is not known which fields each policy stores.
+pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<(), Refusal> {
+    let is_known = |policy| match map.policy_schema(policy) {
+        Some(own) => own.inventory.is_none(),
+        None => database.policies.len() == 1,
     };
+    if database.policies.iter().all(|policy| is_known(policy.id)) {
+        return Ok(());
+    }
+    let detail = "nothing was dropped, because the policies of this database still share their fields after an upgrade; \
+                  try again later, and see 'quorate status' if this lasts";
+    Err(refuse(Code::Invalid, detail))
+}
+
+/// Removes dropped fields from one policy of a database, or from all.
+pub(super) fn drop_fields(
+    map: &mut ClusterMap,
+    (id, policy): (DatabaseId, Option<PolicyId>),
+    dropped: &BTreeSet<FieldId>,
+) {
     let Some(database) = map.databases.iter_mut().find(|it| it.id == id).map(Arc::make_mut) else {
         return;
     };
-    remove(&mut database.measurements);
-    for own in map.schemas.iter_mut().filter(|it| it.database == id).map(Arc::make_mut) {
-        remove(&mut own.measurements);
+    let lists = map.schemas.iter_mut().filter(|it| it.database == id).map(Arc::make_mut);
+    let (mut affected, mut spared): (Vec<_>, Vec<_>) =
+        lists.partition(|it| policy.is_none_or(|only| only == it.policy));
+    affected.iter_mut().for_each(|own| remove(&mut own.measurements, dropped));
+
+    // The database keeps an id that a spared policy uses, and otherwise lists the name as such a policy does.
+    let kept = || spared.iter().flat_map(|own| own.schema().fields());
+    let used = BTreeSet::from_iter(kept().map(|(_, field)| field.id));
+    remove(&mut database.measurements, &(dropped - &used));
+    for (measurement, field) in kept() {
+        if database.field(measurement, &field.name).is_none() {
+            add_fields(&mut database.measurements, measurement, std::slice::from_ref(field));
+        }
+    }
+    for own in affected.iter_mut().chain(&mut spared) {
         let differs =
             |(name, field): (&Bytes, &Field)| database.field(name, &field.name) != Some(field);
         own.has_other_types = own.has_other_types && own.schema().fields().any(differs);
     }
+}
+
+fn remove(list: &mut Vec<Arc<Measurement>>, dropped: &BTreeSet<FieldId>) {
+    list.retain_mut(|known| {
+        if known.fields.iter().any(|field| dropped.contains(&field.id)) {
+            Arc::make_mut(known).fields.retain(|field| !dropped.contains(&field.id));
+        }
+        !known.fields.is_empty()
+    });
 }
 
 pub(super) fn report(
