@@ -25,7 +25,8 @@ const MAGIC: &[u8; 8] = b"QBACKUP\n";
 const FORMAT: u32 = 1;
 /// The format of a manifest with schemas or definitions. Earlier versions must refuse it, because they would lose those.
 const EXTENDED: u32 = 2;
-/// The format of a manifest that also has the states of continuous queries.
+/// The format of a manifest with states of continuous queries, which earlier versions would lose, or with a drop in one policy,
+/// whose retired id an earlier cluster would give to that policy again.
 const WITH_STATES: u32 = 3;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
@@ -58,8 +59,8 @@ impl Manifest {
 
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
-        let Metadata { schemas, definitions, query_states, .. } = &self.metadata;
-        if !query_states.is_empty() {
+        let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
+        if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some()) {
             return seal_as(WITH_STATES, &(self, &self.lost, schemas, definitions, query_states));
         }
         if !schemas.is_empty() || !definitions.is_empty() {

@@ -23,7 +23,7 @@ import { brief, count, localTime, size } from "./format.js";
  *   copied_bytes: number, waits_for: ?string}} Move
  * @typedef {{count: number, bytes: number, seconds: number, moves: Move[]}} Plan
  * @typedef {{database: string, name: string, lag_s: number, error: ?string, backfill_percent: ?number,
- *   runner: ?string}} Continuous
+ *   runner: ?string, warnings: string[]}} Continuous
  * @typedef {{id: number, query: string, database: string, seconds: number}} Running
  * @typedef {{cluster: string, leader: ?number, nodes: Member[], shards: Shard[], policies: Policy[], queues: Queue[],
  *   moves: ?Plan, advice: ?string, continuous_queries: Continuous[], running_queries?: Running[],
