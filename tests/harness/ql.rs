@@ -12,9 +12,17 @@ use quorate_protocol::point::ValueRef;
 /// # Errors
 /// The first error, as text.
 pub async fn try_ql(client: &Client, text: &str) -> Result<String, String> {
+    try_ql_in(client, "metrics", text).await
+}
+
+/// Like [`try_ql`], in another database.
+///
+/// # Errors
+/// The first error, as text.
+pub async fn try_ql_in(client: &Client, database: &str, text: &str) -> Result<String, String> {
     let engine = Engine::new(client.clone(), Limits::default());
     let now = client.env().clock.wall_ns().cast_signed();
-    let context = Context { database: Some("metrics".to_owned()), now, ..Context::default() };
+    let context = Context { database: Some(database.to_owned()), now, ..Context::default() };
     let mut lines = Vec::new();
     for command in parse_commands(text, &Bound::default()).map_err(|error| error.to_string())? {
         let mut chunks = engine.execute(&command, &context);

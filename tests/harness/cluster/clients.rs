@@ -2,6 +2,8 @@
 //!
 //! Invariant: [`Cluster::finish`] closes every client that [`Cluster::client`] or [`Cluster::client_with`] has made.
 
+use std::net::Ipv4Addr;
+
 use quorate_certs::{Authority, Config as CertsConfig, Credentials, Role};
 use quorate_client::{Client, ClientConfig, Env, Error};
 
@@ -66,6 +68,17 @@ impl Cluster {
         let number = self.clients.len() + 1;
         self.clocks.remove(&client_host(number));
         self.env(client_host(number), self.plan.client_skew_ms)
+    }
+
+    /// Where the newest simulated client lives.
+    #[must_use]
+    pub fn last_client_host(&self) -> Ipv4Addr {
+        client_host(self.clients.len())
+    }
+
+    /// Sets the wall clock of the simulated client on this host `skew_ms` ahead.
+    pub fn set_client_clock(&self, host: Ipv4Addr, skew_ms: i64) {
+        self.clocks[&host].set(skew_ms);
     }
 
     /// A client whose clock is `skew_ms` ahead; simulated clusters only.

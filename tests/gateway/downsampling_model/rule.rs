@@ -1,0 +1,242 @@
+//! The rule for finished windows, as a model that knows the raw points and every result.
+//!
+//! The queries sum `cpu` and `mem` by host, `cpu` over all hosts into `total`, and the results for `cpu` into `chained`.
+//!
+//! Invariants: it is pure, and times are in seconds. A result has several permitted values only after an event for which
+//! the rule allows several: a loss that has taken no point of a window may or may not count against that window, and nobody
+//! can order a correction and a write whose clock is wrong.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+/// The windows of `chained` are twice as long.
+pub const WINDOW: u64 = 5;
+pub const SOURCES: [Series; 4] = [("cpu", "a"), ("cpu", "b"), ("mem", "a"), ("mem", "b")];
+
+/// A measurement and a host.
+pub type Series = (&'static str, &'static str);
+/// A series and a time.
+pub type Key = (Series, u64);
+/// `None` stands for no result.
+type Values = BTreeSet<Option<i64>>;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Is {
+    #[default]
+    No,
+    Perhaps,
+    Yes,
+}
+
+#[derive(Clone, Debug)]
+struct Cell {
+    values: Values,
+    /// Whether a result that exists stays as it is, because its source is incomplete.
+    frozen: Is,
+    deleted: Is,
+    is_corrected: bool,
+}
+
+impl Default for Cell {
+    fn default() -> Self {
+        Self { values: [None].into(), frozen: Is::No, deleted: Is::No, is_corrected: false }
+    }
+}
+
+#[derive(Default)]
+pub struct Model {
+    pub points: BTreeMap<Key, i64>,
+    results: BTreeMap<Key, Cell>,
+    /// The start of the first window of the queries.
+    first: u64,
+    /// The times at which points may be written.
+    used: Vec<Range<u64>>,
+}
+
+pub fn length((measurement, _): Series) -> u64 {
+    if measurement == "chained" { 2 * WINDOW } else { WINDOW }
+}
+
+fn window(series: Series, time: u64) -> Key {
+    (series, time - time % length(series))
+}
+
+/// The results that a raw point belongs to.
+fn of_point((series, time): Key) -> Vec<Key> {
+    let total = (series.0 == "cpu").then_some(("total", ""));
+    [series].into_iter().chain(total).map(|series| window(series, time)).collect()
+}
+
+/// The result that another result belongs to.
+fn of_result(((measurement, host), time): Key) -> Option<Key> {
+    (measurement == "cpu").then(|| window(("chained", host), time))
+}
+
+fn add(a: Option<i64>, b: Option<i64>) -> Option<i64> {
+    a.into_iter().chain(b).reduce(|a, b| a + b)
+}
+
+impl Model {
+    pub fn new(first: u64, used: Vec<Range<u64>>) -> Self {
+        Self { first, used, ..Self::default() }
+    }
+
+    fn cell(&mut self, key: Key) -> &mut Cell {
+        self.results.entry(key).or_default()
+    }
+
+    /// What the query would compute from its present source.
+    fn computed(&self, key: Key) -> Values {
+        if key.0.0 != "chained" {
+            let own = self.points.iter().filter(|(point, _)| of_point(**point).contains(&key));
+            return [own.map(|(_, value)| Some(*value)).fold(None, add)].into();
+        }
+        let parts = self.results.iter().filter(|(part, _)| of_result(**part) == Some(key));
+        parts.fold([None].into(), |sums, (_, part)| {
+            sums.iter().flat_map(|sum| part.values.iter().map(|value| add(*sum, *value))).collect()
+        })
+    }
+
+    /// The source of a result has got a value, or perhaps has.
+    fn compute(&mut self, key: Key, got: Is) {
+        let (new, is_early) = (self.computed(key), key.1 < self.first);
+        let cell = self.cell(key).clone();
+        if is_early || cell.deleted == Is::Yes {
+            return;
+        }
+        let mut values = Values::new();
+        for old in cell.values {
+            let held = if old.is_some() { cell.frozen } else { cell.deleted };
+            if held != Is::Yes {
+                // A window that has become empty keeps its result.
+                values.extend(new.iter().map(|new| new.or(old)));
+            }
+            if held != Is::No || got != Is::Yes {
+                values.insert(old);
+            }
+        }
+        self.set(key, values);
+    }
+
+    fn set(&mut self, key: Key, values: Values) {
+        let old = std::mem::replace(&mut self.cell(key).values, values.clone());
+        if let Some(next) = of_result(key).filter(|_| old != values) {
+            self.compute(next, if old.is_disjoint(&values) { Is::Yes } else { Is::Perhaps });
+        }
+    }
+
+    /// A point arrives. Without `is_ordered`, it may seem older than a correction that it follows.
+    pub fn write(&mut self, point: Key, value: i64, is_ordered: bool) {
+        self.points.insert(point, value);
+        for key in of_point(point) {
+            let is_sure = is_ordered || !self.cell(key).is_corrected;
+            self.compute(key, if is_sure { Is::Yes } else { Is::Perhaps });
+        }
+    }
+
+    /// The results that surely exist, and whose source is known.
+    pub fn sure_results(&self) -> Vec<Key> {
+        let sure = self
+            .results
+            .iter()
+            .filter(|(key, cell)| !cell.values.contains(&None) && self.computed(**key).len() == 1);
+        sure.map(|(key, _)| *key).collect()
+    }
+
+    /// A user writes over a result. Without `is_ordered`, that may seem older or newer than it is.
+    pub fn correct(&mut self, key: Key, value: i64, is_ordered: bool) {
+        let mut values = Values::from([Some(value)]);
+        if !is_ordered {
+            values.extend(self.cell(key).values.clone());
+            values.extend(self.computed(key).into_iter().filter(Option::is_some));
+            self.freeze(key, Is::Perhaps);
+        }
+        self.cell(key).is_corrected = true;
+        self.set(key, values);
+    }
+
+    fn freeze(&mut self, key: Key, is: Is) {
+        let cell = self.cell(key);
+        cell.frozen = cell.frozen.max(is);
+    }
+
+    /// The starts of the short windows that overlap these times, and that begin before `end`.
+    fn starts(&self, times: &Range<u64>, end: u64) -> Vec<u64> {
+        let used =
+            self.used.iter().flat_map(|it| (it.start..it.end.min(end)).step_by(WINDOW as usize));
+        used.filter(|start| *start < times.end && start + WINDOW > times.start).collect()
+    }
+
+    /// The source loses the points of these series and times. That concerns the windows that have ended by `ended`.
+    pub fn lose(&mut self, series: &[Series], times: &Range<u64>, ended: u64) {
+        for start in self.starts(times, ended + 1 - WINDOW) {
+            for key in series.iter().flat_map(|series| of_point((*series, start))) {
+                self.freeze(key, Is::Perhaps);
+            }
+        }
+        let is_lost = |(own, time): &Key| series.contains(own) && times.contains(time);
+        for point in Vec::from_iter(self.points.keys().copied().filter(is_lost)) {
+            self.points.remove(&point);
+            for key in of_point(point).into_iter().filter(|key| key.1 + WINDOW <= ended) {
+                self.freeze(key, Is::Yes);
+            }
+        }
+        self.reconsider();
+    }
+
+    /// A restore, which has begun at `begun`, brings these points back.
+    pub fn restore(&mut self, points: BTreeMap<Key, i64>, begun: u64) {
+        for start in self.starts(&(0..u64::MAX), begun) {
+            for key in SOURCES.into_iter().flat_map(|series| of_point((series, start))) {
+                self.freeze(key, Is::Yes);
+            }
+        }
+        self.points = points;
+        self.reconsider();
+    }
+
+    /// A user deletes results, at the time `now`. The times are whole windows.
+    pub fn delete_results(&mut self, series: Series, times: &Range<u64>, now: u64) {
+        let has_ended = |key: &Key| key.1 + length(key.0) <= now;
+        let keys = self.starts(times, now).into_iter().map(|start| window(series, start));
+        for key in BTreeSet::from_iter(keys.filter(has_ended)) {
+            let cell = self.cell(key);
+            let existed = if cell.values.contains(&None) { Is::Perhaps } else { Is::Yes };
+            (cell.deleted, cell.values) = (cell.deleted.max(existed), [None].into());
+            if let Some(next) = of_result(key).filter(has_ended) {
+                self.freeze(next, existed);
+            }
+        }
+        self.reconsider();
+    }
+
+    /// A result that may be missing may still be written, and then from the source as it is now.
+    fn reconsider(&mut self) {
+        let open =
+            self.results.iter().filter(|(_, it)| it.values.len() > 1 && it.values.contains(&None));
+        for key in Vec::from_iter(open.map(|(key, _)| *key)) {
+            self.compute(key, Is::Perhaps);
+        }
+    }
+
+    /// One line for each result that the rule does not permit.
+    pub fn differences(&self, found: &BTreeMap<Key, i64>, origin: u64) -> Vec<String> {
+        let keys = BTreeSet::from_iter(found.keys().chain(self.results.keys()));
+        let lines = keys.into_iter().filter_map(|key| {
+            let (cell, found) = (self.results.get(key).cloned().unwrap_or_default(), found.get(key));
+            (!cell.values.contains(&found.copied())).then(|| {
+                let (time, source) = (key.1.cast_signed() - origin.cast_signed(), self.computed(*key));
+                format!("{:?} at {time} is {found:?}; the model has {cell:?}, and the source gives {source:?}", key.0)
+            })
+        });
+        lines.collect()
+    }
+
+    /// How many results there may be, and how many of them have more than one permitted value.
+    pub fn counts(&self) -> (usize, usize) {
+        let cells = || self.results.values().filter(|it| it.values.iter().any(Option::is_some));
+        (cells().count(), cells().filter(|it| it.values.len() > 1).count())
+    }
+}
