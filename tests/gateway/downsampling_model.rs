@@ -29,7 +29,7 @@ const FIRST_SEED: u64 = 62_000;
 /// The harness can cut off 32 clients, and a round makes two at most.
 const ROUNDS: u64 = 12;
 const RAW: &str =
-    "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h DEFAULT";
+    "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h";
 const QUERIES: [&str; 3] = [
     "plain ON metrics BEGIN SELECT sum(v) AS v INTO archive..:MEASUREMENT FROM raw./cpu|mem/ GROUP BY time(5s), *",
     "total ON archive RESAMPLE FOR 15s BEGIN SELECT sum(v) AS v INTO total FROM metrics.raw.cpu GROUP BY time(5s)",
@@ -63,12 +63,22 @@ struct World {
     last_value: i64,
 }
 
-/// Writes a point into the default policy. Returns false if a deletion with a later version covers it.
+/// The policy of the raw points, or that of the results.
+fn policy(database: &str) -> &'static str {
+    if database == "metrics" { "raw" } else { "default" }
+}
+
+/// Writes a raw point or a result. Returns false if a deletion with a later version covers it.
 async fn write(client: &Client, database: &str, key: Key, value: i64, level: Level) -> bool {
     let ((measurement, host), time) = key;
     let tag = if host.is_empty() { String::new() } else { format!(",h={host}") };
     let line = format!("{measurement}{tag} v={value}i {}", time * SECOND);
-    let options = LineOptions::from(&WriteOptions { retry_for: MINUTE, ..WriteOptions::at(level) });
+    let retention_policy = Some(policy(database).to_owned());
+    let options = LineOptions::from(&WriteOptions {
+        retry_for: MINUTE,
+        retention_policy,
+        ..WriteOptions::at(level)
+    });
     match client.write_lines(database, line.clone(), &options).await {
         Ok(_) => true,
         Err(error) if error.to_string().contains("deletion") => false,
@@ -145,7 +155,7 @@ impl World {
         let mut found = BTreeMap::new();
         let measurements = ["cpu", "mem", "total", "chained"];
         for name in &measurements[..if database == "archive" { 4 } else { 2 }] {
-            let select = format!("SELECT v FROM {name} GROUP BY h");
+            let select = format!("SELECT v FROM {:?}.{name} GROUP BY h", policy(database));
             for row in try_ql_in(&self.scene.client, database, &select).await?.lines() {
                 let [host, time, value] = Vec::from_iter(row.split(' '))[..] else {
                     panic!("{row}")
