@@ -51,6 +51,7 @@ messages! {
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
+    KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure
@@ -72,6 +73,7 @@ fn types() -> Types {
     types.add::<Member>();
     types.add::<Lacking>();
     types.add::<Arrival>();
+    types.add::<ArrivedTimes>();
     types.add::<Comparisons>();
     types.add::<Standing>();
     types.add::<Measures>();

@@ -60,7 +60,8 @@ impl Manifest {
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
-        if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some()) {
+        if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some())
+        {
             return seal_as(WITH_STATES, &(self, &self.lost, schemas, definitions, query_states));
         }
         if !schemas.is_empty() || !definitions.is_empty() {

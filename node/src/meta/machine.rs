@@ -103,10 +103,16 @@ pub(super) fn encode_snapshot(
     let ClusterMap { grants, not_whole, tokens, moves, wishes, .. } = map;
     let what = "snapshot";
     let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
-    if !schemas.is_empty() || !definitions.is_empty() || runs.turn.is_some() || *allows_all_names {
+    let has_checkpoint = *map.checkpoint != Checkpoint::default();
+    if has_checkpoint
+        || !schemas.is_empty()
+        || !definitions.is_empty()
+        || runs.turn.is_some()
+        || *allows_all_names
+    {
         let later = (schemas, definitions, runs, allows_all_names);
         let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
-        if *map.checkpoint == Checkpoint::default() {
+        if !has_checkpoint {
             return seal(what, &all);
         }
         return seal(what, &(all, &map.checkpoint));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Consent, NewField, Outcome, PolicyChange, PolicySpec},
     code::Code,
-    definition::{Definition, Edit},
+    definition::{Checkpoint, Cursor, Definition, Edit, Runs, Turn},
     deletion::{Deletion, DeletionRequest, Predicate},
     grant::{Access, ClientGrants, GrantScope},
     id::{
@@ -255,6 +255,18 @@ fn changes() -> Vec<(&'static str, Change)> {
             "change-run",
             Change::Run { runner: 7, name: "g".to_owned(), for_ns: 300, progress: Vec::new() },
         ),
+        (
+            "change-checkpoint",
+            Change::Checkpoint {
+                runner: 7,
+                name: "g".to_owned(),
+                for_ns: 300,
+                progress: Vec::new(),
+                queries: Vec::new(),
+                cursors: Some(vec![Cursor { node: NodeId(1), position: 300, at_ns: 2 }]),
+            },
+        ),
+        ("change-restore-query-states", Change::RestoreQueryStates { states: Vec::new() }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
@@ -419,4 +431,13 @@ fn a_snapshot_keeps_the_moves() {
     let moving = ClusterMap { moves: vec![known.into()], ..map() };
     let bytes = encode_snapshot(&moving, 3, &[]).unwrap();
     assert_eq!(decode_snapshot(&bytes).unwrap(), (moving, 3, vec![]));
+}
+
+#[test]
+fn a_snapshot_keeps_the_checkpoint() {
+    let runs = Runs { turn: Some(Turn::default()), ..Runs::default() }.into();
+    let checkpoint = Checkpoint { runner: 7, ..Checkpoint::default() }.into();
+    let running = ClusterMap { runs, checkpoint, ..map() };
+    let bytes = encode_snapshot(&running, 5, &[]).unwrap();
+    assert_eq!(decode_snapshot(&bytes).unwrap(), (running, 5, vec![]));
 }

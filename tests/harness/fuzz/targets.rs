@@ -130,6 +130,7 @@ messages! {
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
+    KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     Cancel Failure
 }
 
