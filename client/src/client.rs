@@ -49,7 +49,7 @@ use crate::{
 pub struct Client {
     pub(crate) core: Arc<Core>,
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
-    alive: Arc<DropGuard>,
+    pub(crate) alive: Arc<DropGuard>,
     writers: Arc<Writers>,
     /// The memory of each read, if [`Self::with_read_bytes`] has set it.
     read_bytes: Option<usize>,
@@ -408,7 +408,7 @@ impl Client {
         policy: Option<&str>,
         options: SubscribeOptions,
     ) -> Result<Subscription, Error> {
-        subscribe::start(&self.core, Arc::clone(&self.alive), database, policy, options).await
+        subscribe::Group::new(self, options).subscribe(database, policy).await
     }
 }
 

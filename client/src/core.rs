@@ -10,6 +10,7 @@ mod health;
 pub(crate) mod metadata_requests;
 mod refusals;
 mod shard_finder;
+mod subscribers;
 pub(crate) mod topology;
 pub(crate) mod versions;
 
@@ -28,7 +29,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     backlog::Backlog, connection_check::ClientGreeter, metadata_requests::MetadataRequests,
-    refusals::Refusals, topology::Topology, versions::Versions,
+    refusals::Refusals, subscribers::Subscribers, topology::Topology, versions::Versions,
 };
 use crate::{config::ClientConfig, error::Error};
 
@@ -50,6 +51,8 @@ pub(crate) struct Core {
     pub(crate) backlog: Arc<Backlog>,
     /// Nodes that have recently refused a write because of their disks.
     pub(crate) refusals: Refusals,
+    /// What the subscriptions do only once for all of them.
+    pub(crate) subscribers: Subscribers,
     /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
     /// Wakes the task that reloads the certificates.
@@ -79,6 +82,7 @@ impl Core {
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),
             refusals: Refusals::default(),
+            subscribers: Subscribers::default(),
             versions,
             gave_up: AtomicBool::new(false),
             certificates: Notify::new(),

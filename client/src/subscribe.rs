@@ -55,13 +55,21 @@
 //! # Memory
 //!
 //! A subscription takes [`SubscribeOptions::buffer_bytes`], plus about 100 bytes per `remembered` batch. If the owners
-//! differ, it also takes 40 bytes per `pending` name, for each shard and owner.
+//! differ, it also takes 40 bytes per `pending` name, for each shard and owner. The subscriptions of a [`Group`] share
+//! their `remembered` batches.
 //!
-//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one stream per node, and `assign` reacts
-//! to changes of the map and the connections. None of them ever waits for the consumer.
+//! # Many subscriptions
+//!
+//! A client may have thousands of subscriptions. They share one stream to each node, and take no places of writes or
+//! queries. Each one gets its own copy of a batch, so tasks that follow the same policy should share a subscription.
+//!
+//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts
+//! to changes of the map and the connections. `catch_up` waits for what the owners have. None of them ever waits for the
+//! consumer.
 
 mod assign;
 mod batch;
+mod catch_up;
 mod deduplicate;
 mod events;
 mod filter;
@@ -92,8 +100,8 @@ pub use self::{
     batch::StoredBatch,
     events::{Event, Gap, GapReason},
 };
-use self::{events::Events, filter::Filter, shards::Shards};
-use crate::{cluster, config::setters, core::Core, error::Error};
+use self::{deduplicate::Seen, events::Events, filter::Filter, shards::Shards};
+use crate::{Client, cluster, config::setters, core::Core, error::Error};
 
 /// The filter and the limits of a subscription.
 ///
@@ -161,6 +169,35 @@ impl SubscribeOptions {
     }
 }
 
+/// Starts subscriptions that have the same options, and remember [`SubscribeOptions::remembered`] batches together. Their
+/// memory then does not grow with their number, and the busy ones get most of it. A group keeps its client alive.
+#[derive(Debug)]
+pub struct Group {
+    client: Client,
+    options: SubscribeOptions,
+    seen: Seen,
+}
+
+impl Group {
+    /// A group without subscriptions.
+    #[must_use]
+    pub fn new(client: &Client, options: SubscribeOptions) -> Self {
+        Self { client: client.clone(), seen: Seen::new(options.remembered), options }
+    }
+
+    /// Like [`Client::subscribe`], with the options of this group.
+    ///
+    /// # Errors
+    /// As [`Client::subscribe`].
+    pub async fn subscribe(
+        &self,
+        database: &str,
+        policy: Option<&str>,
+    ) -> Result<Subscription, Error> {
+        start(self, database, policy).await
+    }
+}
+
 /// A running subscription, which is a [`Stream`] of events. Dropping it unsubscribes at once. It keeps its client
 /// alive, and ends when [`Client::close`](crate::Client::close) is called.
 #[derive(Debug)]
@@ -187,6 +224,26 @@ impl Subscription {
     /// As [`Self::next`].
     pub fn try_next(&mut self) -> Option<Result<Event, Error>> {
         self.shared.events().next().flatten()
+    }
+
+    /// Returns a future that waits until every batch that the live owners have now was turned into an event. Keep reading
+    /// events meanwhile, and then take the rest with [`Self::try_next`].
+    ///
+    /// # Errors
+    /// [`Code::DeadlineExceeded`] after `timeout`, [`Code::Unavailable`] if no owner of a shard answers, and otherwise as
+    /// [`Self::next`].
+    pub fn catch_up(
+        &self,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        catch_up::run(Arc::clone(&self.shared), Instant::now() + timeout)
+    }
+
+    /// Why no owner sends the batches of some shard at this moment, if that is so. The subscription keeps trying, and
+    /// reports a gap if it has missed anything meanwhile.
+    #[must_use]
+    pub fn interruption(&self) -> Option<Error> {
+        self.shared.shards().waits(|node| self.shared.core.is_live(node))?.refused()
     }
 }
 
@@ -218,6 +275,8 @@ struct Shared {
     changed: Notify,
     /// Notified when an owner starts to answer for a shard, or a node fails.
     progress: Notify,
+    /// Notified when an owner has named a batch without sending it.
+    named: Notify,
 }
 
 impl Shared {
@@ -250,19 +309,14 @@ impl std::fmt::Debug for Shared {
 }
 
 /// Starts a subscription, and returns when every shard is followed.
-pub(crate) async fn start(
-    core: &Arc<Core>,
-    alive: Arc<DropGuard>,
-    database: &str,
-    policy: Option<&str>,
-    options: SubscribeOptions,
-) -> Result<Subscription, Error> {
+async fn start(group: &Group, database: &str, policy: Option<&str>) -> Result<Subscription, Error> {
+    let (core, options) = (&group.client.core, group.options.clone());
     if core.cancel.is_cancelled() {
         return Err(Error::Closed);
     }
     let deadline = Instant::now() + options.start_timeout;
     core.reached(deadline).await?;
-    cluster::refresh(core, deadline).await;
+    refresh(core, deadline).await;
     core.first_dials(deadline).await;
     let map = core.topology.map();
     let found = map.database_named(database).ok_or_else(|| {
@@ -277,17 +331,18 @@ pub(crate) async fn start(
         core: Arc::clone(core),
         database: found.id,
         policy: policy.id,
-        shards: Mutex::new(Shards::new(&options)),
+        shards: Mutex::new(Shards::new(&options, group.seen.join())),
         events: Mutex::new(Events::new(options.buffer_bytes)),
         filter: Filter::of(&options.measurements),
         options,
         changed: Notify::new(),
         progress: Notify::new(),
+        named: Notify::new(),
     });
     let stop = core.cancel.child_token();
     let subscription = Subscription {
         shared: Arc::clone(&shared),
-        _alive: alive,
+        _alive: Arc::clone(&group.client.alive),
         _ends: stop.clone().drop_guard(),
     };
     core.tasks.spawn(run(Arc::clone(&shared), stop));
@@ -296,7 +351,13 @@ pub(crate) async fn start(
     Ok(subscription)
 }
 
+/// Fetches the map. Subscriptions that do so at the same time share a request.
+async fn refresh(core: &Core, deadline: Instant) {
+    core.subscribers.coalesced(Box::pin(cluster::refresh(core, deadline)), deadline).await;
+}
+
 async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+    let _pings = shared.core.keep_pinging(shared.options.silence);
     tokio::select! {
         biased;
         () = stop.cancelled() => {}

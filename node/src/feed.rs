@@ -12,13 +12,12 @@ use std::{
     cmp::Reverse,
     collections::{BinaryHeap, HashMap},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
 use quorate_protocol::{
     batch::EncodedBatch,
     id::{Sequence, ShardId},
@@ -28,16 +27,23 @@ use tokio::{sync::Notify, time::Instant};
 use self::ring::{Entry, Ring, Start};
 use crate::{config::FeedConfig, shard::ShardStore};
 
-pub(crate) use self::answer::{Disconnected, Follower};
+pub(crate) use self::answer::{Disconnected, Follower, Outlet};
 
 const FOLLOWERS: &str = "quorate_feed_followers";
 const BYTES: &str = "quorate_feed_kept_bytes";
+
+/// The memory of a follower, and of each of its shards, in bytes.
+const FOLLOWER_BYTES: (u64, u64) = (4 << 10, 128);
+/// Followers may take this many bytes, however small `total_bytes` is.
+const LEAST_FOR_FOLLOWERS: u64 = 1 << 20;
+
+type ByShard = HashMap<ShardId, Arc<Feed>>;
 
 /// The feeds of a node.
 pub(crate) struct Feeds {
     config: FeedConfig,
     shards: ShardStore,
-    by_shard: ArcSwap<HashMap<ShardId, Arc<Feed>>>,
+    by_shard: RwLock<ByShard>,
     /// Held while feeds are added or removed.
     turn: Mutex<()>,
     /// The feeds that have got a batch since the last sync.
@@ -50,6 +56,8 @@ pub(crate) struct Feeds {
     /// Followers that join later learn of the gap from this.
     added: Mutex<HashMap<ShardId, Sequence>>,
     followers: AtomicUsize,
+    /// The memory of the followers, which batches must leave free.
+    follower_bytes: AtomicU64,
     /// The bytes in all feeds at the last trim, plus those that were added since.
     counted: AtomicU64,
 }
@@ -95,13 +103,14 @@ impl Feed {
     }
 }
 
-/// One of the `max_followers` slots of a node, held until it is dropped.
+/// One of the `max_followers` slots of a node, and the follower's bytes, held until it is dropped.
 #[derive(Debug)]
-pub(crate) struct FollowerSlot(Arc<Feeds>);
+pub(crate) struct FollowerSlot(Arc<Feeds>, u64);
 
 impl Drop for FollowerSlot {
     fn drop(&mut self) {
         self.0.followers.fetch_sub(1, Ordering::Relaxed);
+        self.0.follower_bytes.fetch_sub(self.1, Ordering::Relaxed);
         metrics::gauge!(FOLLOWERS).decrement(1.0);
     }
 }
@@ -130,15 +139,28 @@ impl Feeds {
         Arc::new(Self {
             config,
             shards,
-            by_shard: ArcSwap::default(),
+            by_shard: RwLock::default(),
             turn: Mutex::default(),
             stirred: Mutex::default(),
             durable: AtomicU64::new(0),
             distrusted: AtomicU64::new(0),
             added: Mutex::default(),
             followers: AtomicUsize::new(0),
+            follower_bytes: AtomicU64::new(0),
             counted: AtomicU64::new(0),
         })
+    }
+
+    fn by_shard(&self) -> RwLockReadGuard<'_, ByShard> {
+        self.by_shard.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn by_shard_mut(&self) -> RwLockWriteGuard<'_, ByShard> {
+        self.by_shard.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn feed(&self, shard: ShardId) -> Option<Arc<Feed>> {
+        self.by_shard().get(&shard).cloned()
     }
 
     /// Adds a batch that the shard store has just accepted; calls come in the order of sequences. The store gets the
@@ -149,14 +171,13 @@ impl Feeds {
         sequence: Sequence,
         batch: impl FnOnce() -> Option<EncodedBatch>,
     ) {
-        let by_shard = self.by_shard.load();
-        let Some(feed) = by_shard.get(&shard) else { return };
+        let Some(feed) = self.feed(shard) else { return };
         let Some(batch) = batch() else { return };
         let (mut inner, entry) = (feed.lock(), Entry { sequence, batch });
         let bytes = entry.cost();
         inner.ring.push(entry);
         if !std::mem::replace(&mut inner.stirred, true) {
-            self.stirred().push(Arc::clone(feed));
+            self.stirred().push(Arc::clone(&feed));
         }
         drop(inner);
         self.count(bytes);
@@ -166,13 +187,16 @@ impl Feeds {
     /// that get no writes leave their memory to those that do.
     fn count(&self, bytes: u64) {
         let counted = self.counted.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if counted <= self.config.total_bytes {
+        let followers = self.follower_bytes.load(Ordering::Relaxed);
+        let limit = self.config.total_bytes - followers.min(self.config.total_bytes / 4 * 3);
+        if counted <= limit {
             return;
         }
-        let (by_shard, mut kept) = (self.by_shard.load(), self.kept_bytes());
+        let mut kept = self.kept_bytes();
+        let by_shard = self.by_shard();
         let first = |shard: &ShardId| Some(Reverse((by_shard[shard].lock().ring.first()?, *shard)));
         let mut oldest: BinaryHeap<_> = by_shard.keys().filter_map(first).collect();
-        while kept > self.trimmed_bytes()
+        while kept > trimmed(limit)
             && let Some(Reverse((_, shard))) = oldest.pop()
         {
             kept = kept.saturating_sub(by_shard[&shard].lock().ring.evict());
@@ -181,11 +205,6 @@ impl Feeds {
         // Another thread may have counted more meanwhile.
         let settle = |now: u64| Some(now.saturating_sub(counted) + kept);
         let _ = self.counted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settle);
-    }
-
-    /// The bytes that remain after a trim. The distance to the limit makes trims rare.
-    const fn trimmed_bytes(&self) -> u64 {
-        self.config.total_bytes - self.config.total_bytes / 8
     }
 
     /// Records that the journal is synced up to `through`, so that followers may get those batches.
@@ -205,7 +224,7 @@ impl Feeds {
         // The lock is held throughout. A joining follower reads this map last, so it learns of the gap in one way or
         // the other.
         let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(feed) = self.by_shard.load().get(&shard) {
+        if let Some(feed) = self.feed(shard) {
             let mut inner = feed.lock();
             inner.added += 1;
             inner.wake();
@@ -234,12 +253,20 @@ impl Feeds {
         Sequence(self.durable.load(Ordering::Acquire))
     }
 
-    /// Takes a slot for one more follower, if one is free.
-    pub(crate) fn enter(self: &Arc<Self>) -> Option<FollowerSlot> {
-        let more = |count: usize| (count < self.config.max_followers).then_some(count + 1);
-        self.followers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
+    /// Takes a slot for a follower of so many shards, or says why there is none.
+    pub(crate) fn enter(self: &Arc<Self>, shards: usize) -> Result<FollowerSlot, &'static str> {
+        let bytes = FOLLOWER_BYTES.0 + FOLLOWER_BYTES.1 * shards as u64;
+        let count = self.followers.fetch_add(1, Ordering::Relaxed);
+        let total = self.follower_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         metrics::gauge!(FOLLOWERS).increment(1.0);
-        Some(FollowerSlot(Arc::clone(self)))
+        let slot = FollowerSlot(Arc::clone(self), bytes);
+        if count >= self.config.max_followers {
+            Err("this node has too many followers; raise its feed.max_followers")
+        } else if total > (self.config.total_bytes / 4 * 3).max(LEAST_FOR_FOLLOWERS) {
+            Err("this node has no memory for more followers; raise its `memory`")
+        } else {
+            Ok(slot)
+        }
     }
 
     /// Adds a follower to a shard's feed. News of the shard sets the flag at `index` of `wake`.
@@ -252,8 +279,7 @@ impl Feeds {
     ) -> Joined {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let durable = self.durable();
-        let known = self.by_shard.load().get(&shard).cloned();
-        let feed = known.unwrap_or_else(|| self.make(shard));
+        let feed = self.feed(shard).unwrap_or_else(|| self.make(shard));
         let mut inner = feed.lock();
         inner.followers.push((Arc::clone(wake), index));
         let (mut start, added) = (inner.ring.start(after), inner.added);
@@ -271,8 +297,7 @@ impl Feeds {
 
     /// Creates a feed, beginning with the batches that the store has not folded yet.
     fn make(&self, shard: ShardId) -> Arc<Feed> {
-        let mut by_shard = HashMap::clone(&self.by_shard.load());
-        let share = self.config.shard_bytes.min(self.trimmed_bytes());
+        let share = self.config.shard_bytes.min(trimmed(self.config.total_bytes));
         let feed = Arc::new(Feed {
             inner: Mutex::new(Inner {
                 ring: Ring::new(Sequence(0), share),
@@ -282,8 +307,7 @@ impl Feeds {
                 idle: Instant::now(),
             }),
         });
-        by_shard.insert(shard, Arc::clone(&feed));
-        self.by_shard.store(Arc::new(by_shard));
+        self.by_shard_mut().insert(shard, Arc::clone(&feed));
         // From here on the sink adds to the feed, and earlier batches are in the store. Reading them takes time, so the
         // feed is not locked meanwhile.
         let (begins, kept) = self.shards.unfolded(shard);
@@ -300,38 +324,41 @@ impl Feeds {
 
     /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
-        self.retain(|id, _| *id != shard);
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let removed = self.by_shard_mut().remove(&shard);
+        drop(removed);
     }
 
     /// Removes the feeds that have had no follower for `keep_ms`.
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
-        self.retain(|_, feed| {
-            let inner = feed.lock();
-            !inner.followers.is_empty() || inner.idle.elapsed() < keep
-        });
-    }
-
-    fn retain(&self, stays: impl Fn(&ShardId, &Feed) -> bool) {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.by_shard.load();
-        if before.iter().all(|(shard, feed)| stays(shard, feed)) {
-            return;
+        let unused = |(shard, feed): (&ShardId, &Arc<Feed>)| {
+            let inner = feed.lock();
+            (inner.followers.is_empty() && inner.idle.elapsed() >= keep).then_some(*shard)
+        };
+        let unused = Vec::from_iter(self.by_shard().iter().filter_map(unused));
+        for shard in unused {
+            // The batches are freed outside the lock, which writes need.
+            let removed = self.by_shard_mut().remove(&shard);
+            drop(removed);
         }
-        let mut by_shard = HashMap::clone(&before);
-        by_shard.retain(|shard, feed| stays(shard, feed));
-        self.by_shard.store(Arc::new(by_shard));
     }
 
     /// The bytes of batches in all feeds.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        self.by_shard.load().values().map(|feed| feed.lock().ring.bytes()).sum()
+        self.by_shard().values().map(|feed| feed.lock().ring.bytes()).sum()
     }
 
     /// Sets the gauge of kept bytes, which no event sets.
     pub(crate) fn publish(&self) {
         metrics::gauge!(BYTES).set(self.kept_bytes() as f64);
     }
+}
+
+/// The bytes that remain after a trim. The distance to the limit makes trims rare.
+const fn trimmed(limit: u64) -> u64 {
+    limit - limit / 8
 }
 
 impl std::fmt::Debug for Feeds {

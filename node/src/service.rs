@@ -166,29 +166,24 @@ impl Service for NodeService {
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
         let core = Arc::clone(&self.core);
+        // Followers stay by the thousand, so they do not get the large state that fits every op.
+        if request.op == Follow::OP {
+            return Box::pin(async move {
+                if let Some(refused) = Box::pin(refusal(&core, &peer, &request)).await {
+                    return reply.fail(refused).await;
+                }
+                let body = request.message::<Follow>();
+                // The frame would keep the whole receive buffer alive.
+                drop(request);
+                match body {
+                    Ok(body) => core.follow(&peer, body, reply).await,
+                    Err(error) => reply.fail(malformed(&core, &error)).await,
+                }
+            });
+        }
         Box::pin(async move {
-            if core.membership.is_outlived() {
-                let detail =
-                    "this node starts again: it goes on in another cluster, or under a new id";
-                return reply.fail(core.cx.failure(Code::ShuttingDown, detail)).await;
-            }
-            if let Some(refused) = core.refused_by_grants(&peer, &request).await {
+            if let Some(refused) = refusal(&core, &peer, &request).await {
                 return reply.fail(refused).await;
-            }
-            if let Some(refused) = core.refused_by_types(&peer, &request) {
-                return reply.fail(refused).await;
-            }
-            if core.membership.duplicates.is_taken()
-                && !matches!(request.op, Ping::OP | Status::OP | Survey::OP)
-            {
-                let why = core.membership.duplicates.taken().unwrap_or_default();
-                return reply.fail(core.cx.failure(Code::NotReady, why)).await;
-            }
-            // With the map of an old copy, a client would read nothing of later shards and notice nothing.
-            if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP)
-                && let Some(why) = core.membership.replaced()
-            {
-                return reply.fail(core.cx.failure(Code::NotReady, why)).await;
             }
             // These ops answer with many frames.
             macro_rules! stream {
@@ -254,7 +249,6 @@ impl Service for NodeService {
                 ReadImage::OP => return stream_for_repair!(ReadImage, read_image),
                 Hints::OP => return stream!(Hints, hints),
                 Repair::OP => return stream!(Repair, repair, &peer),
-                Follow::OP => return stream!(Follow, follow, &peer),
                 MetaWatch::OP => return stream!(MetaWatch, meta_watch, &peer),
                 _ => {}
             }
@@ -264,6 +258,29 @@ impl Service for NodeService {
             }
         })
     }
+}
+
+/// Why a request is not served at all, if it is not.
+async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
+    if core.membership.is_outlived() {
+        let detail = "this node starts again: it goes on in another cluster, or under a new id";
+        return Some(core.cx.failure(Code::ShuttingDown, detail));
+    }
+    let refused = core.refused_by_grants(peer, request).await;
+    if let Some(refused) = refused.or_else(|| core.refused_by_types(peer, request)) {
+        return Some(refused);
+    }
+    if core.membership.duplicates.is_taken()
+        && !matches!(request.op, Ping::OP | Status::OP | Survey::OP)
+    {
+        let why = core.membership.duplicates.taken().unwrap_or_default();
+        return Some(core.cx.failure(Code::NotReady, why));
+    }
+    // With the map of an old copy, a client would read nothing of later shards and notice nothing.
+    if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP) {
+        return core.membership.replaced().map(|why| core.cx.failure(Code::NotReady, why));
+    }
+    None
 }
 
 /// A failure that is still to be sent.

@@ -62,6 +62,8 @@ struct Session {
     begun: Instant,
     /// Open requests.
     open: AtomicUsize,
+    /// Followers, which do not count as open requests.
+    followers: AtomicUsize,
     /// The payload bytes of open requests that count against the credit.
     bytes: AtomicU64,
     /// Payload bytes of open requests that no credit is granted for.
@@ -105,7 +107,7 @@ impl Session {
         loop {
             let asked = Duration::from_millis(self.asked_ms.load(Ordering::Relaxed));
             let quiet = self.begun.elapsed().saturating_sub(asked);
-            if self.open.load(Ordering::Relaxed) > 0 {
+            if self.open.load(Ordering::Relaxed) + self.followers.load(Ordering::Relaxed) > 0 {
                 self.asked();
                 sleep(limit).await;
             } else if quiet >= limit {
@@ -134,6 +136,7 @@ pub(crate) async fn run(
         begun: Instant::now(),
         peer: Arc::new(greeted.peer),
         open: AtomicUsize::new(0),
+        followers: AtomicUsize::new(0),
         bytes: AtomicU64::new(0),
         others: AtomicU64::new(0),
         requests: TaskTracker::new(),

@@ -2,6 +2,8 @@
 //!
 //! Invariant: the writes come from a native client, which no gateway sees.
 
+mod delivery;
+
 use std::{
     sync::{Arc, Mutex},
     time::Duration,

@@ -2,6 +2,7 @@
 //! gap, and they never slow a writer down.
 
 mod feed;
+mod many;
 mod moves;
 
 use std::{

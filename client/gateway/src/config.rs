@@ -72,7 +72,8 @@ pub struct GatewayConfig {
     /// How often the gateway checks whether the files of `tls_cert` and `tls_key` have changed, in milliseconds. Default
     /// 30,000. A new certificate counts for new connections; open ones stay.
     pub tls_poll_ms: u64,
-    /// How long a stopping gateway waits for the requests that it has, in milliseconds. Default 5,000.
+    /// How long a stopping gateway waits for the requests that it has, and then for the destinations of subscriptions, in
+    /// milliseconds. Default 5,000.
     pub stop_timeout_ms: u64,
     /// Connections at the same time, and so requests too: a connection has one at a time. Default: derived from
     /// `memory`. Further ones are answered 503 and closed. Each adds 11 KiB to the memory, and takes a file descriptor.

@@ -26,8 +26,10 @@ use std::{
 use futures_util::future::BoxFuture;
 use quorate_client::{Change, Client, Code, admin::Definitions};
 use quorate_protocol::definition::Progress;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until, timeout},
+};
 
 use self::runner::Runner;
 use crate::shared::Shared;
@@ -61,19 +63,25 @@ fn brief(error: &impl ToString) -> String {
     text
 }
 
-/// Competes for the turn until the gateway stops, and then gives it up, so that another gateway goes on at once.
+/// Competes for the turn until the gateway stops, and then gives it up, so that another gateway goes on at once. `stop`
+/// gives the time by which the queues of subscriptions must be delivered.
 pub(crate) fn run(
     shared: Arc<Shared>,
     addr: SocketAddr,
-    stop: CancellationToken,
+    stop: oneshot::Receiver<Instant>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let client = shared.store.client().clone();
         let name = format!("{addr} (process {})", std::process::id());
         let mut contender =
             Contender { id: client.env().next_u128(), name, client, shared, runner: None };
-        stop.run_until_cancelled(contender.compete()).await;
-        if let Some(progress) = contender.runner.take().map(|runner| runner.changed_progress()) {
+        let deadline = tokio::select! {
+            biased;
+            deadline = stop => deadline.unwrap_or_else(|_| Instant::now()),
+            () = contender.compete() => return,
+        };
+        if let Some(runner) = contender.runner.take() {
+            let progress = runner.finish(deadline).await;
             let _ = timeout(RENEWAL / 3, contender.ask(Duration::ZERO, progress)).await;
         }
     })

@@ -2,7 +2,8 @@
 //!
 //! Invariants: the number of connections is bounded, handshakes included. Further senders get a 503 at once, so no
 //! connection waits in the kernel. Other machines are served without TLS only if the settings allow it. A stopping
-//! gateway accepts no new requests and answers the requests in progress.
+//! gateway accepts no new requests, answers the requests in progress, delivers the queues of subscriptions, and only then
+//! hands its turn over.
 
 use std::{
     io,
@@ -15,7 +16,8 @@ use quorate_client::Client;
 use quorate_influxql::Engine;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
-    sync::Semaphore,
+    sync::{Semaphore, oneshot},
+    task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -80,6 +82,8 @@ pub struct Gateway {
     addr: SocketAddr,
     service: Service,
     connections: TaskTracker,
+    /// The task of continuous queries and subscriptions, and where it gets its deadline. Without one it stops at once.
+    jobs: Option<(JoinHandle<()>, oneshot::Sender<Instant>)>,
 }
 
 impl Gateway {
@@ -126,7 +130,11 @@ impl Gateway {
         });
         let end = CancellationToken::new();
         let service = Service { shared, tls, stop: end.child_token(), end };
-        let gateway = Self { addr, service: service.clone(), connections: TaskTracker::new() };
+        let (finish, deadline) = oneshot::channel();
+        let jobs =
+            Some((tokio::spawn(jobs::run(Arc::clone(&service.shared), addr, deadline)), finish));
+        let gateway =
+            Self { addr, service: service.clone(), connections: TaskTracker::new(), jobs };
         if let (Some(tls), Some(pair)) = (service.tls.clone(), pair) {
             let (every, stop) = (service.shared.config.tls_poll(), service.stop.clone());
             gateway.connections.spawn(stop.run_until_cancelled_owned(async move {
@@ -136,11 +144,6 @@ impl Gateway {
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.connections.spawn(freeing);
-        gateway.connections.spawn(jobs::run(
-            Arc::clone(&service.shared),
-            addr,
-            service.stop.clone(),
-        ));
         if let Some((socket, database)) = udp {
             gateway.connections.spawn(udp::serve(
                 Arc::clone(&service.shared),
@@ -184,18 +187,26 @@ impl Gateway {
         }
     }
 
-    /// Stops accepting requests, and returns when the requests in progress are answered, or after `stop_timeout_ms`.
-    /// The client stays open.
-    pub async fn stop(self) {
+    /// Stops accepting requests, and returns when the requests in progress are answered and the queues of subscriptions
+    /// are delivered, or soon after `stop_timeout_ms`. The client stays open.
+    pub async fn stop(mut self) {
         self.service.stop.cancel();
         self.connections.close();
         let limit = self.service.shared.config.stop_timeout();
+        let begun = Instant::now();
         if timeout(limit, self.connections.wait()).await.is_err() {
             let left = self.connections.len();
             tracing::warn!(
                 left,
                 "connections are closed whose requests had not ended within stop_timeout_ms"
             );
+            self.service.end.cancel();
+        }
+        if let Some((jobs, finish)) = self.jobs.take() {
+            // The last writes get some time even if a request has taken all of it.
+            let left = limit.saturating_sub(begun.elapsed()).max(limit / 5);
+            let _ = finish.send(Instant::now() + left);
+            let _ = jobs.await;
         }
     }
 

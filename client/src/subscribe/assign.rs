@@ -1,14 +1,18 @@
 //! Assigns shards to nodes whenever the map, a connection or a node's answers change.
 //!
-//! Invariant: each node has one stream, whose request is sent again only when the node's assignment changes. The task
-//! runs for as long as the subscription does.
+//! Invariant: each node has one call, whose request is sent again only when the node's assignment changes. The task
+//! runs for as long as the subscription does, and has no timer while no batch is awaited and no node has failed.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_protocol::{code::Code, id::NodeId, map::ClusterMap};
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    map::{ClusterMap, Database, Shard},
+};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +31,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         maps.mark_unchanged();
         peers.mark_unchanged();
         let map = core.topology.map();
+        let planned = database_of(shared, &map).cloned();
         let (mut wanted, again) = match plan(shared, &map) {
             Ok(plan) => plan,
             Err(gone) => return shared.end(Some(gone)),
@@ -54,38 +59,51 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
                 }
             });
         }
-        // A node without a stream may be this client's source of map updates, so its silence must be detected too.
-        let unasked = |node: &NodeId| nodes.get(node).is_none_or(|it| it.borrow().is_empty());
-        for node in core.live().into_iter().filter(unasked) {
-            if let Some(connection) = core.connection(node) {
-                stream::probe(shared, &connection);
-            }
-        }
+        drop(map);
         shared.progress.notify_one();
+        let is_changed = |map: &Arc<ClusterMap>| {
+            database_of(shared, map).map(Arc::as_ptr) != planned.as_ref().map(Arc::as_ptr)
+        };
+        // No event signals that a pending name has timed out, so check periodically while there is one.
+        let lag_check = async {
+            if !shared.shards().has_pending() {
+                shared.named.notified().await;
+            }
+            sleep(shared.options.patience.max(MIN_LAG_TIMEOUT) / 4).await;
+        };
         tokio::select! {
-            Ok(()) = maps.changed() => {}
+            true = async { maps.wait_for(is_changed).await.is_ok() } => {}
             Ok(()) = peers.changed() => {}
             () = shared.changed.notified() => {}
-            () = sleep_until(again) => {}
+            () = lag_check => {}
+            () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
         }
     }
 }
 
-type Plan = (BTreeMap<NodeId, Wanted>, Instant);
+/// The subscription's database. Maps share it for as long as it does not change.
+fn database_of<'m>(shared: &Shared, map: &'m ClusterMap) -> Option<&'m Arc<Database>> {
+    let at = map.databases.binary_search_by_key(&shared.database, |it| it.id).ok()?;
+    map.databases.get(at)
+}
 
-fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
+/// The shards of the subscription's policy.
+pub(super) fn shards_of<'m>(
+    shared: &Shared,
+    map: &'m ClusterMap,
+) -> Result<impl Iterator<Item = &'m Shard> + use<'m>, Error> {
     let database = map.database(shared.database);
     let database =
         database.ok_or_else(|| Error::refused(Code::DatabaseNotFound, "it was dropped"))?;
     let mut policies = database.policies.iter();
     let policy = policies.find(|policy| policy.id == shared.policy);
     let policy = policy.ok_or_else(|| Error::refused(Code::PolicyNotFound, "it was dropped"))?;
-    let shards = policy.groups.iter().flat_map(|group| &group.shards);
-    let shards = shards.map(|shard| (shard.id, &shard.owners[..]));
-    let up = |node| shared.core.is_live(node);
-    let now = Instant::now();
-    let (wanted, again) = shared.shards().plan(shards, up, now);
-    // No event signals that a pending name has timed out, so check periodically.
-    let next_check = now + shared.options.patience.max(MIN_LAG_TIMEOUT) / 4;
-    Ok((wanted, again.map_or(next_check, |again| again.min(next_check))))
+    Ok(policy.groups.iter().flat_map(|group| &group.shards))
+}
+
+type Plan = (BTreeMap<NodeId, Wanted>, Option<Instant>);
+
+fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
+    let shards = shards_of(shared, map)?.map(|shard| (shard.id, &shard.owners[..]));
+    Ok(shared.shards().plan(shards, |node| shared.core.is_live(node), Instant::now()))
 }

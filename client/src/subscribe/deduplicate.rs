@@ -1,9 +1,13 @@
 //! The names of the batches that a subscription has already received.
 //!
-//! Invariant: the set holds exactly the last `limit` names. The protocol allows a writer to give one batch id to
+//! Invariant: the set holds exactly the last `limit` names of all subscriptions that share it.
+//! The protocol allows a writer to give one batch id to
 //! several parts, so a name also includes the checksum and the length. Both are the same on every owner.
 
-use std::collections::{HashSet, VecDeque};
+use std::{
+    collections::{HashSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use quorate_protocol::{id::BatchId, message::Followed};
 
@@ -13,42 +17,64 @@ pub(super) struct Name {
     batch: BatchId,
     checksum: u32,
     length: u32,
+    /// In the set: the subscription that has received the batch.
+    member: u32,
 }
 
 impl From<&Followed> for Name {
     fn from(notice: &Followed) -> Self {
-        Self { batch: notice.batch, checksum: notice.checksum, length: notice.length }
+        Self { batch: notice.batch, checksum: notice.checksum, length: notice.length, member: 0 }
     }
 }
 
+/// One subscription's view of the set.
 #[derive(Debug)]
 pub(super) struct Seen {
+    set: Arc<Mutex<Set>>,
+    member: u32,
+}
+
+#[derive(Debug, Default)]
+struct Set {
     names: HashSet<Name>,
     order: VecDeque<Name>,
     limit: usize,
+    members: u32,
 }
 
 impl Seen {
     pub(super) fn new(limit: usize) -> Self {
-        Self { names: HashSet::new(), order: VecDeque::new(), limit: limit.max(1) }
+        Self { set: Arc::new(Mutex::new(Set { limit: limit.max(1), ..Set::default() })), member: 0 }
+    }
+
+    /// The view of another subscription, which has seen nothing.
+    pub(super) fn join(&self) -> Self {
+        let mut set = self.set();
+        set.members = set.members.wrapping_add(1);
+        Self { set: Arc::clone(&self.set), member: set.members }
+    }
+
+    fn set(&self) -> MutexGuard<'_, Set> {
+        self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: Name) -> bool {
-        if !self.names.insert(name) {
+        let (mut set, name) = (self.set(), Name { member: self.member, ..name });
+        if !set.names.insert(name) {
             return false;
         }
-        self.order.push_back(name);
-        if self.order.len() > self.limit
-            && let Some(oldest) = self.order.pop_front()
+        set.order.push_back(name);
+        if set.order.len() > set.limit
+            && let Some(oldest) = set.order.pop_front()
         {
-            self.names.remove(&oldest);
+            set.names.remove(&oldest);
         }
         true
     }
 
     pub(super) fn contains(&self, name: &Name) -> bool {
-        self.names.contains(name)
+        self.set().names.contains(&Name { member: self.member, ..*name })
     }
 }
 
@@ -79,6 +105,9 @@ mod tests {
         assert!(seen.insert(name(3, 1)) && !seen.contains(&name(1, 1)));
         assert!(seen.contains(&name(1, 2)) && seen.contains(&name(2, 1)));
         assert!(seen.insert(name(1, 1)));
-        assert_eq!((seen.names.len(), seen.order.len()), (3, 3));
+        assert_eq!(seen.set().order.len(), 3);
+        let mut other = seen.join();
+        assert!(!other.contains(&name(1, 1)) && other.insert(name(1, 1)));
+        assert_eq!(seen.set().names.len(), 3);
     }
 }

@@ -127,11 +127,11 @@ impl Owner {
 }
 
 impl Shards {
-    pub(super) fn new(options: &SubscribeOptions) -> Self {
+    pub(super) fn new(options: &SubscribeOptions, seen: Seen) -> Self {
         Self {
             shards: BTreeMap::new(),
             failed: BTreeMap::new(),
-            seen: Seen::new(options.remembered),
+            seen,
             pending: options.pending,
             lag_timeout: options.patience,
             starting: true,
@@ -265,16 +265,24 @@ impl Shards {
         taken
     }
 
-    /// Records that a request to a node has failed, and backs off from that node.
-    pub(super) fn failed(&mut self, node: NodeId, code: Code, detail: String, now: Instant) {
+    /// Records that a request to a node has failed, and returns when that node may be asked again.
+    pub(super) fn failed(
+        &mut self,
+        node: NodeId,
+        code: Code,
+        detail: String,
+        now: Instant,
+    ) -> Instant {
         let last = self.failed.get(&node).map(|failed| failed.backoff);
         let mut backoff = last.unwrap_or(Backoff::new(FIRST_PAUSE, LAST_PAUSE));
-        self.failed.insert(node, Failed { until: now + backoff.step(), backoff, code, detail });
+        let until = now + backoff.step();
+        self.failed.insert(node, Failed { until, backoff, code, detail });
         for shard in self.shards.values_mut() {
             if let Some(owner) = shard.owners.get_mut(&node) {
                 owner.begun = false;
             }
         }
+        until
     }
 
     /// Why the start is not complete, or `None` if it is.
@@ -299,6 +307,28 @@ impl Shards {
             waits.refused = Some(last.unwrap_or_else(nobody));
         }
         any.then_some(waits)
+    }
+
+    /// Whether an owner has named a batch that no source has sent.
+    pub(super) fn has_pending(&self) -> bool {
+        let mut owners = self.shards.values().flat_map(|shard| shard.owners.values());
+        owners.any(|owner| !owner.pending.is_empty())
+    }
+
+    /// Whether the consumer has everything up to these positions of a shard's owners. Owners that are not followed any
+    /// more do not count, but one owner must.
+    pub(super) fn has_reached(
+        &self,
+        shard: ShardId,
+        ends: &[(NodeId, Sequence)],
+        up: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let Some(shard) = self.shards.get(&shard) else { return false };
+        let is_reached = |(node, end): &(NodeId, Sequence)| {
+            shard.owners.get(node).is_some_and(|owner| owner.floor >= Some(*end))
+        };
+        let is_left = |node: &NodeId| !up(*node) || self.failed.contains_key(node);
+        ends.iter().any(is_reached) && ends.iter().all(|end| is_reached(end) || is_left(&end.0))
     }
 
     /// Records that the start is complete.

@@ -1,25 +1,28 @@
-//! One node's stream of a subscription.
+//! One node's call of a subscription. The calls of all subscriptions share one stream to that node.
 //!
 //! Invariants: the request always matches what [`super::assign`] currently wants from the node. Every answer is
-//! verified before it is accepted. A silent node is pinged, so a mute node is detected. Nothing here waits for the
-//! consumer.
+//! verified before it is accepted. Nothing here waits for the consumer.
 
-use std::sync::Arc;
+use std::{
+    ops::ControlFlow,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
+use futures_util::future::select_all;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
     id::NodeId,
-    message::{Follow, Followed, Ping},
+    message::{Follow, Followed, MAX_FOLLOWED},
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep_until},
 };
 
 use super::{Shared, StoredBatch, shards::Wanted};
-use crate::connection::{Connection, RequestError};
+use crate::connection::{Connection, NotSent, RequestError};
 
 /// Follows a node until the subscription ends.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
@@ -32,11 +35,11 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             let Err(why) = follow_node(&shared, node, &now).await else { return };
             tracing::debug!(node = shared.core.name_of(node), %why, "its shards are followed elsewhere");
             let reason = why.of(&shared.core.name_of(node));
-            shared.shards().failed(node, why.code(), reason, Instant::now());
+            let until = shared.shards().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
-            // The next plan moves this node's shards to other owners.
-            std::future::pending().await
+            // The next plan moves this node's shards to other owners, unless it comes after the pause.
+            sleep_until(until).await;
         };
         tokio::select! {
             biased;
@@ -62,8 +65,13 @@ enum FollowError {
 impl FollowError {
     /// The error message, for the node with this name.
     fn of(&self, node: &str) -> String {
-        match self.code() {
-            Code::Unsupported => format!("node {node} knows no subscriptions yet; upgrade it"),
+        match (self, self.code()) {
+            (_, Code::Unsupported) => {
+                format!("node {node} knows no subscriptions yet; upgrade it")
+            }
+            (Self::Request(RequestError::NotSent(NotSent::Full)), _) => format!(
+                "node {node} runs an earlier version, which takes no more subscriptions of this client; upgrade it"
+            ),
             _ => format!("node {node}: {self}"),
         }
     }
@@ -87,31 +95,42 @@ async fn follow_node(
     let connection = core.connection(node).ok_or(FollowError::Down)?;
     let meta_index = core.topology.map().index;
     let shards = shared.shards().request(node, wanted);
-    let request = Follow { meta_index, shards };
-    let deadline = Instant::now() + core.config.connect_timeout;
-    let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
-    loop {
-        let (notice, body) = tokio::select! {
-            biased;
-            next = stream.next() => next?.ok_or(FollowError::Ended)?,
-            () = sleep(shared.options.silence) => {
-                probe(shared, &connection);
-                continue;
-            }
-        };
-        if take(shared, node, &notice, body)? {
-            return Ok(());
-        }
+    let calls = shards.chunks(MAX_FOLLOWED).map(|shards| {
+        Box::pin(listen(shared, &connection, node, Follow { meta_index, shards: shards.to_vec() }))
+    });
+    let calls = Vec::from_iter(calls);
+    drop(shards);
+    if calls.is_empty() {
+        // The next plan is on its way, because these shards have left the node.
+        return std::future::pending().await;
     }
+    select_all(calls).await.0
 }
 
-/// Pings a node. If it does not answer, the transport closes the connection and the stream fails.
-pub(super) fn probe(shared: &Shared, connection: &Arc<Connection>) {
-    let connection = Arc::clone(connection);
-    let deadline = Instant::now() + 2 * shared.core.config.transport.mute_after;
-    shared.core.tasks.spawn(async move {
-        let _ = connection.request(&Ping {}, Bytes::new(), deadline).await;
-    });
+async fn listen(
+    shared: &Arc<Shared>,
+    connection: &Connection,
+    node: NodeId,
+    request: Follow,
+) -> Result<(), FollowError> {
+    let deadline = Instant::now() + shared.core.config.connect_timeout;
+    // Set when the listener breaks off: whether the request is to be sent again, or else the node has sent a wrong batch.
+    let is_again = Arc::new(OnceLock::new());
+    let (shared, verdict) = (Arc::clone(shared), Arc::clone(&is_again));
+    let listener =
+        move |(notice, body): (Followed, Bytes)| match take(&shared, node, &notice, &body) {
+            Ok(false) => ControlFlow::Continue(()),
+            taken => {
+                verdict.get_or_init(|| taken.is_ok());
+                ControlFlow::Break(())
+            }
+        };
+    connection.listen(&request, deadline, listener).await?;
+    match is_again.get() {
+        Some(true) => Ok(()),
+        Some(false) => Err(FollowError::Wrong),
+        None => Err(FollowError::Ended),
+    }
 }
 
 /// Processes one answer, and returns whether the request must be sent again.
@@ -119,12 +138,12 @@ fn take(
     shared: &Shared,
     node: NodeId,
     notice: &Followed,
-    body: Bytes,
+    body: &[u8],
 ) -> Result<bool, FollowError> {
     let batch = match body.is_empty() {
         true => None,
         // Copy the body, so that a buffered batch does not keep the whole receive buffer alive.
-        false => Some(parse(shared, node, notice, Bytes::copy_from_slice(&body))?),
+        false => Some(parse(shared, node, notice, Bytes::copy_from_slice(body))?),
     };
     let mut shards = shared.shards();
     let taken = shards.take(node, notice, batch.is_some(), Instant::now());
@@ -139,6 +158,9 @@ fn take(
     drop((events, shards));
     if taken.gap.is_some() || taken.deliver {
         shared.wake_consumer();
+    }
+    if notice.length > 0 && body.is_empty() {
+        shared.named.notify_one();
     }
     if taken.begun {
         shared.progress.notify_one();

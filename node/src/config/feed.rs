@@ -13,12 +13,13 @@ pub struct FeedConfig {
     /// follower gets a batch that is larger than this.
     pub shard_bytes: u64,
     /// Bytes that the node keeps of all followed shards together. Default: derived from `memory`. The oldest
-    /// batches of any shard make room for new ones.
+    /// batches of any shard make room for new ones. Each follower takes about 4 KiB of them, and all followers at
+    /// most three quarters.
     pub total_bytes: u64,
-    /// Bytes of batches that are on their way to one follower. Default 1 MiB; a larger batch travels alone.
+    /// Bytes of batches that are on their way to one client. Default 1 MiB; a larger batch travels alone.
     /// More suits longer round trips.
     pub send_bytes: u32,
-    /// Followers at the same time: one for each subscription to shards that this node owns. Default 1,024.
+    /// Followers at the same time: one for each subscription to shards that this node owns. Default 8,192.
     /// The node answers further ones with "busy".
     pub max_followers: usize,
     /// How long "busy" tells a follower to wait, in milliseconds. Default 1,000.
@@ -34,7 +35,7 @@ impl Default for FeedConfig {
             shard_bytes: 8 << 20,
             total_bytes: 256 << 20,
             send_bytes: 1 << 20,
-            max_followers: 1_024,
+            max_followers: 8_192,
             busy_retry_ms: 1_000,
             keep_ms: 60_000,
         }

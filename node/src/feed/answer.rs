@@ -2,8 +2,8 @@
 //!
 //! Invariants: for each shard the answer first says where it begins, then has every batch in order. The next
 //! answer counts the batches that the follower was too slow for. Rows that came without a batch are a gap before
-//! the next batch. The bytes on their way to one follower are bounded, because they stay in memory even after
-//! the ring has dropped them.
+//! the next batch. The bytes on their way through one stream are bounded, however many followers share it,
+//! because they stay in memory even after the ring has dropped them.
 
 use std::{
     collections::HashSet,
@@ -18,7 +18,7 @@ use quorate_protocol::{
     map::ClusterMap,
     message::{Bodies, Failure, Follow, FollowShard, Followed, MAX_FOLLOWED},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use super::{Feeds, Joined, Wake, ring::Entry};
 use crate::{context::Context, routing::Snapshot};
@@ -54,6 +54,10 @@ impl AsRef<[u8]> for Sending {
     }
 }
 
+/// What the followers on one stream share: their turn to send, and the free part of `send_bytes`.
+#[derive(Default)]
+pub(crate) struct Outlet(Mutex<Option<Arc<Semaphore>>>);
+
 /// The connection to a follower has ended.
 pub(crate) struct Disconnected;
 
@@ -76,16 +80,17 @@ impl Feeds {
         &self,
         cx: &Context,
         request: Follow,
+        outlet: &Outlet,
         follower: &mut impl Follower,
     ) -> Result<Failure, Disconnected> {
-        let unique: HashSet<ShardId> = request.shards.iter().map(|it| it.shard).collect();
-        if unique.len() != request.shards.len() || unique.is_empty() {
+        let unique = request.shards.iter().map(|it| it.shard).collect::<HashSet<_>>().len();
+        if unique != request.shards.len() || unique == 0 {
             return Ok(cx.failure(
                 Code::Malformed,
                 "the list of shards to follow is empty or names a shard twice",
             ));
         }
-        if unique.len() > MAX_FOLLOWED {
+        if unique > MAX_FOLLOWED {
             return Ok(cx.failure(
                 Code::LimitExceeded,
                 "a follower asks for too many shards; split the subscription",
@@ -112,7 +117,6 @@ impl Feeds {
             shards.push(FollowedShard { wanted, joined, cursor, missed: 0, added });
         }
         drop(snapshot);
-        let headroom = Arc::new(Semaphore::new(self.send_bytes() as usize));
         let mut over: HashSet<ShardId> = HashSet::new();
         loop {
             changes.mark_unchanged();
@@ -138,7 +142,7 @@ impl Feeds {
             while !changes.has_changed().unwrap_or(true) {
                 for (shard, dirty) in shards.iter_mut().zip(&wake.dirty) {
                     if dirty.swap(false, Ordering::AcqRel) {
-                        let more = self.send_shard(shard, &headroom, follower).await?;
+                        let more = self.send_shard(shard, outlet, follower).await?;
                         dirty.fetch_or(more, Ordering::AcqRel);
                     }
                 }
@@ -161,9 +165,13 @@ impl Feeds {
     async fn send_shard(
         &self,
         shard: &mut FollowedShard,
-        headroom: &Arc<Semaphore>,
+        outlet: &Outlet,
         follower: &mut impl Follower,
     ) -> Result<bool, Disconnected> {
+        // A follower that waits for its turn holds no batch.
+        let mut turn = outlet.0.lock().await;
+        let headroom =
+            &*turn.get_or_insert_with(|| Arc::new(Semaphore::new(self.send_bytes() as usize)));
         for _ in 0..BATCHES_IN_A_ROW {
             let Some(joined) = &shard.joined else { return Ok(false) };
             let durable = self.durable();

@@ -130,10 +130,11 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
     world.store(1, sequence + 1);
     assert_eq!(world.feeds.kept_bytes(), 0);
 
-    let places = (world.feeds.enter(), world.feeds.enter());
-    assert!(places.0.is_some() && places.1.is_some() && world.feeds.enter().is_none());
+    let places = (world.feeds.enter(1), world.feeds.enter(1));
+    assert!(places.0.is_ok() && places.1.is_ok() && world.feeds.enter(1).is_err());
     drop(places);
-    assert!(world.feeds.enter().is_some());
+    assert!(world.feeds.enter(1).is_ok());
+    assert!(world.feeds.enter(10_000).unwrap_err().contains("no memory"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -142,9 +142,19 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
         let what = Vec::from_iter(
             dropped.into_iter().chain(progress.error.iter().map(|why| format!("fails: {why}"))),
         );
+        // The failure of a destination begins with its URL. Any other error of a subscription has its own advice.
+        let is_url =
+            |why: &String| why.split(' ').next().is_some_and(|first| first.contains("://"));
+        let advice = match definition.as_subscription() {
+            Some(_) if progress.error.as_ref().is_none_or(is_url) => {
+                "; check its destination, or end it with DROP SUBSCRIPTION"
+            }
+            Some(_) => "",
+            None => "; 'quorate cq ls' shows all",
+        };
         if !what.is_empty() {
             problems.push(format!(
-                "{name:?} of database {:?} {}",
+                "{name:?} of database {:?} {}{advice}",
                 database.name,
                 what.join(", and ")
             ));
@@ -156,19 +166,13 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
                       whose certificate has the role admin";
         notice("no_runner", false, detail)
     });
-    let first = |kind, what: &str, problems: &[String], advice: &str| {
+    let first = |kind, what: &str, problems: &[String]| {
         let others = problems.len().checked_sub(1)?;
         let others =
             if others > 0 { format!(" ({others} more have problems)") } else { String::new() };
-        Some(notice(kind, false, format!("{what} {}{others}; {advice}", problems.first()?)))
+        Some(notice(kind, false, format!("{what} {}{others}", problems.first()?)))
     };
-    let queries =
-        first("continuous_query", "the continuous query", &queries, "'quorate cq ls' shows all");
-    let subscriptions = first(
-        "subscription",
-        "the subscription",
-        &subscriptions,
-        "check its destination, or end it with DROP SUBSCRIPTION",
-    );
+    let queries = first("continuous_query", "the continuous query", &queries);
+    let subscriptions = first("subscription", "the subscription", &subscriptions);
     [unattended, queries, subscriptions].into_iter().flatten().collect()
 }

@@ -1,6 +1,7 @@
 //! Answers `Follow` by connecting a session to the feeds.
 //!
-//! Invariants: the number of followers is limited. The answer ends with a failure that tells the follower what to do.
+//! Invariants: the number of followers is limited, and they take no places of requests. The answer
+//! ends with a failure that tells the follower what to do.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -37,17 +38,19 @@ impl Follower for Subscriber<'_> {
 impl Core {
     /// Streams batches until the follower disconnects, its shards are gone, or this node stops.
     pub(super) async fn follow(&self, peer: &Peer, request: Follow, mut reply: ReplySink) {
-        let Some(_slot) = self.feeds.enter() else {
-            let mut busy =
-                self.cx.failure(Code::Busy, "this node has too many followers (max_followers)");
-            busy.retry_after_ms = self.cx.config.feed.busy_retry_ms;
-            return reply.fail(busy).await;
-        };
-        let stopping = reply.stopping();
+        match self.feeds.enter(request.shards.len()) {
+            Ok(slot) => reply.stay_open(slot),
+            Err(why) => {
+                let mut busy = self.cx.failure(Code::Busy, why);
+                busy.retry_after_ms = self.cx.config.feed.busy_retry_ms;
+                return reply.fail(busy).await;
+            }
+        }
+        let (stopping, outlet) = (reply.stopping(), reply.outlet());
         let mut subscriber = Subscriber { peer, reply: &mut reply };
         let ended = tokio::select! {
             biased;
-            ended = self.feeds.serve(&self.cx, request, &mut subscriber) => ended,
+            ended = self.feeds.serve(&self.cx, request, &outlet, &mut subscriber) => ended,
             () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "follow another owner")),
         };
         if let Ok(failure) = ended {

@@ -20,7 +20,10 @@ use quorate_protocol::{
 use tokio::sync::mpsc;
 
 use super::{Session, reply::Gone, reply::failure};
-use crate::limits::{self, Held};
+use crate::{
+    feed::{FollowerSlot, Outlet},
+    limits::{self, Held},
+};
 
 /// Why a request finds no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +60,10 @@ pub(super) struct Open {
     held: Mutex<(Option<Held>, Option<Held>)>,
     /// Its place among the queries of its peer.
     turn: Mutex<Option<Held>>,
+    /// What it holds instead of its shares, once it has become a follower.
+    follower: Mutex<Option<FollowerSlot>>,
+    /// The outlet of its stream, if its answer is endless.
+    pub(super) outlet: Option<Arc<Outlet>>,
     closed: AtomicBool,
     answered: AtomicBool,
 }
@@ -68,6 +75,7 @@ impl Open {
         request: &Frame,
         held: Option<Held>,
         answers: mpsc::Sender<Answer>,
+        outlet: &Arc<Outlet>,
     ) -> Result<Arc<Self>, Overloaded> {
         let config = &session.shared.config;
         let length = request.payload.len() as u64;
@@ -90,6 +98,8 @@ impl Open {
             counted: (counted || Class::of(request.op) == Class::Read) && !is_endless(request.op),
             held: Mutex::new((held, place)),
             turn: Mutex::default(),
+            follower: Mutex::default(),
+            outlet: is_endless(request.op).then(|| Arc::clone(outlet)),
             answers,
             closed: AtomicBool::new(false),
             answered: AtomicBool::new(false),
@@ -181,7 +191,17 @@ impl Open {
         self.answered.load(Ordering::Relaxed)
     }
 
+    /// Gives back the request's shares, and holds the slot of a follower instead.
+    pub(super) fn stay_open(&self, slot: FollowerSlot) {
+        self.session.followers.fetch_add(1, Ordering::Relaxed);
+        self.close();
+        *self.follower.lock().unwrap_or_else(PoisonError::into_inner) = Some(slot);
+    }
+
     fn close(&self) {
+        if self.follower.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+            self.session.followers.fetch_sub(1, Ordering::Relaxed);
+        }
         if !self.closed.swap(true, Ordering::Relaxed) {
             self.session.open.fetch_sub(1, Ordering::Relaxed);
             self.session.bytes.fetch_sub(self.bytes, Ordering::Relaxed);

@@ -4,6 +4,8 @@
 //! failure is sent instead. The credit of the request is returned with the final frame, not before. Answers wait
 //! in a bounded channel for the only writer of the stream.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
@@ -14,6 +16,7 @@ use quorate_protocol::{
 use serde::Serialize;
 
 use super::open::Open;
+use crate::feed::{FollowerSlot, Outlet};
 
 /// The requester is gone or has given the request up; nothing more need be done for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +26,7 @@ pub struct Gone;
 /// The way back to the requester.
 #[derive(Debug)]
 pub struct ReplySink {
-    open: std::sync::Arc<Open>,
+    open: Arc<Open>,
 }
 
 /// A failure with this code and text, and nothing else.
@@ -33,7 +36,7 @@ pub fn failure(code: Code, detail: impl Into<String>) -> Failure {
 }
 
 impl ReplySink {
-    pub(super) const fn new(open: std::sync::Arc<Open>) -> Self {
+    pub(super) const fn new(open: Arc<Open>) -> Self {
         Self { open }
     }
 
@@ -89,6 +92,16 @@ impl ReplySink {
     /// Lets the peer's next query begin, although this one goes on. The caller must limit such queries itself.
     pub(crate) fn end_turn(&self) {
         self.open.set_turn(None);
+    }
+
+    /// Exchanges the place of a request for that of a follower, which is held until the last frame.
+    pub(crate) fn stay_open(&self, slot: FollowerSlot) {
+        self.open.stay_open(slot);
+    }
+
+    /// What this answer shares with the other endless ones on its stream.
+    pub(crate) fn outlet(&self) -> Arc<Outlet> {
+        self.open.outlet.clone().unwrap_or_default()
     }
 
     /// Whether the requester is a client, and not a node.

@@ -24,7 +24,10 @@ use super::{
     open::{Answer, Open, Overloaded},
     reply::failure,
 };
-use crate::limits::{self, Held, Quota};
+use crate::{
+    feed::Outlet,
+    limits::{self, Held, Quota},
+};
 
 /// Answers that may wait for a stream's writer.
 const ANSWERS: usize = 64;
@@ -42,6 +45,7 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
     let mut stream = Stream {
         session: Arc::clone(session),
         answers,
+        outlet: Arc::default(),
         gone,
         running: BTreeMap::new(),
         sweep_at: SWEEP,
@@ -95,6 +99,7 @@ const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
 struct Stream {
     session: Arc<Session>,
     answers: mpsc::Sender<Answer>,
+    outlet: Arc<Outlet>,
     /// Cancelled when the peer no longer wants the answers.
     gone: CancellationToken,
     /// Open requests of this stream, to cancel them by id.
@@ -250,18 +255,19 @@ impl Stream {
         if reused.is_some_and(|(_, open)| open.upgrade().is_some_and(|open| !open.is_answered())) {
             return Err(Broken::Reused(request.id));
         }
-        let open = match Open::admit(&self.session, &request, held, self.answers.clone()) {
-            Ok(open) => open,
-            Err(Overloaded::Credit) => {
-                let granted = self.session.shared.config.granted_credit();
-                return Err(Broken::Credit(granted));
-            }
-            Err(Overloaded::Requests) => {
-                limits::busy("requests");
-                self.busy(request.id, "too much is open on this connection").await;
-                return Ok(());
-            }
-        };
+        let open =
+            match Open::admit(&self.session, &request, held, self.answers.clone(), &self.outlet) {
+                Ok(open) => open,
+                Err(Overloaded::Credit) => {
+                    let granted = self.session.shared.config.granted_credit();
+                    return Err(Broken::Credit(granted));
+                }
+                Err(Overloaded::Requests) => {
+                    limits::busy("requests");
+                    self.busy(request.id, "too much is open on this connection").await;
+                    return Ok(());
+                }
+            };
         if request.op == Ping::OP {
             if let Ok(frame) = open.frame(&Pong {}, Bytes::new()) {
                 open.finish(frame).await;

@@ -13,14 +13,20 @@ use crate::{
 /// Shards of one [`Follow`] at most.
 pub const MAX_FOLLOWED: usize = 2_048;
 
-/// Follows shards of the node that is asked, for as long as the stream is open. Op `0x0036`, on its
-/// own stream.
+/// Follows shards of the node that is asked, for as long as the stream is open. Op `0x0036`, on a
+/// stream that carries only such requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follow {
     /// The metadata index of the follower's map.
     pub meta_index: MetaIndex,
     /// At least one and at most [`MAX_FOLLOWED`], each once.
     pub shards: Vec<FollowShard>,
+}
+
+impl Follow {
+    /// The minor version from which a follower is no open request for its node, and endless answers have streams of their
+    /// own kind.
+    pub const APART: u16 = 5;
 }
 
 /// One shard of a [`Follow`].

@@ -11,6 +11,7 @@
 mod close;
 mod dial;
 mod error;
+mod listen;
 mod slow;
 mod stream;
 mod trust;
@@ -47,7 +48,7 @@ pub use error::{ConnectError, Lost, NotSent, RequestError, alert, alert_text};
 pub use slow::{SlowPlace, Slowness};
 pub use stream::ReplyStream;
 
-use self::dial::Tls;
+use self::{dial::Tls, listen::Calls};
 use crate::{
     lane::{
         Abandoned, Class, HeldPermits, LANES, Lane, credited,
@@ -89,8 +90,12 @@ pub struct Connection {
     queries: Arc<Semaphore>,
     /// The places of slow queries, by [`Slowness`].
     slow: [Arc<Semaphore>; 2],
-    /// Total number of request slots and of stream slots.
-    slots: (usize, usize),
+    /// Slots for dedicated streams whose answers have no end.
+    endless: Arc<Semaphore>,
+    /// The endless answers that share a stream.
+    calls: Arc<Calls>,
+    /// Total number of request slots, of stream slots, and of slots for endless streams.
+    slots: (usize, usize, usize),
     state: Arc<ConnectionState>,
 }
 
@@ -148,10 +153,14 @@ impl Connection {
             .unwrap_or(usize::MAX)
             // Semaphores take at most u32 at once, and one frame is far less.
             .min(u32::MAX as usize);
-        let slots = (
-            config.max_requests.max(1) as usize,
-            (config.max_streams() as usize).saturating_sub(LANES.len()).max(1),
-        );
+        let requests = config.max_requests.max(1) as usize;
+        let dedicated = (config.max_streams() as usize).saturating_sub(LANES.len()).max(1);
+        let streams = Arc::new(Semaphore::new(dedicated));
+        let calls = Calls::new(welcome.minor, requests, &streams, tasks);
+        // An earlier peer has no streams to spare, so endless answers get only a few of those for requests.
+        let endless =
+            if calls.is_apart() { config.max_streams() as usize - 1 } else { dedicated / 8 + 1 };
+        let slots = (requests, dedicated, endless);
         let query_streams = (slots.1 * 3 / 4).max(1);
         let connection = Self {
             quic,
@@ -163,7 +172,9 @@ impl Connection {
             credit: Arc::new(Semaphore::new(limit)),
             limit,
             requests: Arc::new(Semaphore::new(slots.0)),
-            streams: Arc::new(Semaphore::new(slots.1)),
+            streams,
+            endless: Arc::new(Semaphore::new(endless)),
+            calls,
             queries: Arc::new(Semaphore::new(query_streams)),
             slow: slow::places(query_streams),
             slots,
@@ -315,7 +326,8 @@ impl Connection {
             requests: self.open_requests(),
             places: taken(self.slots.0, &self.requests),
             credit_bytes: taken(self.limit, &self.credit),
-            streams: taken(self.slots.1, &self.streams),
+            streams: taken(self.slots.1, &self.streams)
+                + if self.calls.is_apart() { taken(self.slots.2, &self.endless) } else { 0 },
             owed: self.state.owed.load(Ordering::Relaxed),
         }
     }

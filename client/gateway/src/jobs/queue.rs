@@ -1,12 +1,20 @@
 //! The queues of subscriptions, and the memory that they share.
 //!
-//! Invariants: a waiting batch counts against `buffer_bytes`. All queues together take at most a quarter of that, so a slow
-//! destination keeps no write out. They have equal shares of this quarter, so it keeps no other destination out either.
+//! Invariants: a batch counts against `buffer_bytes` until it is delivered or dropped. All queues together take at most a
+//! quarter of that, so a slow destination keeps no write out. Half of this quarter is kept for equal shares, so it keeps no
+//! other destination out either. The other half goes to the queues that need it first.
 
-use std::sync::Arc;
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::Notify;
 
+use super::lock;
 use crate::memory_budget::{MemoryBudget, Share};
 
 /// The most bytes that wait in one queue.
@@ -14,60 +22,131 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// What a waiting batch takes beside its bytes.
 const BATCH_BYTES: usize = 512;
 
-/// The memory of all queues.
-pub(super) struct QueueMemory {
+/// A part of `buffer_bytes`. Clones are the same part.
+#[derive(Clone)]
+pub(super) struct Pool {
     budget: MemoryBudget,
-    free: Arc<Semaphore>,
-    /// Each queue holds a clone, which counts the queues.
-    queues: Arc<()>,
+    used: Arc<AtomicUsize>,
+    limit: usize,
 }
 
-/// A batch, with the memory that it holds until it is dropped.
-pub(super) type Waiting<T> = (T, ([OwnedSemaphorePermit; 2], Share));
-
-/// The end of a queue at which batches go in.
-pub(super) struct Queue<T> {
-    sender: mpsc::UnboundedSender<Waiting<T>>,
-    free: Arc<Semaphore>,
-    budget: MemoryBudget,
-    shared: Arc<Semaphore>,
-    queues: Arc<()>,
+/// Bytes of a pool, which are free again when this is dropped.
+pub(super) struct Taken {
+    used: Arc<AtomicUsize>,
+    bytes: usize,
+    _share: Share,
 }
+
+impl Pool {
+    /// A pool that may take one of so many equal parts of the budget.
+    pub(super) fn new(budget: &MemoryBudget, parts: usize) -> Self {
+        Self { budget: budget.clone(), used: Arc::default(), limit: budget.total() / parts }
+    }
+
+    pub(super) fn take(&self, bytes: usize) -> Option<Taken> {
+        self.take_within(bytes, self.limit)
+    }
+
+    fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Taken> {
+        let share = self.budget.take_within(bytes, self.budget.total())?;
+        let with = |used: usize| Some(used + bytes).filter(|used| *used <= ceiling);
+        self.used.fetch_update(Relaxed, Relaxed, with).ok()?;
+        Some(Taken { used: Arc::clone(&self.used), bytes, _share: share })
+    }
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        self.used.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+/// The memory of all queues. Each queue holds a clone of the `Arc`, which counts the queues.
+pub(super) struct QueueMemory(Arc<Pool>);
 
 impl QueueMemory {
-    pub(super) fn new(budget: MemoryBudget) -> Self {
-        Self { free: Arc::new(Semaphore::new(budget.total() / 4)), budget, queues: Arc::default() }
+    pub(super) fn new(budget: &MemoryBudget) -> Self {
+        Self(Arc::new(Pool::new(budget, 4)))
     }
 
-    /// The bytes of writes that may wait for a task that follows a policy. Such a task takes them at once.
-    pub(super) fn buffer_bytes(&self) -> usize {
-        QUEUE_BYTES.min(self.budget.total() / 16)
-    }
-
-    pub(super) fn queue<T>(&self) -> (Queue<T>, mpsc::UnboundedReceiver<Waiting<T>>) {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let (budget, shared, queues) =
-            (self.budget.clone(), Arc::clone(&self.free), Arc::clone(&self.queues));
-        (
-            Queue { sender, free: Arc::new(Semaphore::new(QUEUE_BYTES)), budget, shared, queues },
-            receiver,
-        )
+    pub(super) fn queue<T>(&self) -> Queue<T> {
+        let state = State { batches: VecDeque::new(), bytes: 0, removed: 0 };
+        Queue { pool: Arc::clone(&self.0), state: Mutex::new(state), filled: Notify::new() }
     }
 }
 
-impl<T> Queue<T> {
+/// Why a batch does not fit into a queue.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Full {
+    /// The queue is as long as any may be.
+    Queue,
+    /// The memory of all queues is in use.
+    Memory,
+}
+
+/// Batches in the order of their arrival, for one sender.
+pub(super) struct Queue<T> {
+    pool: Arc<Pool>,
+    state: Mutex<State<T>>,
+    filled: Notify,
+}
+
+struct State<T> {
+    batches: VecDeque<(T, Taken)>,
+    bytes: usize,
+    /// The number of batches that have ever left.
+    removed: u64,
+}
+
+impl<T: Clone> Queue<T> {
     /// Adds a batch of so many bytes, unless it does not fit. An empty queue may exceed its share.
-    pub(super) fn push(&self, batch: T, bytes: usize) -> Option<()> {
-        let (bytes, total) = (bytes + BATCH_BYTES, self.budget.total());
-        let used = QUEUE_BYTES - self.free.available_permits();
-        if used > 0 && used + bytes > total / 4 / (Arc::strong_count(&self.queues) - 1).max(1) {
-            return None;
+    pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), Full> {
+        let (bytes, limit, mut state) = (bytes + BATCH_BYTES, self.pool.limit, lock(&self.state));
+        if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
+            return Err(Full::Queue);
         }
-        let take = |from: &Arc<Semaphore>, bytes: usize| {
-            Arc::clone(from).try_acquire_many_owned(bytes.try_into().ok()?).ok()
-        };
-        let permits = [take(&self.free, bytes.min(QUEUE_BYTES))?, take(&self.shared, bytes)?];
-        self.sender.send((batch, (permits, self.budget.take_within(bytes, total)?))).ok()
+        let share = limit / 2 / (Arc::strong_count(&self.pool) - 1).max(1);
+        let is_own = state.bytes == 0 || state.bytes + bytes <= share;
+        let taken = self.pool.take_within(bytes, if is_own { limit } else { limit / 2 });
+        state.batches.push_back((batch, taken.ok_or(Full::Memory)?));
+        state.bytes += bytes;
+        self.filled.notify_one();
+        Ok(())
+    }
+
+    /// The batch at this distance from the oldest one.
+    pub(super) fn get(&self, at: usize) -> Option<T> {
+        lock(&self.state).batches.get(at).map(|(batch, _)| batch.clone())
+    }
+
+    /// Removes up to so many of the oldest batches, and returns their number.
+    pub(super) fn remove(&self, count: usize) -> u64 {
+        let mut state = lock(&self.state);
+        let count = count.min(state.batches.len());
+        let bytes: usize = state.batches.drain(..count).map(|(_, taken)| taken.bytes).sum();
+        state.bytes -= bytes;
+        state.removed += count as u64;
+        if state.batches.is_empty() {
+            state.batches = VecDeque::new();
+        }
+        count as u64
+    }
+
+    /// The numbers of the batches that have ever left, and that have ever come.
+    pub(super) fn counts(&self) -> (u64, u64) {
+        let state = lock(&self.state);
+        (state.removed, state.removed + state.batches.len() as u64)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.state).batches.is_empty()
+    }
+
+    /// Waits until the queue has a batch.
+    pub(super) async fn filled(&self) {
+        while self.is_empty() {
+            self.filled.notified().await;
+        }
     }
 }
 
@@ -78,15 +157,17 @@ mod tests {
     #[test]
     fn full_queues_leave_memory_for_requests_and_for_each_other() {
         let budget = MemoryBudget::new(16 << 20);
-        let memory = QueueMemory::new(budget.clone());
+        let memory = QueueMemory::new(&budget);
         let mut queues = Vec::from_iter((0..64).map(|_| memory.queue()));
         let fill = |queue: &Queue<()>| {
-            (0..).take_while(|_| queue.push((), (16 << 10) - BATCH_BYTES).is_some()).count()
+            (0..).take_while(|_| queue.push((), (16 << 10) - BATCH_BYTES).is_ok()).count()
         };
-        assert!(queues.iter().all(|(queue, _)| fill(queue) == 4));
+        assert_eq!(fill(&queues[0]), 128, "a busy queue may use what the others do not need");
+        assert!(queues[1..].iter().all(|queue| fill(queue) == 2));
         assert!(budget.take_within(12 << 20, budget.total()).is_some());
-        assert!(budget.take_within((12 << 20) + 1, budget.total()).is_none());
-        queues.truncate(1);
-        assert_eq!(fill(&queues[0].0), 252, "the memory of ended subscriptions is free again");
+        queues.drain(..63);
+        assert_eq!(fill(&queues[0]), 126, "the memory of ended subscriptions is free again");
+        assert_eq!((queues[0].remove(usize::MAX), queues[0].counts()), (128, (128, 128)));
+        assert!(budget.take_within(16 << 20, budget.total()).is_some());
     }
 }

@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{ClusterMap, admin::Definitions};
+use quorate_client::admin::Definitions;
 use quorate_protocol::{
-    definition::{ContinuousQuery, Progress, Subscription},
+    definition::{ContinuousQuery, Progress},
     restore::Unfinished,
 };
 use tokio::time::Instant;
@@ -20,9 +20,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     brief,
     compute::Computer,
-    forward, late, lock,
+    forward::Forwarding,
+    late, lock,
     query::{self, Place, Query},
-    queue::QueueMemory,
 };
 use crate::shared::Shared;
 
@@ -38,8 +38,10 @@ struct Job {
 pub(super) struct Runner {
     computer: Arc<Computer>,
     horizon: Duration,
-    forwards: bool,
-    memory: QueueMemory,
+    forwarding: Forwarding,
+    /// The records of subscriptions as the cluster has them.
+    forwarded: BTreeMap<u64, Progress>,
+    buffer_bytes: usize,
     jobs: BTreeMap<u64, Job>,
     /// For each policy that queries read, those queries, and the task that follows its writes.
     followers: BTreeMap<Place, (late::Readers, AbortOnDropHandle<()>)>,
@@ -50,8 +52,9 @@ impl Runner {
         Self {
             computer: Arc::new(Computer::new(shared.store.client().clone(), shared.engine.clone())),
             horizon: Duration::from_secs(shared.config.late_points_s),
-            forwards: shared.config.subscriptions,
-            memory: QueueMemory::new(shared.memory_budget.clone()),
+            forwarding: Forwarding::new(shared),
+            forwarded: BTreeMap::new(),
+            buffer_bytes: (shared.memory_budget.total() / 16).min(4 << 20),
             jobs: BTreeMap::new(),
             followers: BTreeMap::new(),
         }
@@ -70,7 +73,17 @@ impl Runner {
             .for_each(|query| query.publish(Some(now)));
         let changed =
             |job: &Job| Some(lock(&job.progress).clone()).filter(|it| *it != job.recorded);
-        self.jobs.values().filter_map(changed).collect()
+        let forwarded = self.forwarding.progress().into_iter();
+        let forwarded = forwarded.filter(|it| self.forwarded.get(&it.id) != Some(it));
+        self.jobs.values().filter_map(changed).chain(forwarded).collect()
+    }
+
+    /// Ends the queries, delivers the queues of subscriptions, and returns the last records.
+    pub(super) async fn finish(self, deadline: Instant) -> Vec<Progress> {
+        let mut progress = Vec::from_iter(self.jobs.values().map(|it| lock(&it.progress).clone()));
+        drop((self.jobs, self.followers));
+        progress.extend(self.forwarding.drain(deadline).await);
+        progress
     }
 
     /// Notes that the turn lasts until `end`, and that the cluster has these records.
@@ -79,6 +92,8 @@ impl Runner {
         for progress in recorded {
             if let Some(job) = self.jobs.get_mut(&progress.id) {
                 job.recorded = progress;
+            } else {
+                self.forwarded.insert(progress.id, progress);
             }
         }
     }
@@ -103,14 +118,8 @@ impl Runner {
                 running.ask_for_backfill(query.backfill);
             }
         }
-        for subscription in known.subscriptions().filter(|it| is_ready(it.database)) {
-            if !self.jobs.contains_key(&subscription.id) {
-                self.jobs.insert(
-                    subscription.id,
-                    self.start_subscription(&map, subscription, recorded(subscription.id)),
-                );
-            }
-        }
+        self.forwarded.retain(|id, _| ids.contains(id));
+        self.forwarding.follow(known, &map);
         if !self.horizon.is_zero() && !self.jobs.keys().eq(&before) {
             self.follow_sources();
         }
@@ -143,31 +152,6 @@ impl Runner {
         Job { progress, recorded, query: Some(query), _task: Some(AbortOnDropHandle::new(task)) }
     }
 
-    fn start_subscription(
-        &self,
-        map: &ClusterMap,
-        subscription: &Subscription,
-        recorded: Progress,
-    ) -> Job {
-        let error = (!self.forwards).then(|| {
-            "the setting `subscriptions` of the gateway that has the turn is off".to_owned()
-        });
-        let progress = Arc::new(Mutex::new(Progress { error, ..recorded.clone() }));
-        let database = map.database(subscription.database).filter(|_| self.forwards);
-        let place = database
-            .and_then(|it| Some((it.name.clone(), it.policy(subscription.policy)?.name.clone())));
-        let task = place.map(|place| {
-            let client = self.computer.client.clone();
-            AbortOnDropHandle::new(tokio::spawn(forward::run(
-                (client, &self.memory),
-                place,
-                subscription,
-                Arc::clone(&progress),
-            )))
-        });
-        Job { progress, recorded, query: None, _task: task }
-    }
-
     /// Follows the writes of every policy that a query reads.
     fn follow_sources(&mut self) {
         let queries = Vec::from_iter(self.queries().cloned());
@@ -189,7 +173,7 @@ impl Runner {
                     Arc::clone(&self.computer),
                     place,
                     Arc::clone(&readers),
-                    (self.horizon, self.memory.buffer_bytes()),
+                    (self.horizon, self.buffer_bytes),
                 ));
                 (readers, AbortOnDropHandle::new(task))
             });

@@ -47,7 +47,7 @@ fn asks(shards: &mut Shards, node: NodeId) -> Option<u64> {
 
 fn limited(pending: usize) -> Shards {
     let options = SubscribeOptions { pending, ..SubscribeOptions::default() };
-    Shards::new(&options)
+    Shards::new(&options, Seen::new(1 << 16))
 }
 
 /// All owners have started, after positions 10, 20 and 30. The first owner is the source.

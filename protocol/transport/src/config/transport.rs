@@ -152,7 +152,8 @@ impl Default for TransportConfig {
 }
 
 impl TransportConfig {
-    /// Number of streams that each side may have open: half of the stream windows that fit into `receive_budget`.
+    /// Number of streams for requests: half of the stream windows that fit into `receive_budget`. The other half is for
+    /// answers that have no end.
     #[must_use]
     pub fn max_streams(&self) -> u32 {
         (self.receive_budget / self.stream_window.max(1) / 2).max(MIN_STREAMS)
@@ -168,7 +169,7 @@ impl TransportConfig {
     #[must_use]
     pub fn receive_window(&self) -> u64 {
         let window = u64::from(self.stream_window.max(64 << 10));
-        // Both sides' streams fill this window; see `max_streams`.
+        // Both kinds of streams fill this window; see `max_streams`.
         u64::from(self.receive_budget)
             .max(window * u64::from(self.max_streams()) * 2)
             .min((1 << 62) - 1)
@@ -204,7 +205,7 @@ impl TransportConfig {
 
     fn settings(&self) -> quinn::TransportConfig {
         let window = self.stream_window.max(64 << 10);
-        let streams = self.max_streams();
+        let streams = self.max_streams().saturating_mul(2);
         let connection = self.receive_window();
         let mut mtu = quinn::MtuDiscoveryConfig::default();
         mtu.upper_bound(self.mtu());

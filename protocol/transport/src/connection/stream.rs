@@ -2,7 +2,8 @@
 //!
 //! Invariants: a message consists of all frames up to the first frame without the MORE flag, and its body is the body
 //! of its first frame. The stream's window provides back-pressure. A stream that is dropped early is reset and stopped,
-//! so the peer stops working on it. Scans, watches of the map and snapshots use such streams.
+//! so the peer stops working on it. Endless answers never use up the streams of other requests. Scans,
+//! watches of the map and snapshots use such streams.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -82,13 +83,18 @@ impl Connection {
         let late = |_| RequestError::NotSent(NotSent::Deadline);
         let opened = timeout_at(deadline, async {
             // The semaphores are never closed. If the connection is lost, `open_bi` reports it.
-            let query = if is_query(R::OP) {
-                Arc::clone(&self.queries).acquire_owned().await.ok()
-            } else {
-                None
+            let (share, slots) = match (is_query(R::OP), is_endless(R::OP)) {
+                (true, _) => (Some(&self.queries), &self.streams),
+                (_, true) if self.calls.is_apart() => (None, &self.endless),
+                (_, true) => (Some(&self.endless), &self.streams),
+                _ => (None, &self.streams),
             };
-            let slot = Arc::clone(&self.streams).acquire_owned().await.ok();
-            (slot.map(|slot| (slot, query)), self.quic.open_bi().await)
+            let share = match share {
+                Some(share) => Arc::clone(share).acquire_owned().await.ok(),
+                None => None,
+            };
+            let slot = Arc::clone(slots).acquire_owned().await.ok();
+            (slot.map(|slot| (slot, share)), self.quic.open_bi().await)
         });
         let (slot, (send, recv)) = match opened.await.map_err(late)? {
             (Some(slot), Ok(halves)) => (slot, halves),

@@ -94,6 +94,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Batches that subscriptions have not forwarded.",
     ),
     (
+        "quorate_gateway_subscription_gaps_total",
+        Counter,
+        "Gaps in following a policy, in which subscriptions may have missed writes.",
+    ),
+    (
         "quorate_gateway_tls_expiry_timestamp_seconds",
         Gauge,
         "When the gateway's certificate for HTTPS expires, in seconds since 1970.",

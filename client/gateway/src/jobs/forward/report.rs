@@ -1,0 +1,101 @@
+//! The record of one subscription: what it has dropped, and why it fails.
+//!
+//! Invariants: only batches that are known to be lost count as dropped. The failure of a destination comes first and begins
+//! with its URL. Every other error ends with its own advice. The nodes choose the advice of their notice by that difference.
+
+use std::{sync::Mutex, time::Duration};
+
+use quorate_client::Client;
+use quorate_protocol::definition::Progress;
+use tokio::time::Instant;
+
+use crate::jobs::{brief, lock};
+
+/// How long a past incident stays in the record. Dropped batches stay a notice for as long.
+const SHOWN_FOR: Duration = Duration::from_secs(600);
+
+/// A loss for which no destination is to blame.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Incident {
+    /// Writes may have been missed, and their number is unknown.
+    Gap,
+    /// The gateway has not taken the batches from the nodes in time.
+    Behind,
+    /// The queues had no memory.
+    Memory,
+}
+
+impl Incident {
+    const fn text(self) -> &'static str {
+        match self {
+            Self::Gap => {
+                "there was a gap in following the writes, as after a repair or a node's restart, so some may not have been \
+                 forwarded; they are stored, and a query can read them"
+            }
+            Self::Behind => {
+                "the gateway has not kept up with the writes; give it more processor time or more `memory`"
+            }
+            Self::Memory => {
+                "the queues of the gateway had no memory left; raise its `memory`, or make the destinations faster"
+            }
+        }
+    }
+}
+
+pub(super) struct Report {
+    client: Client,
+    state: Mutex<State>,
+}
+
+struct State {
+    progress: Progress,
+    /// The failure of each queue.
+    failures: Vec<Option<String>>,
+    /// Why the policy is not followed at present.
+    interruption: Option<String>,
+    incident: Option<(Incident, Instant)>,
+}
+
+impl Report {
+    /// Continues the record that the cluster has, for a subscription with so many queues.
+    pub(super) fn new(client: Client, progress: Progress, queues: usize) -> Self {
+        let failures = vec![None; queues];
+        let state = State { progress, failures, interruption: None, incident: None };
+        Self { client, state: Mutex::new(state) }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let state = lock(&self.state);
+        let incident = state.incident.filter(|(_, at)| at.elapsed() < SHOWN_FOR);
+        let present = state.failures.iter().chain([&state.interruption]).flatten().next();
+        let error = present.map(brief).or_else(|| incident.map(|(it, _)| it.text().to_owned()));
+        Progress { error, ..state.progress.clone() }
+    }
+
+    pub(super) fn dropped(&self, batches: u64) {
+        if batches > 0 {
+            metrics::counter!("quorate_gateway_subscription_dropped_total").increment(batches);
+            let progress = &mut lock(&self.state).progress;
+            progress.dropped += batches;
+            progress.dropped_ns = self.client.env().clock.wall_ns();
+        }
+    }
+
+    pub(super) fn failure(&self, queue: usize, failure: Option<String>) {
+        lock(&self.state).failures[queue] = failure;
+    }
+
+    pub(super) fn is_failing(&self, queue: usize) -> bool {
+        lock(&self.state).failures[queue].is_some()
+    }
+
+    pub(super) fn interruption(&self, why: Option<String>) {
+        lock(&self.state).interruption = why;
+    }
+
+    /// Records an incident, and returns whether it is another than the one that the record shows.
+    pub(super) fn incident(&self, incident: Incident) -> bool {
+        let last = lock(&self.state).incident.replace((incident, Instant::now()));
+        last.is_none_or(|(last, at)| last != incident || at.elapsed() >= SHOWN_FOR)
+    }
+}

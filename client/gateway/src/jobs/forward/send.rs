@@ -1,0 +1,224 @@
+//! The task that sends the batches of one queue, each to one of its destinations in turn.
+//!
+//! Invariants: a batch stays in its queue until it has arrived or is dropped. It is dropped only if all destinations have
+//! refused it in a request of its own, so one sender's batch never costs another's. The lines of all requests and the open
+//! connections are bounded in bytes, and destinations that fail get at most half of the bytes for lines.
+
+use std::{sync::Arc, time::Duration};
+
+use hyper::StatusCode;
+use quorate_client::backoff::Backoff;
+use quorate_influxql::admin::without_login;
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    Place, Target,
+    lines::{Lines, Spelling},
+};
+use crate::{
+    jobs::{
+        destination::{Destination, Failure},
+        queue::{Pool, Taken},
+    },
+    memory_budget::MemoryBudget,
+};
+
+/// Waiting batches are sent together, until their lines have this many bytes.
+const REQUEST_BYTES: usize = 256 << 10;
+/// How long the first batch in an empty queue waits for others, such as those of the same write in other shards.
+const LINGER: Duration = Duration::from_millis(10);
+/// The first and the longest pause after a failure.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+/// The memory of an open connection, and how long one stays open without a request.
+const CONNECTION_BYTES: usize = 12 << 10;
+const KEPT_FOR: Duration = Duration::from_secs(30);
+
+/// What all senders share.
+pub(super) struct Senders {
+    budget: MemoryBudget,
+    /// The bytes of lines that are under way, and the part of them that may go to destinations that fail.
+    lines: Semaphore,
+    retries: Semaphore,
+    /// The size of `retries`. A larger request counts as this many bytes.
+    most: u32,
+    connections: Pool,
+    /// Cancelled when the gateway stops, which shortens the pauses.
+    hurry: CancellationToken,
+}
+
+impl Senders {
+    pub(super) fn new(budget: &MemoryBudget) -> Self {
+        let most = u32::try_from(budget.total() / 16).unwrap_or(u32::MAX / 16);
+        Self {
+            budget: budget.clone(),
+            lines: Semaphore::new(2 * most as usize),
+            retries: Semaphore::new(most as usize),
+            most,
+            connections: Pool::new(budget, 4),
+            hurry: CancellationToken::new(),
+        }
+    }
+
+    pub(super) fn hurry(&self) {
+        self.hurry.cancel();
+    }
+
+    /// Starts the task for one queue of a subscription.
+    pub(super) fn start(
+        self: &Arc<Self>,
+        target: &Arc<Target>,
+        queue: usize,
+        urls: &[String],
+        place: &Place,
+    ) -> AbortOnDropHandle<()> {
+        let link = |url: &String| Link {
+            url: url.clone(),
+            spelling: if url.starts_with("udp:") { Spelling::Apart } else { Spelling::Unsigned },
+            open: None,
+        };
+        let (senders, target, place) = (Arc::clone(self), Arc::clone(target), place.clone());
+        let sender =
+            Sender { senders, target, queue, place, links: urls.iter().map(link).collect() };
+        AbortOnDropHandle::new(tokio::spawn(sender.run()))
+    }
+}
+
+/// One destination of a queue.
+struct Link {
+    url: String,
+    /// The spelling that it has last accepted.
+    spelling: Spelling,
+    open: Option<(Destination, Taken)>,
+}
+
+struct Sender {
+    senders: Arc<Senders>,
+    target: Arc<Target>,
+    queue: usize,
+    place: Place,
+    links: Vec<Link>,
+}
+
+/// The outcome of a request for the oldest batches of the queue.
+struct Sent {
+    batches: usize,
+    has_unsigned: bool,
+    /// The number of batches that have arrived only in part, or the failure.
+    result: Result<u64, Failure>,
+}
+
+impl Sender {
+    async fn run(mut self) {
+        let (target, count) = (Arc::clone(&self.target), self.links.len());
+        let (queue, report) = (&target.queues[self.queue], &target.report);
+        let (mut backoff, mut attempts, mut refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
+        // So many of the next batches are sent alone. A destination that may be down gets one, which holds little memory.
+        let mut alone = 1;
+        for turn in (0..count).cycle() {
+            if queue.is_empty() {
+                if timeout(KEPT_FOR, queue.filled()).await.is_err() {
+                    self.links.iter_mut().for_each(|link| link.open = None);
+                    queue.filled().await;
+                }
+                sleep(LINGER).await;
+            }
+            // The box keeps an idle task small.
+            let Sent { batches, result, .. } =
+                Box::pin(self.send(turn, if alone > 0 { 1 } else { usize::MAX })).await;
+            match result {
+                Ok(incomplete) => {
+                    report.failure(self.queue, None);
+                    report.dropped(incomplete);
+                    queue.remove(batches);
+                }
+                Err(Failure { why, may_pass, .. }) => {
+                    let url = without_login(&self.links[turn].url);
+                    report.failure(self.queue, Some(format!("{url}: {why}")));
+                    attempts += 1;
+                    refusals = if may_pass || batches > 1 { 0 } else { refusals + 1 };
+                    alone = alone.max(if may_pass { 1 } else { batches });
+                    if refusals < count {
+                        if may_pass && attempts >= count {
+                            attempts = 0;
+                            self.pause(backoff.step()).await;
+                        }
+                        continue;
+                    }
+                    report.dropped(queue.remove(batches));
+                }
+            }
+            (backoff, attempts, refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
+            alone = alone.saturating_sub(1);
+        }
+    }
+
+    async fn pause(&self, length: Duration) {
+        sleep(PAUSES.0).await;
+        self.senders.hurry.run_until_cancelled(sleep(length.saturating_sub(PAUSES.0))).await;
+    }
+
+    /// Sends at most so many batches. If the destination cannot read unsigned integers, it gets them in the other spelling.
+    async fn send(&mut self, turn: usize, batches: usize) -> Sent {
+        let spelling = self.links[turn].spelling;
+        let sent = self.request(turn, batches, spelling).await;
+        let is_unread = |it: &Failure| it.why.contains(&StatusCode::BAD_REQUEST.to_string());
+        if !sent.has_unsigned || !sent.result.as_ref().is_err_and(is_unread) {
+            return sent;
+        }
+        let other =
+            if spelling == Spelling::Signed { Spelling::Unsigned } else { Spelling::Signed };
+        let again = self.request(turn, sent.batches, other).await;
+        if again.result.is_ok() {
+            self.links[turn].spelling = other;
+        }
+        again
+    }
+
+    async fn request(&mut self, turn: usize, batches: usize, spelling: Spelling) -> Sent {
+        let Self { senders, target, queue, place, links } = self;
+        let waiting = &target.queues[*queue];
+        let render = |batches| {
+            Lines::of((0..batches).map_while(|at| waiting.get(at)), REQUEST_BYTES, spelling)
+        };
+        let mut lines = render(batches);
+        let (batches, bytes) = (lines.batches, lines.bytes());
+        let wanted = u32::try_from(bytes).unwrap_or(u32::MAX).min(senders.most);
+        let (mut permits, mut has_waited) = (Vec::new(), false);
+        let retries = target.report.is_failing(*queue).then_some(&senders.retries);
+        for room in [retries, Some(&senders.lines)].into_iter().flatten() {
+            permits.push(match room.try_acquire_many(wanted) {
+                Ok(permit) => Some(permit),
+                Err(_) => {
+                    // A request that waits for room holds no lines.
+                    (lines.bodies, has_waited) = (Vec::new(), true);
+                    room.acquire_many(wanted).await.ok()
+                }
+            });
+        }
+        if has_waited {
+            lines = render(batches);
+        }
+        // Sending frees memory, so it goes on even if requests have left none.
+        let _share = senders.budget.take_within(bytes, senders.budget.total());
+        let link = &mut links[turn];
+        let (mut destination, memory) = match link.open.take() {
+            Some((destination, memory)) => (destination, Some(memory)),
+            None => (Destination::new(&link.url, place), None),
+        };
+        let mut result = Ok(lines.incomplete);
+        for body in lines.bodies {
+            if let Err(failure) = destination.send(body).await {
+                result = Err(failure);
+                break;
+            }
+        }
+        // Without memory for it, a connection serves only one request.
+        let memory = memory.or_else(|| senders.connections.take(CONNECTION_BYTES));
+        link.open = memory.map(|memory| (destination, memory));
+        Sent { batches: lines.batches, has_unsigned: lines.has_unsigned, result }
+    }
+}

@@ -1,0 +1,77 @@
+//! The requests that all subscriptions of a client share: pings, and fetches of the map.
+//!
+//! Invariant: the number of these requests does not grow with the number of subscriptions.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::message::Ping;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::DropGuard;
+
+use super::Core;
+
+/// The least time between two pings.
+const LEAST_PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(crate) struct Subscribers {
+    /// The tasks that send pings, by their pause.
+    pingers: Mutex<BTreeMap<Duration, Weak<DropGuard>>>,
+    /// The number of fetches that have begun.
+    begun: AtomicU64,
+    /// The number of the last fetch that has ended. A fetch holds this lock.
+    ended: tokio::sync::Mutex<u64>,
+}
+
+impl Subscribers {
+    /// Runs `fetch`, unless that of another caller begins after this call and ends first.
+    pub(crate) async fn coalesced(&self, fetch: impl Future<Output = ()>, deadline: Instant) {
+        let before = self.begun.load(Ordering::SeqCst);
+        let Ok(mut ended) = timeout_at(deadline, self.ended.lock()).await else { return };
+        if *ended <= before {
+            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+            fetch.await;
+            *ended = number;
+        }
+    }
+}
+
+impl Core {
+    /// Pings all live nodes until the guard is dropped. The transport closes the connection to a node that does not answer.
+    /// That includes nodes without followed shards, because one of them may be the client's source of maps.
+    pub(crate) fn keep_pinging(self: &Arc<Self>, pause: Duration) -> Arc<DropGuard> {
+        let mut pingers = self.subscribers.pingers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(running) = pingers.get(&pause).and_then(Weak::upgrade) {
+            return running;
+        }
+        let stop = self.cancel.child_token();
+        let guard = Arc::new(stop.clone().drop_guard());
+        pingers.retain(|_, pinger| pinger.strong_count() > 0);
+        pingers.insert(pause, Arc::downgrade(&guard));
+        let core = Arc::clone(self);
+        self.tasks.spawn(stop.run_until_cancelled_owned(async move {
+            loop {
+                core.ping_all();
+                sleep(pause.max(LEAST_PAUSE)).await;
+            }
+        }));
+        guard
+    }
+
+    fn ping_all(&self) {
+        let deadline = Instant::now() + 2 * self.config.transport.mute_after;
+        for connection in self.live().into_iter().filter_map(|node| self.connection(node)) {
+            self.tasks.spawn(async move {
+                let _ = connection.request(&Ping {}, Bytes::new(), deadline).await;
+            });
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Waits until a subscription has received what its owners have stored so far.
+//!
+//! Invariant: the owners are asked after the call has begun, so their positions cover every write that was acknowledged
+//! before. The first answer to a new `Follow` is such a position.
+
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_protocol::{
+    code::Code,
+    id::{MetaIndex, NodeId, Sequence, ShardId},
+    message::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
+};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Shared, assign, refresh};
+use crate::error::Error;
+
+/// The time between two comparisons of the positions.
+const POLL: Duration = Duration::from_millis(10);
+
+pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Error> {
+    let late = |_| Error::refused(Code::DeadlineExceeded, "the last batches have not come in time");
+    timeout_at(deadline, Box::pin(wait(&shared, deadline))).await.map_err(late)?
+}
+
+async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
+    refresh(&shared.core, deadline).await;
+    let map = shared.core.topology.map();
+    let (mut asked, mut ends) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    for shard in assign::shards_of(shared, &map)? {
+        ends.insert(shard.id, Vec::new());
+        let names = FollowShard { shard: shard.id, after: None, bodies: Bodies::None };
+        shard.owners.iter().for_each(|node| asked.entry(*node).or_default().push(names));
+    }
+    let mut calls = Vec::new();
+    for (node, shards) in &asked {
+        for shards in shards.chunks(MAX_FOLLOWED) {
+            calls.push(positions(shared, *node, map.index, shards, deadline));
+        }
+    }
+    for (shard, end) in join_all(calls).await.into_iter().flatten() {
+        ends.entry(shard).or_default().push(end);
+    }
+    let silent = ends.iter().find(|(_, ends)| ends.is_empty()).map(|(shard, _)| *shard);
+    let up = |node| shared.core.is_live(node);
+    while !ends.is_empty() {
+        sleep(POLL).await;
+        ends.retain(|id, ends| !ends.is_empty() && !shared.shards().has_reached(*id, ends, up));
+    }
+    match silent {
+        Some(id) => {
+            Err(Error::refused(Code::Unavailable, format!("no owner of shard {id} answers")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The last record of each shard on one node, as far as the node tells them.
+async fn positions(
+    shared: &Shared,
+    node: NodeId,
+    meta_index: MetaIndex,
+    shards: &[FollowShard],
+    deadline: Instant,
+) -> Vec<(ShardId, (NodeId, Sequence))> {
+    let Some(connection) = shared.core.connection(node) else { return Vec::new() };
+    let (mut left, (found, all)) = (shards.len(), mpsc::channel());
+    // Each shard is answered once, with its beginning or its end, before any batch follows.
+    let listener = move |(first, _): (Followed, _)| {
+        if first.ended.is_none() {
+            let _ = found.send((first.shard, (node, first.sequence)));
+        }
+        left -= 1;
+        if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    let request = Follow { meta_index, shards: shards.to_vec() };
+    // The other owners stand in for one that fails.
+    let _ = connection.listen(&request, deadline, listener).await;
+    all.try_iter().collect()
+}

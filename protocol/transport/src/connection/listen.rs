@@ -1,0 +1,231 @@
+//! Any number of calls with endless answers, on one stream that they share.
+//!
+//! Invariants: the stream is always read, because no listener may wait. A listener is not called after its call was dropped.
+//! A call holds a request slot for as long as the peer counts it as a request, and only a few calls do so at a time.
+
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    frame::Frame,
+    message::{Cancel, Follow, Request},
+};
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot},
+    time::{Instant, timeout_at},
+};
+use tokio_util::task::TaskTracker;
+
+use super::{Connection, ConnectionState, Lost, NotSent, Reply, RequestError, reply};
+use crate::lane::{
+    Class,
+    framed::{FrameReader, FrameWriter, StreamError},
+};
+
+type Outcome = Result<(), RequestError>;
+type Listener = Box<dyn FnMut(&Frame) -> ControlFlow<Outcome> + Send>;
+
+/// The calls of a connection.
+pub(super) struct Calls {
+    table: Mutex<Table>,
+    /// Wakes the writer of the stream.
+    queued: Notify,
+    /// The places of the calls that the peer counts as requests.
+    counted: Arc<Semaphore>,
+    /// Whether the peer stops counting a call before it sends the first answer.
+    is_apart: bool,
+    /// With an earlier peer, the stream takes one of these slots.
+    streams: Arc<Semaphore>,
+    tasks: TaskTracker,
+}
+
+#[derive(Default)]
+struct Table {
+    last_id: u64,
+    /// The calls whose last frame has not arrived.
+    open: BTreeMap<u64, Open>,
+    unsent: Vec<Frame>,
+    has_stream: bool,
+}
+
+struct Open {
+    /// `None` once the call is cancelled.
+    caller: Option<(Listener, oneshot::Sender<Outcome>)>,
+    slots: Option<[OwnedSemaphorePermit; 2]>,
+}
+
+/// Cancels a call when it is dropped.
+struct Guard<'a>(&'a Calls, u64);
+
+impl Drop for Guard<'_> {
+    fn drop(&mut self) {
+        let caller = self.0.cancel(&mut self.0.table(), self.1);
+        drop(caller);
+    }
+}
+
+impl Connection {
+    /// Makes a call whose answer has no end, and hands each frame to `listener` until that breaks off or the answer ends.
+    /// Dropping the future cancels the call. All such calls share one stream, so `listener` must not block.
+    ///
+    /// # Errors
+    /// See [`RequestError`]. A peer before minor version 5 counts these calls as requests, so they get only a quarter of its
+    /// slots. The error is [`NotSent::Full`] if none of those is free at `deadline`.
+    pub async fn listen<R: Request>(
+        &self,
+        request: &R,
+        deadline: Instant,
+        mut listener: impl FnMut(Reply<R>) -> ControlFlow<()> + Send + 'static,
+    ) -> Result<(), RequestError> {
+        let mut frame = Frame::new(0, request, Bytes::new())
+            .and_then(|frame| frame.head().map(|_| frame))
+            .map_err(|error| RequestError::NotSent(NotSent::Invalid(error.to_string())))?;
+        let slots = Some(self.slots_of_call(deadline).await?);
+        let listener: Listener = Box::new(move |frame| match reply::<R>(frame) {
+            Ok(reply) => listener(reply).map_break(Ok),
+            Err(error) => ControlFlow::Break(Err(error)),
+        });
+        let (calls, (end, ended)) = (&self.calls, oneshot::channel());
+        let (_guard, had_stream) = {
+            let mut table = calls.table();
+            table.last_id += 1;
+            frame.id = table.last_id;
+            table.open.insert(frame.id, Open { caller: Some((listener, end)), slots });
+            table.unsent.push(frame);
+            (Guard(calls, table.last_id), std::mem::replace(&mut table.has_stream, true))
+        };
+        if !had_stream {
+            calls.tasks.spawn(Arc::clone(calls).run(self.quic.clone(), Arc::clone(&self.state)));
+        }
+        calls.queued.notify_one();
+        ended.await.unwrap_or(Err(RequestError::Lost(Lost::Local)))
+    }
+
+    /// Waits until the peer has room for one more call. Losing the connection frees all slots.
+    async fn slots_of_call(
+        &self,
+        deadline: Instant,
+    ) -> Result<[OwnedSemaphorePermit; 2], RequestError> {
+        let full = || RequestError::NotSent(NotSent::Full);
+        let counted = Arc::clone(&self.calls.counted).acquire_owned();
+        let counted = match self.calls.is_apart {
+            true => counted.await,
+            false => timeout_at(deadline, counted).await.map_err(|_| full())?,
+        };
+        let request = Arc::clone(&self.requests).acquire_owned().await;
+        // The semaphores are never closed.
+        Ok([counted.map_err(|_| full())?, request.map_err(|_| full())?])
+    }
+}
+
+impl Calls {
+    /// The calls to a peer of this minor version that takes so many requests.
+    pub(super) fn new(
+        minor: u16,
+        requests: usize,
+        streams: &Arc<Semaphore>,
+        tasks: &TaskTracker,
+    ) -> Arc<Self> {
+        let is_apart = minor >= Follow::APART;
+        let counted = (requests / if is_apart { 16 } else { 4 }).max(1);
+        Arc::new(Self {
+            table: Mutex::default(),
+            queued: Notify::new(),
+            counted: Arc::new(Semaphore::new(counted)),
+            is_apart,
+            streams: Arc::clone(streams),
+            tasks: tasks.clone(),
+        })
+    }
+
+    /// Whether the peer has streams and slots for endless answers, beside those for requests.
+    pub(super) const fn is_apart(&self) -> bool {
+        self.is_apart
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tells the peer to end a call, and returns its caller, unless that has happened before.
+    fn cancel(&self, table: &mut Table, id: u64) -> Option<(Listener, oneshot::Sender<Outcome>)> {
+        let caller = table.open.get_mut(&id)?.caller.take()?;
+        table.unsent.extend(Frame::new(0, &Cancel { id }, Bytes::new()));
+        self.queued.notify_one();
+        Some(caller)
+    }
+
+    /// Carries the calls until the stream fails, and then ends them all. The next call opens another stream.
+    async fn run(self: Arc<Self>, quic: quinn::Connection, state: Arc<ConnectionState>) {
+        let _slot = if self.is_apart { None } else { self.streams.acquire().await.ok() };
+        let error = match quic.open_bi().await {
+            Ok((send, recv)) => tokio::select! {
+                biased;
+                error = self.write(FrameWriter::new(send)) => error,
+                error = self.read(FrameReader::new(recv)) => error,
+            },
+            Err(error) => StreamError::Connection(error),
+        };
+        let lost = match &error {
+            StreamError::Connection(error) => state.lost(error),
+            other if other.is_violation() => Lost::Protocol(other.to_string()),
+            other => Lost::Transport(other.to_string()),
+        };
+        let open = {
+            let mut table = self.table();
+            (table.has_stream, table.unsent) = (false, Vec::new());
+            std::mem::take(&mut table.open)
+        };
+        for (_, end) in open.into_values().filter_map(|open| open.caller) {
+            let _ = end.send(Err(RequestError::Lost(lost.clone())));
+        }
+    }
+
+    async fn write(&self, mut writer: FrameWriter) -> StreamError {
+        writer.set_priority(Class::Read.priority());
+        loop {
+            let frames = std::mem::take(&mut self.table().unsent);
+            if frames.is_empty() {
+                self.queued.notified().await;
+            } else if let Err(error) = writer.write(&frames).await {
+                return error;
+            }
+        }
+    }
+
+    async fn read(&self, mut reader: FrameReader) -> StreamError {
+        loop {
+            match reader.next().await {
+                Ok(Some(frame)) => self.hand_over(&frame),
+                Ok(None) => return StreamError::Ended,
+                Err(error) => return error,
+            }
+            // Many frames may have arrived at once, and the tasks that the listeners have woken must run meanwhile.
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Calls the listener of a frame. That happens under the lock, so it cannot overlap with the drop of the call.
+    fn hand_over(&self, frame: &Frame) {
+        let mut table = self.table();
+        let Some(open) = table.open.get_mut(&frame.id) else { return };
+        if self.is_apart {
+            open.slots = None;
+        }
+        let flow = open.caller.as_mut().map(|(listener, _)| listener(frame));
+        let outcome = flow.and_then(ControlFlow::break_value);
+        let caller = match (frame.more(), &outcome) {
+            (false, _) => table.open.remove(&frame.id).and_then(|open| open.caller),
+            (true, Some(_)) => self.cancel(&mut table, frame.id),
+            (true, None) => None,
+        };
+        drop(table);
+        if let Some((_, end)) = caller {
+            let _ = end.send(outcome.unwrap_or(Ok(())));
+        }
+    }
+}
