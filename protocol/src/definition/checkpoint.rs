@@ -1,6 +1,6 @@
 //! What the gateway that has the turn leaves to its successor, beside the [progress](super::Progress). Since minor 5.
 //!
-//! Invariants: nodes store these records and give them no meaning. A checkpoint may be minutes old, but it is consistent:
+//! Invariants: nodes store these records, and only a restore changes them. A checkpoint may be minutes old, but it is consistent:
 //! whatever has arrived before its cursors is in the results, or among the windows that a query still has to compute.
 
 use serde::{Deserialize, Serialize};

@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::DatabaseId,
     map::ClusterMap,
     name,
-    restore::is_restoring,
+    restore::{Unfinished, is_restoring},
 };
 
 use super::{Refusal, definitions::query_named, refuse, restore};
@@ -58,9 +58,17 @@ pub(super) fn restore_states(
     let mut stored = Arc::clone(&map.checkpoint);
     for (database, name, state) in states {
         let query = query_named(map, *database, name).filter(|_| is_restoring(map, *database));
-        let History { incomplete, erased, mut rolled_back, .. } = state.history.clone();
+        let History { policies, mut incomplete, erased, mut rolled_back, .. } =
+            state.history.clone();
         // The backup has left the last range open.
-        rolled_back.remove(&(i64::try_from(at_ns).unwrap_or(i64::MAX)..i64::MAX));
+        let now = i64::try_from(at_ns).unwrap_or(i64::MAX);
+        rolled_back.remove(&(now..i64::MAX));
+        // For a target that has outlived its source, the source was dropped like any other.
+        let mut others = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
+        if policies.first().is_some_and(|(target, _)| others.any(|it| it.policy(*target).is_some()))
+        {
+            incomplete.add(i64::MIN..now);
+        }
         let history = History { incomplete, erased, rolled_back, ..History::default() };
         let id = query.ok_or_else(restore::ended)?.id;
         Arc::make_mut(&mut stored).put(QueryState { id, history, ..state.clone() });
