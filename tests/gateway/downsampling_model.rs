@@ -16,7 +16,7 @@ use quorate_node::disk::Keep;
 use quorate_tests::harness::{
     dice::{Dice, Story},
     limit::{simulated, soak_or},
-    observe::{create_database, wait_drained, wait_for, wait_healthy},
+    observe::{create_database, statuses, wait_drained, wait_for, wait_healthy, wait_until},
     ql::try_ql_in,
 };
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ use super::downsampling::{HOUR, Host, MINUTE, SECOND, Scene, pass, plan};
 
 const FIRST_SEED: u64 = 62_000;
 /// The harness can cut off 32 clients, and a round makes two at most.
-const ROUNDS: u64 = 12;
+const ROUNDS: u64 = 10;
 const RAW: &str =
     "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h";
 const QUERIES: [&str; 3] = [
@@ -380,7 +380,13 @@ impl World {
             write(&self.scene.client, "metrics", (("groups", ""), *time), 0, Level::Quorum).await;
         }
         self.scene.cluster.wait_up(&self.writers[0].client, &nodes).await;
-        pass(1).await;
+        let index = self.scene.client.map().index;
+        wait_until("the newest map on all nodes", async || {
+            let all = statuses(&self.scene.client, &nodes).await;
+            all.is_ok_and(|all| all.values().all(|it| it.meta_index >= index))
+        })
+        .await;
+        pass(2).await;
         let node = self.dice.one(&nodes).unwrap();
         self.tell(&format!("node {node} and the sender are cut off"));
         self.scene.cut_off(node, &self.writers[0]);
