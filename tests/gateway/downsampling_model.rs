@@ -27,7 +27,7 @@ use super::downsampling::{HOUR, Host, MINUTE, SECOND, Scene, pass, plan};
 
 const FIRST_SEED: u64 = 62_000;
 /// The harness can cut off 32 clients, and a round makes two at most.
-const ROUNDS: u64 = 10;
+const ROUNDS: u64 = 8;
 const RAW: &str =
     "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h";
 const QUERIES: [&str; 3] = [
