@@ -25,7 +25,7 @@ import time
 import urllib.parse
 from collections.abc import Callable
 
-WINDOW = 60
+WINDOW, WRITES = 60, 1_000
 
 
 def free_port(kind: int) -> int:
@@ -135,9 +135,11 @@ def measure(cluster: Cluster, databases: int, title: str) -> list[float]:
     print(f"{title}: the idle nodes take {idle}", flush=True)
     medians = []
     for name, count in (("one database", 1), ("all databases", databases)):
-        times = sorted(cluster.write(n % count, "m v=1") for n in range(2_000))
+        before, times, after = cluster.usage(), sorted(cluster.write(n % count, "m v=1") for n in range(WRITES)), cluster.usage()
+        work = sum(new[0] - old[0] for old, new in zip(before, after)) / WRITES
         medians.append(statistics.median(times))
-        print(f"{title}: a small write into {name} takes {medians[-1] * 1e3:.2f} ms (p99 {times[-20] * 1e3:.1f} ms)", flush=True)
+        print(f"{title}: a small write into {name} takes {medians[-1] * 1e3:.2f} ms (p99 {times[-WRITES // 100] * 1e3:.1f} ms), "
+              f"and {work * 1e3:.2f} ms of the nodes' processors", flush=True)
     return medians
 
 

@@ -105,7 +105,7 @@ async fn dropped(client: &Client) -> u64 {
 #[test]
 fn forty_subscriptions_forward_everything_and_leave_room_for_requests() {
     real(async {
-        let (mut cluster, client, gateway, receiver) = forwarding(&[]).await;
+        let (cluster, client, gateway, receiver) = forwarding(&[]).await;
         let (others, url) = Receiver::start(&[]).await;
         let write = async |database: usize, line: &str| {
             let request = Request::new(&format!("POST /write?db=t{database}")).body(line);
@@ -136,7 +136,7 @@ fn forty_subscriptions_forward_everything_and_leave_room_for_requests() {
 #[test]
 fn the_lines_of_a_request_are_in_the_order_of_their_times() {
     real(async {
-        let (mut cluster, client, _gateway, receiver) = forwarding(&[]).await;
+        let (cluster, client, _gateway, receiver) = forwarding(&[]).await;
         let round =
             |at| String::from_iter(["a", "b", "c"].map(|it| format!("cpu,c={it} v=1 {at}\n")));
         let closed = receiver.gate.lock().await;
@@ -157,7 +157,7 @@ fn the_lines_of_a_request_are_in_the_order_of_their_times() {
 #[test]
 fn what_a_destination_cannot_read_costs_no_other_points() {
     real(async {
-        let (mut cluster, client, _gateway, receiver) = forwarding(&["u ", "u,", "bad"]).await;
+        let (cluster, client, _gateway, receiver) = forwarding(&["7u", "5u", "bad"]).await;
         let closed = receiver.gate.lock().await;
         for at in 1..=10 {
             // Small requests share their batches, so one batch can have the points of several senders.
@@ -196,7 +196,7 @@ fn what_a_destination_cannot_read_costs_no_other_points() {
 #[test]
 fn a_stopping_gateway_delivers_its_queues_and_then_hands_the_turn_over() {
     real(async {
-        let (mut cluster, client, gateway, receiver) = forwarding(&[]).await;
+        let (cluster, client, gateway, receiver) = forwarding(&[]).await;
         let closed = receiver.gate.lock().await;
         for at in 1..=20 {
             put(&client, "default", &format!("cpu v=1 {at}")).await.unwrap();
@@ -215,7 +215,7 @@ fn a_stopping_gateway_delivers_its_queues_and_then_hands_the_turn_over() {
 #[test]
 fn a_stopping_gateway_counts_what_a_silent_destination_has_not_taken() {
     real(async {
-        let (mut cluster, client, gateway, receiver) = forwarding(&[]).await;
+        let (cluster, client, gateway, receiver) = forwarding(&[]).await;
         put(&client, "default", "last v=1 1").await.unwrap();
         receiver.wait("last", 1).await;
         let _closed = receiver.gate.lock().await;

@@ -34,7 +34,7 @@ const LINGER: Duration = Duration::from_millis(10);
 /// The first and the longest pause after a failure.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// The memory of an open connection, and how long one stays open without a request.
-const CONNECTION_BYTES: usize = 12 << 10;
+const CONNECTION_BYTES: usize = 16 << 10;
 const KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// What all senders share.
@@ -58,7 +58,7 @@ impl Senders {
             lines: Semaphore::new(2 * most as usize),
             retries: Semaphore::new(most as usize),
             most,
-            connections: Pool::new(budget, 4),
+            connections: Pool::new(budget, 3),
             hurry: CancellationToken::new(),
         }
     }
