@@ -4,6 +4,7 @@
 //! back from every node through the client library.
 
 mod access;
+mod backfill_command;
 mod bounds;
 mod cases;
 mod continuous;
@@ -34,4 +35,5 @@ mod senders;
 mod stored_text;
 mod strangers;
 mod subscriptions;
+mod turns;
 mod users;

@@ -169,3 +169,23 @@ fn three_idle_queries_append_at_most_one_entry_a_minute_to_the_metadata_log() {
         scene.finish().await;
     });
 }
+
+#[test]
+fn a_window_that_overflows_in_a_backfill_costs_its_neighbours_nothing() {
+    simulated(async {
+        let scene = Scene::start(6_293).await;
+        let (start, most) = (scene.next_window(10).await - 600, i64::MAX);
+        let lines = format!(
+            "m v=1i {start}\nm v={most}i {}\nm v=1i {}\nm v=3i {}",
+            start + 10,
+            start + 11,
+            start + 20
+        );
+        scene.put("default", &lines).await;
+        scene.create("sums", SUMS).await;
+        scene.backfill("sums", start).await;
+        scene.becomes(RESULTS, "1 3").await;
+        assert!(scene.state("sums").await["error"].to_string().contains("overflow"));
+        scene.finish().await;
+    });
+}

@@ -217,3 +217,30 @@ fn a_query_whose_windows_outlast_its_source_has_a_warning() {
         scene.finish().await;
     });
 }
+
+#[test]
+fn a_restore_of_source_and_target_keeps_what_was_complete_and_what_was_not() {
+    simulated(async {
+        let scene = Scene::start(6_292).await;
+        scene.ql("CREATE RETENTION POLICY raw ON metrics DURATION INF REPLICATION 1").await;
+        scene.create("sums", &SUMS.replace("FROM m", "FROM raw.m")).await;
+        let first = scene.next_window(10).await;
+        scene.put("raw", &format!("m v=30i {first}")).await;
+        scene.becomes(RESULTS, "30").await;
+        scene.ql("DROP RETENTION POLICY raw ON metrics").await;
+        scene.ql("CREATE RETENTION POLICY raw ON metrics DURATION INF REPLICATION 1").await;
+        pass(5).await;
+        let second = scene.next_window(10).await;
+        scene.put("raw", &format!("m v=2i {second}")).await;
+        scene.becomes(RESULTS, "30 2").await;
+        pass(1).await;
+
+        let backup = scene.back_up().await;
+        scene.ql("CREATE DATABASE other; DROP DATABASE metrics").await;
+        scene.restore(&backup).await;
+        scene.put("raw", &format!("m v=1i {}\nm v=1i {}", first + 1, second + 1)).await;
+        scene.becomes(RESULTS, "30 3").await;
+        scene.stays(RESULTS, "30 3").await;
+        scene.finish().await;
+    });
+}

@@ -89,8 +89,17 @@ pub(super) async fn run(
     done: Done,
 ) {
     let (resumed_until, retry) = (job.resumed_until, (Instant::now(), (String::new(), i64::MIN)));
-    let mut task =
-        Task { job: &job, client, clock, slots: &slots, upstream, done, resumed_until, retry };
+    let mut task = Task {
+        job: &job,
+        client,
+        clock,
+        slots: &slots,
+        upstream,
+        done,
+        resumed_until,
+        retry,
+        retry_length: i64::MAX,
+    };
     loop {
         task.correct_progress();
         let (ran, repeated) = (task.run_due().await, task.count_late(true).await);
@@ -111,6 +120,8 @@ struct Task<'a> {
     resumed_until: i64,
     /// When failed windows are tried again, and from which measurement and time on.
     retry: (Instant, (String, i64)),
+    /// The most time that the next retry covers, in ns.
+    retry_length: i64,
 }
 
 impl<'a> Task<'a> {
@@ -227,13 +238,21 @@ impl<'a> Task<'a> {
         let Some((name, next)) = next.filter(|_| self.retry.0 <= Instant::now()) else {
             return false;
         };
-        let windows = self.schedule().step_from(next);
+        let end = next.start.saturating_add(self.retry_length).min(next.end);
+        let windows = self.schedule().step_from(next.start..end);
         let outcome = self.repeat(Purpose::Retry, &windows, Some(&name)).await;
-        self.job.settle(&windows, Some(&name), &outcome);
-        // A window that always fails must not keep the others from being tried.
-        let pause =
-            if outcome.is_ok_and(|it| it.failures.is_empty()) { Duration::ZERO } else { RETRY.1 };
-        self.retry = (Instant::now() + pause, (name, windows.end));
+        let is_final = self.job.settle(&windows, Some(&name), &outcome);
+        // A window that always fails must not keep the others from being computed, so a step that fails is halved.
+        let (length, mut pause) = (windows.end.saturating_sub(windows.start), Duration::ZERO);
+        let mut from = windows.end;
+        if outcome.is_ok_and(|it| it.failures.is_empty()) {
+            self.retry_length = length.saturating_mul(2);
+        } else if is_final && self.schedule().window(windows.start).end < windows.end {
+            (self.retry_length, from) = ((length / 2).max(1), windows.start);
+        } else {
+            pause = RETRY.1;
+        }
+        self.retry = (Instant::now() + pause, (name, from));
         true
     }
 

@@ -256,8 +256,10 @@ async fn have_computed(
         bar.set_position(
             (100 * u128::from(done.abs_diff(from)) / u128::from(to.abs_diff(from))) as u64,
         );
-        let obstacle =
-            if known.runs.turn_at(known.now_ns).is_none() { Some(NO_RUNNER) } else { error };
+        let obstacle = match known.runs.turn_at(known.now_ns) {
+            None => Some(format!("the backfill waits: {NO_RUNNER}")),
+            Some(_) => error.map(|why| format!("the query fails: {why}")),
+        };
         if let Some(obstacle) = obstacle.filter(|_| warnings.allows()) {
             bar.suspend(|| tell(&format!("warning: {obstacle}")));
         } else if bar.is_hidden() && lines.allows() {

@@ -1,0 +1,60 @@
+//! `quorate cq backfill` says what it has left out, and `--overwrite` computes that after a confirmation.
+//!
+//! Invariant: everything goes through the command, as a user does it.
+
+use quorate_tests::harness::limit::real;
+
+use super::process::{GatewayProcess, start_cluster};
+
+/// Three hours, of which the first has a false reading.
+const SET_UP: &str = "INSERT m v=1 0
+INSERT m v=999 1
+INSERT m v=2 3600000000000
+INSERT m v=3 7200000000000
+CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT mean(v) AS v INTO means FROM m GROUP BY time(1h) END";
+const CHANGES: &str = "DELETE FROM m WHERE time = 1; DELETE FROM means WHERE time = 3600000000000
+INSERT means v=7 7200000000000";
+const RANGE: [&str; 4] = ["--from", "1970-01-01", "--to", "1970-01-02"];
+
+#[test]
+fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
+    real(async {
+        let cluster = start_cluster(1).await;
+        let _gateway = GatewayProcess::start(&cluster, &[]).await;
+        let ql = async |text| {
+            let ended = cluster.quorate(&["ql", "metrics", text, "--format", "csv", "--yes"]).await;
+            assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+            ended.stdout
+        };
+        let means = async || {
+            let rows = ql("SELECT v FROM means").await;
+            Vec::from_iter(rows.lines().skip(1).filter_map(|row| row.rsplit(',').next())).join(" ")
+        };
+        let backfill = async |range: &[&str], flags: &[&str]| {
+            let ended = cluster
+                .quorate(&[&["cq", "backfill", "metrics", "c"], range, flags].concat())
+                .await;
+            (ended.code, ended.stdout + &ended.stderr)
+        };
+        ql(SET_UP).await;
+        let (_, said) = backfill(&RANGE, &[]).await;
+        assert!(said.contains("3 results added") && !said.contains("left out"), "{said}");
+        ql(CHANGES).await;
+
+        let (code, said) = backfill(&RANGE, &[]).await;
+        for words in
+            ["whose source has lost", "in times in which results were deleted", "in whose place"]
+        {
+            assert!(said.contains(&format!("left out 1 result {words}")), "{said}");
+        }
+        assert!(code == Some(0) && said.contains("--overwrite"), "{said}");
+        let (code, said) = backfill(&[], &["--overwrite", "--yes"]).await;
+        assert!(code == Some(2) && said.contains("--from"), "{said}");
+        let (code, said) = backfill(&RANGE, &["--overwrite"]).await;
+        assert!(code == Some(1) && said.contains("replace 2 results and add 1"), "{said}");
+        assert_eq!(means().await, "500 7");
+
+        let (code, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
+        assert_eq!((code, means().await.as_str()), (Some(0), "1 2 3"), "{said}");
+    });
+}
