@@ -163,7 +163,7 @@ def run(cluster: Cluster, args: argparse.Namespace, url: str, ready, points) -> 
     print("a small write takes {:.2f} and {:.2f} times as long".format(*ratios), flush=True)
 
     rounds, end = 0, time.time() + args.seconds
-    while time.time() < end:
+    while time.time() < end or rounds < 3:
         rounds += 1
         for n in databases:
             cluster.write(n, f"load v={rounds}")

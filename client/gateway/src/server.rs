@@ -2,8 +2,8 @@
 //!
 //! Invariants: the number of connections is bounded, handshakes included. Further senders get a 503 at once, so no
 //! connection waits in the kernel. Other machines are served without TLS only if the settings allow it. A stopping
-//! gateway accepts no new requests, answers the requests in progress, delivers the queues of subscriptions, and only then
-//! hands its turn over.
+//! gateway accepts no new requests, answers the requests in progress, delivers the queues of subscriptions, and only
+//! then hands its turn over.
 
 use std::{
     io,

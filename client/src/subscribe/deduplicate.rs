@@ -1,8 +1,8 @@
 //! The names of the batches that a subscription has already received.
 //!
-//! Invariant: the set holds exactly the last `limit` names of all subscriptions that share it.
-//! The protocol allows a writer to give one batch id to
-//! several parts, so a name also includes the checksum and the length. Both are the same on every owner.
+//! Invariant: the set holds exactly the last `limit` names of all subscriptions that share it. The protocol allows a
+//! writer to give one batch id to several parts, so a name also includes the checksum and the length. Both are the same
+//! on every owner.
 
 use std::{
     collections::{HashSet, VecDeque},

@@ -1,9 +1,9 @@
 //! Sends a follower what its shards store.
 //!
-//! Invariants: for each shard the answer first says where it begins, then has every batch in order. The next
-//! answer counts the batches that the follower was too slow for. Rows that came without a batch are a gap before
-//! the next batch. The bytes on their way through one stream are bounded, however many followers share it,
-//! because they stay in memory even after the ring has dropped them.
+//! Invariants: for each shard the answer first says where it begins, then has every batch in order. The next answer
+//! counts the batches that the follower was too slow for. Rows that came without a batch are a gap before the next
+//! batch. The bytes on their way through one stream are bounded, however many followers share it, because they stay in
+//! memory even after the ring has dropped them.
 
 use std::{
     collections::HashSet,

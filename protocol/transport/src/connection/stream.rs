@@ -2,8 +2,8 @@
 //!
 //! Invariants: a message consists of all frames up to the first frame without the MORE flag, and its body is the body
 //! of its first frame. The stream's window provides back-pressure. A stream that is dropped early is reset and stopped,
-//! so the peer stops working on it. Endless answers never use up the streams of other requests. Scans,
-//! watches of the map and snapshots use such streams.
+//! so the peer stops working on it. Endless answers never use up the streams of other requests. Scans, watches of the
+//! map and snapshots use such streams.
 
 use std::sync::{Arc, atomic::Ordering};
 
