@@ -50,6 +50,8 @@ type Connection = (SendRequest<Full<Bytes>>, AbortOnDropHandle<hyper::Result<()>
 pub(super) struct Failure {
     pub(super) why: String,
     pub(super) may_pass: bool,
+    /// The status of the answer, if there was one.
+    pub(super) status: Option<StatusCode>,
 }
 
 pub(super) struct Destination {
@@ -70,8 +72,9 @@ impl Destination {
         let url = DestinationUrl::parse(&self.url).map_err(|error| Failure {
             why: format!("{error}; drop the subscription and create it again"),
             may_pass: false,
+            status: None,
         })?;
-        let passing = |why| Failure { why, may_pass: true };
+        let passing = |why| Failure { why, may_pass: true, status: None };
         let sent = timeout(TIMEOUT, attempt(url, &self.target, &mut self.connection, lines))
             .await
             .map_err(|_| passing("it does not answer".to_owned()))?;
@@ -85,7 +88,11 @@ impl Destination {
                     );
                 let note =
                     if status.is_redirection() { ", and redirects are not followed" } else { "" };
-                Err(Failure { why: format!("it answers {status}{note}"), may_pass })
+                Err(Failure {
+                    why: format!("it answers {status}{note}"),
+                    may_pass,
+                    status: Some(status),
+                })
             }
         }
     }

@@ -165,7 +165,7 @@ impl Sender {
     async fn send(&mut self, turn: usize, batches: usize) -> Sent {
         let spelling = self.links[turn].spelling;
         let sent = self.request(turn, batches, spelling).await;
-        let is_unread = |it: &Failure| it.why.contains(&StatusCode::BAD_REQUEST.to_string());
+        let is_unread = |it: &Failure| it.status == Some(StatusCode::BAD_REQUEST);
         if !sent.has_unsigned || !sent.result.as_ref().is_err_and(is_unread) {
             return sent;
         }
