@@ -297,6 +297,15 @@ impl Client {
         read::query(&self.core, &query, self.read_bytes).await
     }
 
+    /// Like [`Self::query`], but each value has its own version, so one time may have several rows.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. The query may select only by measurement, tags, fields and times.
+    #[doc(hidden)]
+    pub async fn query_versions(&self, query: Query) -> Result<RowStream, Error> {
+        read::query_versions(&self.core, &query).await
+    }
+
     /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
     /// measurement is read. With [`Row`](read::Row) as the type, tags and fields are looked up by name instead.
     ///

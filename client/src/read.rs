@@ -113,6 +113,15 @@ pub(crate) async fn query(
     prepared(core, query, "rows", start).await
 }
 
+pub(crate) async fn query_versions(core: &Arc<Core>, query: &Query) -> Result<RowStream, Error> {
+    if query.check_rows()?.is_some() {
+        let detail = "versions are read only by measurement, tags, fields and times";
+        return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
+    }
+    let start = |unconfirmed| rows::scanned(core, query, scan::Versioned, unconfirmed);
+    prepared(core, query, "rows", start).await
+}
+
 pub(crate) async fn query_as<T: FromRow>(
     core: &Arc<Core>,
     mut selected: Query,

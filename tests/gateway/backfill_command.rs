@@ -14,6 +14,10 @@ INSERT m v=3 7200000000000
 CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT mean(v) AS v INTO means FROM m GROUP BY time(1h) END";
 const CHANGES: &str = "DELETE FROM m WHERE time = 1; DELETE FROM means WHERE time = 3600000000000
 INSERT means v=7 7200000000000";
+const OTHER_TYPE: &str = "INSERT counts v=1.5 1
+DROP CONTINUOUS QUERY c ON metrics;
+CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT last(t) AS v INTO counts FROM texts GROUP BY time(1h) END
+INSERT texts t=true 3600000000000";
 const RANGE: [&str; 4] = ["--from", "1970-01-01", "--to", "1970-01-02"];
 
 #[test]
@@ -56,5 +60,17 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
 
         let (code, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
         assert_eq!((code, means().await.as_str()), (Some(0), "1 2 3"), "{said}");
+
+        // Refused results do not count as added, and the advised drop mends them at once.
+        ql(OTHER_TYPE).await;
+        let (code, said) = backfill(&RANGE, &[]).await;
+        assert!(
+            code == Some(1) && said.contains("0 results added") && said.contains("drop-field"),
+            "{said}"
+        );
+        let dropped = cluster.quorate(&["drop-field", "metrics", "counts", "v", "--yes"]).await;
+        assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
+        let (code, said) = backfill(&RANGE, &[]).await;
+        assert!(code == Some(0) && !said.contains("left out"), "{said}");
     });
 }

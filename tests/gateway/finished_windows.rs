@@ -193,3 +193,26 @@ fn only_a_backfill_writes_before_the_first_window() {
         scene.finish().await;
     });
 }
+
+#[test]
+fn a_correction_is_judged_by_its_own_field_and_not_by_its_row() {
+    simulated(async {
+        let scene = Scene::start(6_294).await;
+        scene.create("each", "SELECT sum(*) INTO long.each FROM m GROUP BY time(10s)").await;
+        scene
+            .create(
+                "next",
+                "SELECT max(sum_b) AS v INTO long.next FROM long.each GROUP BY time(10s)",
+            )
+            .await;
+        let start = scene.next_window(10).await;
+        scene.put("default", &format!("m a=1i,b=999i,c=999i {start}")).await;
+        scene.becomes("SELECT v FROM long.next", "999").await;
+        scene.put("long", &format!("each sum_c=50i {start}\nnext v=60i {start}")).await;
+        scene.put("default", &format!("m a=2i {start}")).await;
+        scene.becomes("SELECT sum_a FROM long.each", "2").await;
+        scene.stays("SELECT sum_c FROM long.each", "50").await;
+        scene.stays("SELECT v FROM long.next", "60").await;
+        scene.finish().await;
+    });
+}

@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
+    message::Scan,
     rows::Rows,
     select::{Content, Evaluator, Output, Selection, SeriesEvaluator},
 };
@@ -22,11 +23,11 @@ use quorate_protocol::{
 use super::{
     outlet::{Items, Join},
     outline,
-    owners::budget::Budget,
+    owners::{Owners, budget::Budget},
     plan::plan,
     query::Query,
     scan, select,
-    series::{Reading, merged},
+    series::{Reader, Reading, merged},
 };
 use crate::{
     core::Core,
@@ -71,20 +72,23 @@ pub(super) fn start(
     bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<RowStream, Error> {
-    let join = JoinRows::new(query)?;
-    let items = match evaluator {
-        Some(evaluator) => {
-            merged(core, query, select::reading(core, query, evaluator, bytes)?, join, unconfirmed)
-        }
-        None => {
-            let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;
-            let (outline, scanned) = (outline::question(query, &shards), query.clone());
-            let open = move |shard| scan::of_query(shard, &scanned);
-            let reading = Reading { shards, outline, first_pages: None, open };
-            merged(core, query, reading, join, unconfirmed)
-        }
-    };
-    Ok(RowStream { items })
+    let Some(evaluator) = evaluator else { return scanned(core, query, |scan| scan, unconfirmed) };
+    let (join, reading) = (JoinRows::new(query)?, select::reading(core, query, evaluator, bytes)?);
+    Ok(RowStream { items: merged(core, query, reading, join, unconfirmed) })
+}
+
+/// Starts a plain scan, whose shards are read by what `reader` makes of them.
+pub(super) fn scanned<R: Reader<Piece = Content>>(
+    core: &Arc<Core>,
+    query: &Query,
+    reader: fn(Owners<Scan>) -> R,
+    unconfirmed: Option<Error>,
+) -> Result<RowStream, Error> {
+    let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;
+    let (outline, scanned) = (outline::question(query, &shards), query.clone());
+    let open = move |shard| reader(scan::of_query(shard, &scanned));
+    let reading = Reading { shards, outline, first_pages: None, open };
+    Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, unconfirmed) })
 }
 
 /// Passes rows on. If the query has a pick, it picks again from the rows that each shard has picked, because a window may

@@ -179,3 +179,18 @@ impl Reader for Owners<Scan> {
         Ok(self.next(merge).await?.map(|(key, rows)| (key, Content::Rows(rows))))
     }
 }
+
+/// A scan whose values keep their own versions, so that one time may have several rows.
+pub(super) struct Versioned(pub(super) Owners<Scan>);
+
+impl Reader for Versioned {
+    type Piece = Content;
+
+    fn paging(&mut self) -> &mut dyn Paging {
+        &mut self.0
+    }
+
+    async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
+        Ok(self.0.next(merge_versions).await?.map(|(key, rows)| (key, Content::Rows(rows))))
+    }
+}

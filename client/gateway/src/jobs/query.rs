@@ -291,6 +291,17 @@ impl<'a> Task<'a> {
     }
 
     async fn backfill(&mut self, (id, windows, mut tally): (u64, Range<i64>, Tally)) {
+        // The user may just have removed the cause of a failure, and must not be told of it again.
+        let failed = lock(&self.job.backlog).failed.clone();
+        for (name, (all, _)) in &failed {
+            for windows in all.within(windows.clone()) {
+                let outcome = self.repeat(Purpose::Retry, &windows, Some(name)).await;
+                self.job.settle(&windows, Some(name), &outcome);
+                if let Ok(Outcome { tally: Tally { added, replaced, .. }, .. }) = outcome {
+                    tally += Tally { added, replaced, ..Tally::default() };
+                }
+            }
+        }
         let outcome = self.repeat(Purpose::Again, &windows, None).await;
         if !self.settle(&windows, None, &outcome).await {
             return;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::BoxFuture};
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Level, WriteOptions,
+    error::RowId,
     read::{Rows, SeriesWindows},
 };
 use quorate_protocol::{
@@ -366,11 +367,11 @@ impl Running {
         let is_wary = now < executor.wary_until && query.schedule.overlaps_earlier_runs();
         if *purpose == Purpose::Scheduled && !is_wary && !losses.concern_source() {
             if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
-                return self.send(level, batch, self.version).await;
+                return self.send(level, batch, self.version).await.map(drop);
             }
             let mut inside = Batch::new();
             batch.points().filter(|it| kept.contains(&it.time())).for_each(|it| inside.push(&it));
-            return self.send(level, &inside, self.version).await;
+            return self.send(level, &inside, self.version).await.map(drop);
         }
         let budget = computer.engine.governor().budget();
         let _held = budget.reserve(COMPARED * batch.approximate_bytes()).await?;
@@ -398,14 +399,20 @@ impl Running {
             replaced if replaced >= self.version => executor.version_above(replaced)?,
             _ => self.version,
         };
-        self.send(level, &selected.batch, version).await?;
-        lock(&self.pass.outcome).tally += selected.tally;
+        let refused = self.send(level, &selected.batch, version).await?;
+        lock(&self.pass.outcome).tally += selected.tally(&refused);
         Ok(())
     }
 
-    async fn send(&self, consistency: Level, batch: &Batch, version: Version) -> Result<(), Error> {
+    /// Writes results, and returns the rows that the cluster has refused for good.
+    async fn send(
+        &self,
+        consistency: Level,
+        batch: &Batch,
+        version: Version,
+    ) -> Result<Vec<RowId>, Error> {
         if batch.is_empty() || !self.pass.writes {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let (database, policy) = &self.pass.executor.query.target;
         let map = self.client().map();
@@ -418,7 +425,7 @@ impl Running {
             ..self.client().options().clone()
         };
         let Err(error) = self.client().write(database, batch, &options).await else {
-            return Ok(());
+            return Ok(Vec::new());
         };
         // A deletion is newer than this run. The next attempt is another run, with another version.
         if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
@@ -440,7 +447,7 @@ impl Running {
                 );
             }
         }
-        Ok(())
+        Ok(error.rows().collect())
     }
 }
 

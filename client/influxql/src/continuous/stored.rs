@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{Batch, Client, Point};
+use quorate_client::{Batch, Client, Point, error::RowId};
 use quorate_protocol::{
     definition::Tally,
     id::Version,
@@ -22,7 +22,7 @@ use super::{
     losses::Losses,
     rule::{Facts, Stored, Verdict, is_same, judge},
 };
-use crate::{error::Error, source::Source};
+use crate::error::Error;
 
 /// The bytes of series keys whose results are read with one request.
 const KEY_BYTES: usize = 32 << 10;
@@ -47,9 +47,22 @@ pub(super) struct Selected {
     pub(super) batch: Batch,
     /// The highest version of a value that they replace.
     pub(super) replaced: Version,
-    pub(super) tally: Tally,
+    /// What is left out, and what each row of the batch adds and replaces.
+    left_out: Tally,
+    rows: BTreeMap<(usize, u32), Tally>,
     /// Whether a result cannot be replaced, because its version is too far ahead.
     pub(super) is_blocked: bool,
+}
+
+impl Selected {
+    /// What has become of the results, if the cluster has refused these rows.
+    pub(super) fn tally(mut self, refused: &[RowId]) -> Tally {
+        for RowId { measurement, row } in refused {
+            self.rows.remove(&(*measurement as usize, *row));
+        }
+        self.rows.into_values().for_each(|row| self.left_out += row);
+        self.left_out
+    }
 }
 
 /// The comparison of one run's results.
@@ -106,7 +119,7 @@ impl Comparison<'_> {
             fields: fields.into_iter().collect(),
             ..scan(&self.query.target, self.windows_of(cells.map(|(time, _)| *time)))
         };
-        let mut answer = self.client.rows(read);
+        let mut answer = self.client.query_versions(read).await?;
         while let Some((key, rows)) = answer.try_next().await? {
             let mut cells = all.binary_search_by(|it| it.0.cmp(&key)).ok().map(|at| &mut all[at].2);
             for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
@@ -151,7 +164,7 @@ impl Comparison<'_> {
         let foreign = judged.iter().filter(|it| it.3 == Verdict::Foreign).map(|it| it.0);
         let sources = self.read_sources(name, self.windows_of(foreign)).await?;
         for row in judged.chunk_by(|one, other| one.0 == other.0) {
-            let (time, mut values) = (row[0].0, Vec::new());
+            let (time, mut values, mut written) = (row[0].0, Vec::new(), Tally::default());
             for &(_, field, cell, mut verdict) in row {
                 let stored = cell.stored.map(|it| it.version).unwrap_or_default();
                 if verdict == Verdict::Foreign && self.has_later(&sources, (time, field), stored) {
@@ -161,8 +174,9 @@ impl Comparison<'_> {
                     selected.is_blocked = true;
                     continue;
                 }
-                verdict.count(&mut selected.tally);
-                if matches!(verdict, Verdict::Add | Verdict::Replace) {
+                let writes = matches!(verdict, Verdict::Add | Verdict::Replace);
+                verdict.count(if writes { &mut written } else { &mut selected.left_out });
+                if writes {
                     selected.replaced = selected.replaced.max(stored);
                     values.push((field, cell.value.clone()));
                 }
@@ -174,9 +188,8 @@ impl Comparison<'_> {
                     .fold(Point::builder(&name.measurement), |it, (k, v)| it.tag(k, v));
                 let point =
                     values.into_iter().fold(series, |it, (field, value)| it.field(field, value));
-                selected
-                    .batch
-                    .push(&point.at(time).map_err(|why| Error::statement(why.to_string()))?);
+                let point = point.at(time).map_err(|why| Error::statement(why.to_string()))?;
+                selected.rows.insert(selected.batch.push_row(&point), written);
             }
         }
         Ok(())
@@ -196,7 +209,7 @@ impl Comparison<'_> {
                 tags: grouped.map(|(key, value)| tag_in(key, [value])).collect(),
                 ..scan(&origin.place, schedule.read_by(windows.clone(), false))
             };
-            let mut answer = self.client.rows(read);
+            let mut answer = self.client.query_versions(read).await?;
             while let Some((key, rows)) = answer.try_next().await? {
                 if !lineage.is_source(origin, &SeriesName::parse(&key), result) {
                     continue;
@@ -243,7 +256,6 @@ impl Comparison<'_> {
 /// For each window, the highest version of each field of each origin.
 type Versions = BTreeMap<i64, BTreeMap<(usize, Bytes), Version>>;
 
-/// A read without conditions on fields, because only such a read returns versions.
 fn scan((database, policy): &Place, times: Range<i64>) -> quorate_client::Query {
     let (policy, Range { start: from, end: to }) = (Some(policy.clone()), times);
     quorate_client::Query { policy, from, to, ..quorate_client::Query::all(database) }

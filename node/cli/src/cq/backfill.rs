@@ -48,7 +48,7 @@ pub(crate) struct Backfill {
     /// End of the time range, excluded [default: now]
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     to: Option<Time>,
-    /// Also write the results that a backfill leaves out; counts them first, and asks
+    /// Also write the results that a backfill leaves out; needs --from and --to, counts them first, and asks
     #[arg(long, requires_all = ["from", "to"])]
     overwrite: bool,
     /// Overwrite without asking
@@ -135,7 +135,7 @@ impl Backfill {
             (foreign, "in whose place the target has a value that this query has not written"),
             (
                 unrepeatable,
-                "in windows that have some, because this query cannot be computed twice; delete those first",
+                "in windows that have some, because this query cannot be computed twice; delete those, and then use --overwrite",
             ),
         ] {
             if count > 0 {
