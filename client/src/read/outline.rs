@@ -64,9 +64,13 @@ impl Outline {
     }
 }
 
-/// The shard as these owners have outlined it, or `None` if they have no rows for the query.
+/// The shard as these owners have outlined it, or `None` if they have no rows for the query. Its memory then
+/// goes to the other shards.
 fn outlined(shard: Shard, owners: Vec<NodeId>, outlines: &[Outline]) -> Option<Shard> {
-    let floor = outlines.iter().filter_map(|outline| outline.floor.clone()).min()?;
+    let Some(floor) = outlines.iter().filter_map(|outline| outline.floor.clone()).min() else {
+        shard.budget.release(shard.required());
+        return None;
+    };
     let digest = &outlines.first()?.digest;
     Some(if digest.is_some() && outlines.iter().all(|other| other.digest == *digest) {
         Shard { floor, owners, has_equal_copies: true, ..shard }
