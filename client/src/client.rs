@@ -53,6 +53,7 @@ pub struct Client {
     writers: Arc<Writers>,
     /// The memory of each read, if [`Self::with_read_bytes`] has set it.
     read_bytes: Option<usize>,
+    keys: Arc<read::Keys>,
 }
 
 /// # Connecting
@@ -60,7 +61,7 @@ impl Client {
     fn new(core: Arc<Core>) -> Self {
         let alive = Arc::new(core.cancel.clone().drop_guard());
         let writers = Arc::new(Writers::new(Arc::clone(&core), Arc::clone(&alive)));
-        Self { core, alive, writers, read_bytes: None }
+        Self { core, alive, writers, read_bytes: None, keys: Arc::default() }
     }
 
     /// Returns a builder for the settings of a client. [`ClientBuilder::connect`] then creates the client.
@@ -294,7 +295,7 @@ impl Client {
     /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
     /// node does not exist. Failures to read come through the stream.
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
-        read::query(&self.core, &query, self.read_bytes).await
+        read::query(&self.core, &query, self.read_bytes, &self.keys).await
     }
 
     /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
@@ -303,7 +304,7 @@ impl Client {
     /// # Errors
     /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
     pub async fn query_as<T: FromRow>(&self, query: Query) -> Result<TypedStream<T>, Error> {
-        read::query_as(&self.core, query, self.read_bytes).await
+        read::query_as(&self.core, query, self.read_bytes, &self.keys).await
     }
 
     /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
@@ -335,7 +336,7 @@ impl Client {
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
-        read::aggregate(&self.core, &query, grid, self.read_bytes).await
+        read::aggregate(&self.core, &query, grid, self.read_bytes, &self.keys).await
     }
 
     /// Lists the keys of the series that a query selects. This is [`Self::list`] with [`Listed::Series`].
@@ -354,7 +355,7 @@ impl Client {
     /// # Errors
     /// As [`Self::aggregate_by`].
     pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
-        read::list(&self.core, &query, &listed, self.read_bytes).await
+        read::list(&self.core, &query, &listed, self.read_bytes, &self.keys).await
     }
 
     /// Returns a clone whose queries, aggregates and lists each keep all their buffers within `bytes`, in place of
@@ -368,8 +369,25 @@ impl Client {
         Self { read_bytes: Some(bytes), ..self.clone() }
     }
 
-    /// The sizes for [`Self::with_read_bytes`] that suit a query: from the least that it can keep to, which grows with the
-    /// number of its shards, to the size above which it gets no faster.
+    /// Returns a clone whose queries and aggregates read only the series with these canonical keys, which may be of many
+    /// measurements. The keys must ascend, and count towards the size of a query. An empty list stands for all series.
+    /// Rows of listed series have no versions.
+    #[must_use]
+    pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
+        let keys = read::Keys { series, names_after: self.keys.names_after.clone() };
+        Self { keys: Arc::new(keys), ..self.clone() }
+    }
+
+    /// Returns a clone whose lists have only the names that sort after these bytes.
+    #[must_use]
+    pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
+        let keys = read::Keys { series: self.keys.series.clone(), names_after: Some(after) };
+        Self { keys: Arc::new(keys), ..self.clone() }
+    }
+
+    /// The sizes for [`Self::with_read_bytes`] that suit a query: from the least that it can keep to, to the size above
+    /// which it gets no faster. The least is 48 KiB for each replica that is read, or about 4 MiB and 256 bytes for each if
+    /// there are more than 128. Such a read visits its shards a few at a time.
     #[must_use]
     pub fn read_bytes(&self, query: &Query) -> RangeInclusive<usize> {
         read::useful_bytes(&self.core, query)

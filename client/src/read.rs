@@ -38,7 +38,8 @@
 
 // Reading order: `prepare` brings the map up to date, `plan` finds the shards, and `owners` reads the owners of one shard.
 // `scan` merges their rows, and `select` has them evaluate a query. `series` merges the shards into an `outlet`, for
-// `rows`, `aggregate` and `names`. `gather` and `outline` save requests when there are many shards.
+// `rows`, `aggregate` and `names`. `gather` and `outline` save requests when there are many shards, and
+// `sweep` takes the place of `series` when they are too many to be open at once.
 
 mod aggregate;
 mod deletion_checks;
@@ -58,6 +59,7 @@ mod scan;
 mod select;
 mod series;
 mod stored;
+mod sweep;
 mod tags;
 mod typed;
 mod value;
@@ -65,7 +67,7 @@ mod value;
 use std::{ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::select::{Output, Selection};
+use quorate_protocol::select::{Evaluator, Output, Selection};
 #[doc(inline)]
 pub use quorate_protocol::{
     aggregate::{FieldWindows, Function, Partial},
@@ -91,11 +93,29 @@ pub use self::{
     value::FromValue,
 };
 use self::{owners::budget::Budget, prepare::prepared, query::compile};
-use crate::{core::Core, error::Error};
+use crate::{
+    core::Core,
+    error::{Error, QueryError},
+};
 
 /// The sizes to which the memory of a query may be limited.
 pub(crate) fn useful_bytes(core: &Core, query: &Query) -> RangeInclusive<usize> {
     Budget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
+}
+
+/// The keys to which a clone of the client keeps its reads.
+#[derive(Clone, Default)]
+pub(crate) struct Keys {
+    /// The series whose rows and windows are read; empty for all.
+    pub(crate) series: Vec<Bytes>,
+    /// The name after which lists begin.
+    pub(crate) names_after: Option<Bytes>,
+}
+
+impl Keys {
+    fn compile(&self, query: &Query, output: Output) -> Result<Evaluator, QueryError> {
+        compile(Selection { series: self.series.clone(), ..query.selection(output) }, 0)
+    }
 }
 
 /// Reads rows. Here and below, `bytes` limits all memory of the read; without it, the client's settings apply.
@@ -103,8 +123,10 @@ pub(crate) async fn query(
     core: &Arc<Core>,
     query: &Query,
     bytes: Option<usize>,
+    keys: &Keys,
 ) -> Result<RowStream, Error> {
     let evaluator = match query.check_rows()? {
+        _ if !keys.series.is_empty() => Some(keys.compile(query, query.output())?),
         // A scan delivers each series of a shard whole, however large it is.
         None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
         evaluator => evaluator,
@@ -117,10 +139,11 @@ pub(crate) async fn query_as<T: FromRow>(
     core: &Arc<Core>,
     mut selected: Query,
     bytes: Option<usize>,
+    keys: &Keys,
 ) -> Result<TypedStream<T>, Error> {
     let measurement = T::MEASUREMENT.map(|name| Bytes::from_static(name.as_bytes()));
     selected.measurement = selected.measurement.or(measurement);
-    Ok(TypedStream::new(query(core, &selected, bytes).await?, selected.newest_first))
+    Ok(TypedStream::new(query(core, &selected, bytes, keys).await?, selected.newest_first))
 }
 
 pub(crate) async fn aggregate(
@@ -128,9 +151,10 @@ pub(crate) async fn aggregate(
     query: &Query,
     grid: Grid,
     bytes: Option<usize>,
+    keys: &Keys,
 ) -> Result<WindowStream, Error> {
     query.check_without_rows()?;
-    let evaluator = compile(query.selection(Output::Windows(grid)), 0)?;
+    let evaluator = keys.compile(query, Output::Windows(grid))?;
     let start = |unconfirmed| aggregate::start(core, query, &evaluator, bytes, unconfirmed);
     prepared(core, query, "windows", start).await
 }
@@ -140,12 +164,14 @@ pub(crate) async fn list(
     query: &Query,
     listed: &Listed,
     bytes: Option<usize>,
+    keys: &Keys,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
     // The index knows neither times nor fields, and a scan in its place must give the same names.
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
+    let listed = (listed, keys.names_after.as_ref());
     let start = |unconfirmed| names::start(core, query, &evaluator, listed, bytes, unconfirmed);
     prepared(core, query, "names", start).await
 }

@@ -4,6 +4,7 @@ mod command;
 mod many_shards;
 mod model;
 mod question;
+mod statements;
 
 use std::time::Duration;
 

@@ -2,7 +2,8 @@
 //!
 //! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `portions` if it is large.
 //! `regroup` collects the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
-//! through `pipeline`s, `join`s those, and computes the columns.
+//! through `pipeline`s, `join`s those, and computes the columns. `together` lets the scans of many measurements share
+//! reads, and `nearest` ends a read of first or last rows early.
 //!
 //! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
 //! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
@@ -12,6 +13,7 @@ mod empty_windows;
 mod group;
 mod into;
 mod join;
+pub(crate) mod nearest;
 mod output;
 mod piece;
 mod pipeline;
@@ -20,6 +22,7 @@ mod regroup;
 mod scan;
 mod shape;
 mod stage;
+mod together;
 
 use std::{
     collections::BTreeSet,
@@ -41,6 +44,7 @@ use quorate_protocol::{
 use self::{
     piece::{Group, Run},
     stage::Staging,
+    together::Together,
 };
 use crate::{
     Context,
@@ -64,7 +68,9 @@ pub(crate) fn select(
 ) -> Chunks {
     let (select, source): (Arc<Select>, _) = (select.into(), budget.reading(source));
     let descending = select.order == Some(Order::Descending);
-    let run = Arc::new(Run { source, budget, descending, has_read: AtomicBool::new(false) });
+    let together = Together::new(source, budget.clone(), descending);
+    let (source, has_read) = (Arc::new(together.clone()), AtomicBool::new(false));
+    let run = Arc::new(Run { source, together, budget, descending, has_read });
     let started = async move {
         if let Some(target) = &select.into {
             return Ok(stream::iter([into::write(&run, &select, target, &context).await]).boxed());
@@ -230,17 +236,25 @@ async fn plan(
     setting: PlanContext<'_>,
     keys: &mut TagKeys,
 ) -> Result<Plan, Error> {
+    run.together.begin(std::iter::empty()).await;
     let plan = Plan::new(select, setting, keys);
     let wanted = keys.wanted();
     if wanted.is_empty() {
-        return plan;
+        let plan = plan?;
+        run.together.begin(plan.measurements().iter()).await;
+        return Ok(plan);
     }
     drop(plan);
+    let names = BTreeSet::from_iter(wanted.iter().filter_map(|it| it.0.measurement.clone()));
+    run.together.begin(names.iter()).await;
+    drop(names);
     let lists: Vec<_> =
         wanted.into_iter().map(|(query, keys)| list_tag_keys(run, query, keys)).collect();
     let _held: Vec<Held> =
         stream::iter(lists).buffer_unordered(LISTS_AT_ONCE).try_collect().await?;
-    Plan::new(select, setting, keys)
+    let plan = Plan::new(select, setting, keys)?;
+    run.together.begin(plan.measurements().iter()).await;
+    Ok(plan)
 }
 
 async fn list_tag_keys(run: &Run, query: &Query, keys: &mut Vec<String>) -> Result<Held, Error> {

@@ -29,6 +29,16 @@ const CONFIRM: Duration = Duration::from_secs(5);
 /// The answer to a read. The read begins when the stream is first polled, and ends when it is dropped.
 pub type Items<T> = BoxStream<'static, Result<T, Error>>;
 
+/// A part of the keys of a policy, whatever their measurements.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Keys {
+    /// Rows and windows are read only of the series with these keys, which ascend.
+    Series(Vec<Bytes>),
+    /// Lists have only the names after these bytes.
+    After(Bytes),
+}
+
 /// Where statements read and write. [`Client`] is the source for a cluster.
 pub trait Source: Send + Sync + 'static {
     /// The databases, policies, measurements and fields that are known now. After a read at some level, the map is as
@@ -50,6 +60,11 @@ pub trait Source: Send + Sync + 'static {
     /// The same source with read buffers of about `bytes`, and the most that those take for this query. `None` if
     /// reads have no buffers to speak of.
     fn within(&self, _query: &Query, _bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        None
+    }
+
+    /// The same source, kept to some keys. Without it, each measurement of a statement is a read of its own.
+    fn narrowed(&self, _keys: Keys) -> Option<Arc<dyn Source>> {
         None
     }
 
@@ -130,6 +145,13 @@ impl Source for Client {
         let useful = self.read_bytes(query);
         let bytes = bytes.min(*useful.end()).max(*useful.start());
         Some((Arc::new(self.with_read_bytes(bytes)), bytes))
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        Some(Arc::new(match keys {
+            Keys::Series(series) => self.with_series(series),
+            Keys::After(name) => self.with_names_after(name),
+        }))
     }
 
     fn write<'a>(

@@ -63,14 +63,15 @@ pub(super) fn start(
     core: &Arc<Core>,
     query: &Query,
     evaluator: &Evaluator,
-    listed: &Listed,
+    (listed, after): (&Listed, Option<&Bytes>),
     bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<NameStream, Error> {
     let budget = |owners| {
         Budget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
     };
-    let shards = plan(core, query, budget)?;
+    let mut shards = plan(core, query, budget)?;
+    shards.iter_mut().for_each(|shard| shard.after = after.cloned());
     let (evaluator, listed) = (evaluator.clone(), listed.clone());
     let first_pages = (shards.len() >= MANY).then(|| Question::List {
         measurement: evaluator.selection().measurement.clone(),
@@ -144,6 +145,10 @@ impl Reader for Listing {
             Some((owners, _)) => owners,
             None => &mut self.index,
         }
+    }
+
+    fn bytes((): &()) -> usize {
+        0
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, ())>, Error> {

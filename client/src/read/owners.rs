@@ -53,8 +53,9 @@ pub(super) const fn needs_scan(error: &Error) -> bool {
 }
 
 impl<R: Paged> Owners<R> {
-    /// Reads the series after `after`, or all series.
-    pub(super) fn new(shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
+    /// Reads the series after `after`, or else from where the shard is to be read.
+    pub(super) fn new(mut shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
+        let after = after.or(shard.after.take());
         Self {
             unused: shard.owners.clone(),
             shard,
@@ -227,6 +228,10 @@ impl<R: Paged> Owners<R> {
 
 impl<R: Paged> Paging for Owners<R> {
     fn enlist(&mut self, gathering: &mut Gathering) {
+        // A gathered page begins with the first series.
+        if self.last_key.is_some() {
+            return;
+        }
         self.choose();
         for pages in &mut self.sources {
             pages.begin_with(gathering.enlist(&self.shard, pages.node()));

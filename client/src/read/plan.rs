@@ -34,6 +34,8 @@ pub(super) struct Shard {
     pub(super) has_ended: bool,
     /// No series of the query sorts before this key, which is empty if nothing is known.
     pub(super) floor: Bytes,
+    /// The key after which the shard is read; `None` reads it from its beginning.
+    pub(super) after: Option<Bytes>,
     /// Whether `owners` meet the level, and have shown that they hold the same values.
     pub(super) has_equal_copies: bool,
 }
@@ -58,7 +60,8 @@ pub(super) fn plan(
         .filter(|(shard, _)| query.node.is_none_or(|node| shard.owners.contains(&node)));
     let level = if query.node.is_some() { Level::One } else { query.level };
     let budget = budget(shards.clone().map(|(shard, _)| level.required(shard.owners.len())).sum());
-    let shards = shards.map(|(shard, has_ended)| Shard {
+    let mut planned = Vec::with_capacity(shards.clone().count());
+    planned.extend(shards.map(|(shard, has_ended)| Shard {
         core: Arc::clone(core),
         budget: budget.clone(),
         id: shard.id,
@@ -70,9 +73,10 @@ pub(super) fn plan(
         epoch: matches!(level, Level::Quorum | Level::All).then_some(shard.epoch),
         has_ended,
         floor: Bytes::new(),
+        after: None,
         has_equal_copies: false,
-    });
-    Ok(shards.collect())
+    }));
+    Ok(planned)
 }
 
 /// The number of replicas that a query reads, by this map.

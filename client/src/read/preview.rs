@@ -65,7 +65,8 @@ pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<
 /// The series and the values of a query, by measurement.
 async fn count(core: &Arc<Core>, query: &Query) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
     let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
-    let mut stream = super::aggregate(core, query, Grid::WHOLE, None).await?;
+    let mut stream =
+        super::aggregate(core, query, Grid::WHOLE, None, &super::Keys::default()).await?;
     // With a single window, each series comes in one item.
     while let Some(found) = stream.next().await.transpose()? {
         let name = unescape_measurement(measurement_of(&found.key));

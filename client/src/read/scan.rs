@@ -26,6 +26,7 @@ use super::{
     },
     plan::Shard,
     query::Query,
+    select::kept,
     series::{Paging, Reader},
 };
 use crate::error::Error;
@@ -173,6 +174,10 @@ impl Reader for Owners<Scan> {
 
     fn paging(&mut self) -> &mut dyn Paging {
         self
+    }
+
+    fn bytes(piece: &Content) -> usize {
+        kept::bytes(piece)
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {

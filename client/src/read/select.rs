@@ -6,6 +6,7 @@
 //! owners, whichever way each piece was computed.
 
 mod compare;
+pub(super) mod kept;
 mod versions;
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
@@ -79,6 +80,14 @@ impl Reader for Selecting {
         self.all.paging()
     }
 
+    fn bytes(piece: &Content) -> usize {
+        kept::bytes(piece)
+    }
+
+    fn keep(&self, key: &Bytes, kept: &mut Vec<Content>, piece: Content) {
+        kept::keep(&self.all.comparison.evaluator.selection().output, key, kept, piece);
+    }
+
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
         loop {
             let mut rest = self.rest.take();
@@ -109,8 +118,9 @@ enum Source {
 
 impl Answers {
     fn new(shard: Shard, comparison: Comparison) -> Self {
+        let last_key = shard.after.clone();
         let source = Source::Pushed(Box::new(Compared::new(shard, comparison.clone())));
-        Self { comparison, source, last_key: None }
+        Self { comparison, source, last_key }
     }
 
     fn paging(&mut self) -> &mut dyn Paging {

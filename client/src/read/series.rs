@@ -2,7 +2,7 @@
 //!
 //! The next series may be in any shard, so all shards are read together, except those that are known to begin later.
 //! Their first pages are fetched concurrently. If there is room to read ahead, the shards that will run out first are
-//! asked first.
+//! asked first. Shards that are too many for that go to `sweep`.
 //!
 //! Invariants: a stream that ends without an error is complete; closing the client ends it with an error. A failure is
 //! reported at its position in the order. Reading stops when the stream is dropped.
@@ -19,6 +19,7 @@ use super::{
     outline,
     plan::Shard,
     query::Query,
+    sweep,
 };
 use crate::{core::Core, error::Error};
 
@@ -52,6 +53,14 @@ pub(super) trait Reader: Send + 'static {
 
     /// Returns the next series, or the next piece of the same series, or `None` at the end of the shard.
     fn read(&mut self) -> impl Future<Output = Result<Option<(Bytes, Self::Piece)>, Error>> + Send;
+
+    /// The memory of a piece while a sweep keeps it.
+    fn bytes(piece: &Self::Piece) -> usize;
+
+    /// Adds a piece to those that a sweep keeps of its series. It may instead change the last one, or be needless.
+    fn keep(&self, _key: &Bytes, kept: &mut Vec<Self::Piece>, piece: Self::Piece) {
+        kept.push(piece);
+    }
 }
 
 /// The shards of a query, and how they are read.
@@ -82,15 +91,20 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
         outlet.close();
     }
     let (cancel, abandoned) = (core.cancel.clone(), outlet.abandoned());
+    let limit = query.limit;
     let work = async move {
         let Reading { mut shards, outline, first_pages, mut open } = reading;
-        if let Some(question) = outline {
-            shards = outline::refine(shards, question).await;
-        }
-        let gathering = shards.first().zip(first_pages).map(|(it, ask)| Gathering::new(it, ask));
-        let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
-        let merge = Merge::new(readers.collect(), gathering);
-        let result = merge.run(&mut outlet).await;
+        let result = if let Some(size) = shards.first().and_then(|it| it.budget.sweeping()) {
+            Box::pin(sweep::run(shards, (first_pages, open), (size, limit), &mut outlet)).await
+        } else {
+            if let Some(question) = outline {
+                shards = outline::refine(shards, question).await;
+            }
+            let gathering =
+                shards.first().zip(first_pages).map(|(it, ask)| Gathering::new(it, ask));
+            let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
+            Merge::new(readers.collect(), gathering).run(&mut outlet).await
+        };
         outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
     let work = async move {
@@ -283,6 +297,10 @@ mod tests {
 
         fn paging(&mut self) -> &mut dyn Paging {
             self
+        }
+
+        fn bytes(_: &Content) -> usize {
+            0
         }
 
         async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {

@@ -43,6 +43,7 @@ impl StoredRows {
             epoch: Some(place.shard.epoch),
             has_ended: false,
             floor: Bytes::new(),
+            after: None,
             is_pinned: false,
             has_equal_copies: false,
         };

@@ -94,3 +94,70 @@ fn shards_without_the_measurement_leave_their_memory_to_the_one_that_has_it() {
         assert!(count == 12_000 && requests < 15.0, "{count} rows in {requests} requests");
     });
 }
+
+#[test]
+fn shards_that_an_outline_rules_out_leave_their_memory_too() {
+    in_world_of(3_954, DAY, async |world| {
+        let other = |day| Point::builder("other").field("n", 1).at(EPOCH - day * DAY).unwrap();
+        let hosts = (0..2_000).map(|host| row(&format!("host number {host:040}"), 1, host));
+        world.write_all(&Vec::from_iter((2..30).map(other).chain(hosts))).await;
+        for node in world.cluster.ids() {
+            world.cluster.node(node).fold().await;
+        }
+        let query = Query::builder("db").measurement("cpu").last_values().build().unwrap();
+        let (before, small) = (world.metric(PAGES, ""), world.client.with_read_bytes(3 << 20));
+        check(&small, &world.model, &[Question { query, form: Form::Rows }]).await;
+        let requests = world.metric(PAGES, "") - before;
+        assert!(requests < 12.0, "{requests} requests");
+    });
+}
+
+#[test]
+fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_and_die() {
+    for seed in 0..soak(1) as u64 {
+        in_world_of(3_960 + seed, 4 * HOUR, async |world| {
+            let mut points = Vec::from_iter((0..900).map(|_| point(&world.dice, 12)));
+            points.sort_by_key(|point| (point.time(), point.key().clone()));
+            points.dedup_by_key(|point| (point.time(), point.key().clone()));
+            for some in points.chunks(200) {
+                world.write_all(some).await;
+            }
+            world.diverge().await;
+            let least = *world.client.read_bytes(&Query::all("db")).start();
+            assert!(least < 5 << 20, "a read needs {least} bytes");
+            world.client = world.client.with_read_bytes(least);
+            world.check(30, &[Level::Quorum, Level::All]).await;
+            let (lost, questions) = (world.owners()[0], world.questions(15, &[Level::Quorum]));
+            world.check_with_crash(&questions, lost, 70).await;
+        });
+    }
+}
+
+#[test]
+fn series_that_do_not_fit_into_one_sweep_come_whole_and_in_order() {
+    in_world_of(3_970, DAY, async |world| {
+        // The first series lacks the oldest shards, so that no sweep begins with it by chance.
+        for day in 1..=45 {
+            let hosts = i64::from(day > 40)..150;
+            let points = hosts.map(|host| row(&format!("h{host:03}"), day, host * day));
+            world.write_all(&Vec::from_iter(points)).await;
+        }
+        let query = || Query::builder("db").field("n").level(Level::All);
+        world.client = world.client.with_read_bytes(0);
+        assert!(*world.client.read_bytes(&query().build().unwrap()).start() < 5 << 20);
+        for query in [query(), query().newest_first().limit_per_series(44), query().limit(50)] {
+            requests(world, query.build().unwrap(), Form::Rows).await;
+        }
+        let days = Form::Windows(Grid::new(2 * DAY.cast_unsigned(), 0));
+        requests(world, query().build().unwrap(), days).await;
+        // These take no more memory for more shards, so that one sweep is enough.
+        for (query, form) in [
+            (query(), Form::Windows(Grid::WHOLE)),
+            (query().last_values(), Form::Rows),
+            (query(), Form::Names(Listed::Series)),
+        ] {
+            let count = requests(world, query.build().unwrap(), form).await;
+            assert!(count < 2.5 * 135.0, "{count} requests");
+        }
+    });
+}

@@ -387,8 +387,9 @@ impl Running {
             reads_itself,
         };
         let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
+        let is_read = comparison.read_together(&map, &mut all).await?;
         for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
-            comparison.select(series, &mut selected).await?;
+            comparison.select(series, is_read, &mut selected).await?;
             if std::mem::take(&mut selected.is_blocked) {
                 let why = "a result was written while the clocks were ahead, and cannot be replaced before that time";
                 self.pass.fail_result(&series[0].1.measurement, &why);
@@ -471,6 +472,10 @@ impl Source for Running {
         bytes: usize,
     ) -> Option<(Arc<dyn Source>, usize)> {
         self.client().within(query, bytes)
+    }
+
+    fn narrowed(&self, keys: source::Keys) -> Option<Arc<dyn Source>> {
+        self.client().narrowed(keys)
     }
 
     fn write<'a>(

@@ -13,6 +13,7 @@ use quorate_client::{Batch, Client, Point};
 use quorate_protocol::{
     definition::Tally,
     id::Version,
+    map::ClusterMap,
     message::TagMatch,
     point::{Value, key::SeriesName},
 };
@@ -22,10 +23,17 @@ use super::{
     losses::Losses,
     rule::{Facts, Stored, Verdict, is_same, judge},
 };
-use crate::{error::Error, source::Source};
+use crate::{
+    error::Error,
+    source::{self, Source},
+};
 
 /// The bytes of series keys whose results are read with one request.
 const KEY_BYTES: usize = 32 << 10;
+
+/// The least number of measurements whose results are read together, and how many times as many their policy may have.
+const MANY_MEASUREMENTS: usize = 16;
+const READ_IN_VAIN: usize = 8;
 
 /// The computed values of one series, by time and field.
 pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
@@ -71,10 +79,33 @@ pub(super) struct Comparison<'a> {
 type Series = (Bytes, SeriesName, Cells);
 
 impl Comparison<'_> {
-    /// Selects among the results of one measurement, whose series ascend by key.
+    /// Reads the target for the results of many measurements at once, and returns whether it has. Only a scan has
+    /// versions, and it reads one measurement or all, so this pays only if the results are of a good part of them.
+    pub(super) async fn read_together(
+        &self,
+        map: &ClusterMap,
+        all: &mut [Series],
+    ) -> Result<bool, Error> {
+        let count = all.chunk_by(|one, other| one.1.measurement == other.1.measurement).count();
+        if !self.is_repeatable || count < MANY_MEASUREMENTS {
+            return Ok(false);
+        }
+        let database = source::database(map, Some(&self.query.target.0))?;
+        let policy = source::policy(database, Some(&self.query.target.1))?;
+        if count * READ_IN_VAIN < map.schema(database, policy.id).measurements.len() {
+            return Ok(false);
+        }
+        all.sort_by(|one, other| one.0.cmp(&other.0));
+        self.read_target(None, all).await?;
+        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        Ok(true)
+    }
+
+    /// Selects among the results of one measurement, whose series ascend by key. It reads their target unless that `is_read`.
     pub(super) async fn select(
         &self,
         mut all: &mut [Series],
+        is_read: bool,
         selected: &mut Selected,
     ) -> Result<(), Error> {
         while !all.is_empty() {
@@ -86,7 +117,9 @@ impl Comparison<'_> {
             let count = all.iter().take_while(fits).count().max(1);
             let some;
             (some, all) = all.split_at_mut(count);
-            let windows = self.read_target(some).await?;
+            let name = some.first().map(|(_, name, _)| name.measurement.clone().into());
+            let windows =
+                if is_read { BTreeMap::new() } else { self.read_target(name, some).await? };
             for series in &*some {
                 self.select_in(series, &windows, selected).await?;
             }
@@ -96,14 +129,24 @@ impl Comparison<'_> {
 
     /// Notes what the target has in the place of each value. For a query that cannot be computed twice, it returns the
     /// highest version of an earlier result in each window.
-    async fn read_target(&self, all: &mut [Series]) -> Result<BTreeMap<i64, Version>, Error> {
+    async fn read_target(
+        &self,
+        measurement: Option<Bytes>,
+        all: &mut [Series],
+    ) -> Result<BTreeMap<i64, Version>, Error> {
         let (schedule, mut windows) = (&self.query.schedule, BTreeMap::new());
         let cells = all.iter().flat_map(|(_, _, cells)| cells.keys());
         let fields = BTreeSet::from_iter(cells.clone().map(|(_, field)| field.clone()));
+        // The series of many measurements may have more names than fit into a request.
+        let fits = |names: &mut dyn Iterator<Item = &Bytes>, most: usize| {
+            measurement.is_some() || names.map(|name| name.len() + 8).sum::<usize>() <= most
+        };
+        let tag = narrowest_tag(all).filter(|it| fits(&mut it.values.iter(), KEY_BYTES));
+        let names_fields = fits(&mut fields.iter(), KEY_BYTES / 2);
         let read = quorate_client::Query {
-            measurement: all.first().map(|(_, name, _)| name.measurement.clone().into()),
-            tags: narrowest_tag(all).filter(|_| self.is_repeatable).into_iter().collect(),
-            fields: fields.into_iter().collect(),
+            measurement,
+            tags: tag.filter(|_| self.is_repeatable).into_iter().collect(),
+            fields: fields.into_iter().filter(|_| names_fields).collect(),
             ..scan(&self.query.target, self.windows_of(cells.map(|(time, _)| *time)))
         };
         let mut answer = self.client.rows(read);

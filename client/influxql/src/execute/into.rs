@@ -93,6 +93,7 @@ pub(super) async fn write(
     };
     for (kinds, measurements) in parts {
         let plan = plan_for(&kinds);
+        run.together.begin(shared.measurements().iter()).await;
         for name in measurements.into_iter().filter(|name| run.source.copies(name)) {
             match copy(Answer::new(run, Arc::clone(&plan), [name.clone()].into(), select)).await {
                 // A failed write may have had the rows of other measurements too.

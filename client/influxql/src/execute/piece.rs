@@ -10,6 +10,7 @@ use std::sync::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use super::together::Together;
 use crate::{
     column::Frame,
     error::Error,
@@ -27,6 +28,8 @@ pub(super) type Group = Arc<[Bytes]>;
 /// What all nodes of one running query share.
 pub(super) struct Run {
     pub(super) source: Arc<dyn Source>,
+    /// The same source, which must be told the measurements of the statement.
+    pub(super) together: Together,
     pub(super) budget: Budget,
     /// Whether groups and times descend.
     pub(super) descending: bool,

@@ -15,7 +15,7 @@ use quorate_client::{
 use super::{Budget, pool::Class};
 use crate::{
     error::Error,
-    source::{Items, Source},
+    source::{Items, Keys, Source},
 };
 
 impl Budget {
@@ -85,6 +85,10 @@ impl Source for Counted {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         self.read(query, |source, query| source.list(query, listed))
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        Some(self.budget.reading(self.source.narrowed(keys)?))
     }
 
     fn write<'a>(

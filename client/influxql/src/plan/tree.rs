@@ -13,6 +13,7 @@ use quorate_protocol::{id::FieldId, point::Value, schema::FieldType, select::Gri
 use crate::{
     SeriesFilter,
     ast::Page,
+    execute::nearest,
     limits::Budget,
     operator::{Aggregate, Expression, Fill, Stamp, Transform},
     source::Source,
@@ -101,7 +102,9 @@ pub(crate) struct Scan {
 impl Scan {
     /// The source that the scan must read, given that of its statement.
     pub(crate) fn source(&self, source: Arc<dyn Source>, budget: &Budget) -> Arc<dyn Source> {
-        self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()))
+        let source =
+            self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()));
+        nearest::over(source, self)
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants: every owner that is read has one page, whatever the number of shards. A page that is read ahead needs a
 //! permit, so a query holds at most `query_bytes` in pages, or one page per owner plus a sixteenth if that is more.
-//! A query with a size of its own divides that among everything it holds, and has the nodes cut long series to fit.
+//! A query with a size of its own divides that among everything it holds, and has the nodes cut long series to fit. If
+//! that size is too small for all its owners, they are read a few at a time.
 //! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
 //! budget.
 
@@ -33,6 +34,20 @@ const LEAST: (usize, usize) = (256 << 10, 48 << 10);
 /// Likewise, the size at which larger pages and pieces gain nothing.
 const AMPLE: (usize, usize) = (24 << 20, 2 << 20);
 
+/// The most replicas for which a read always has that memory. More of them may be read in sweeps.
+const TOGETHER: usize = 128;
+/// The least size of a read in sweeps is the first number, and the second for noting each replica.
+const SWEPT: (usize, usize) = (4 << 20, 256);
+
+/// The sizes of a read whose shards cannot all be open at once.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sweeping {
+    /// The number of owners that are read at once.
+    pub(crate) owners: usize,
+    /// The memory for series that wait for the remaining shards.
+    pub(crate) kept_bytes: usize,
+}
+
 /// The page budget of one query.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
@@ -62,6 +77,8 @@ struct OwnSize {
     has_windows: bool,
     owners: usize,
     ended: AtomicUsize,
+    /// Set if the read is made in sweeps. They keep as many bytes again, and `owners` are those that are read at once.
+    is_swept: bool,
 }
 
 impl OwnSize {
@@ -109,9 +126,27 @@ impl Budget {
         // The other half is for the rows of series that differ.
         let Some(bytes) = bytes else { return Self::new(query_bytes / 2, owners) };
         let owners = owners.max(1);
-        let bytes = bytes.max(LEAST.0 + owners * LEAST.1);
-        let size = OwnSize { bytes, has_windows, owners, ended: AtomicUsize::new(0) };
+        let bytes = bytes.max(Self::least(owners));
+        let is_swept = bytes < LEAST.0 + owners * LEAST.1;
+        let (bytes, owners) = if is_swept {
+            let half = (bytes - owners * SWEPT.1) / 2;
+            (half, ((half - LEAST.0) / LEAST.1).min(TOGETHER))
+        } else {
+            (bytes, owners)
+        };
+        let size = OwnSize { bytes, has_windows, owners, ended: AtomicUsize::new(0), is_swept };
         Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
+    }
+
+    /// The least size of a read from so many owners.
+    const fn least(owners: usize) -> usize {
+        if owners > TOGETHER { SWEPT.0 + owners * SWEPT.1 } else { LEAST.0 + owners * LEAST.1 }
+    }
+
+    /// The sizes of the sweeps, if the read needs them.
+    pub(crate) fn sweeping(&self) -> Option<Sweeping> {
+        let own = self.own().filter(|own| own.is_swept)?;
+        Some(Sweeping { owners: own.owners, kept_bytes: own.bytes })
     }
 
     fn own(&self) -> Option<&OwnSize> {
@@ -136,7 +171,7 @@ impl Budget {
 
     /// The sizes that make sense for a read from `owners` owners, by a client with this `query_bytes`.
     pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
-        let [least, ample] = [LEAST, AMPLE].map(|(all, each)| all + owners.max(1) * each);
+        let (least, ample) = (Self::least(owners.max(1)), AMPLE.0 + owners.max(1) * AMPLE.1);
         least..=ample.min(query_bytes).max(least)
     }
 
@@ -175,7 +210,10 @@ impl Budget {
 
     /// The size of the page that follows a page of `bytes`.
     pub(super) fn next(&self, bytes: u32) -> u32 {
-        self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(self.page())
+        // In a sweep, only one shard at a time gets past its first page.
+        let swept = self.own().filter(|own| own.is_swept).map_or(0, |own| own.bytes / 48);
+        let most = self.page().max(swept.min(PAGE.end) as u32);
+        self.few.map_or(u32::MAX, |_| bytes.saturating_mul(GROWTH)).min(most)
     }
 
     /// Whether a page has ended at the maximum size, and not at the query's limit. Only then is the next page worth
@@ -233,6 +271,17 @@ mod tests {
         assert_eq!(sizes(&budget), sizes(&within(10)));
         budget.release(20);
         assert_eq!(sizes(&budget), sizes(&within(1)));
+    }
+
+    #[test]
+    fn a_read_of_many_shards_opens_as_many_as_its_size_allows() {
+        let least = |owners| *Budget::useful(owners, 64 << 20).start();
+        let open = |bytes, owners| {
+            Budget::within(Some(bytes), 0, owners, false).sweeping().map(|it| it.owners)
+        };
+        assert!(least(10_000) < 7 << 20 && size_of::<crate::read::plan::Shard>() + 32 <= SWEPT.1);
+        assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
+        assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
     }
 
     #[test]

@@ -1,0 +1,423 @@
+//! Lets the scans of many small measurements share their reads.
+//!
+//! A statement is answered one measurement after the other, and most of them ask the same question. When a question comes
+//! a second time, it is also read for the next measurements, by the keys of their series, which the `directory` has. Their
+//! answers wait here. The more often a question has come, the further it is read ahead, so little is read in vain.
+//!
+//! Invariant: this is only a shortcut. A measurement gets a waiting answer only if that is whole and is for exactly its
+//! question. Whatever goes wrong, it is read alone, and then meets its own failure.
+
+mod directory;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
+use quorate_client::{
+    Batch, ClusterMap, Level, Query,
+    read::{Grid, Listed, Partial, Rows, SeriesWindows},
+};
+use quorate_protocol::{map::Schema, point::Value, schema::FieldType};
+use tokio::sync::Mutex;
+
+use self::directory::Directory;
+use crate::{
+    error::Error,
+    limits::{Budget, Held},
+    source::{self, Items, Keys, Source},
+};
+
+/// The least number of measurements that share reads.
+const MANY: usize = 16;
+/// For how many measurements a question is read ahead, for each that has asked it.
+const AHEAD: usize = 16;
+/// The bytes of a request that the keys of series may take, and the length of the longest question that is shared.
+const KEY_BYTES: usize = 48 << 10;
+const QUESTION_BYTES: usize = 4 << 10;
+/// The number of questions that are remembered.
+const QUESTIONS: usize = 32;
+/// Waiting answers take at most this fraction of the query's memory, and so does the directory.
+const SHARE: usize = 16;
+/// The memory of a small value that lies in allocations of its own, beside its contents.
+const OVERHEAD: usize = 128;
+
+/// The source of one statement.
+#[derive(Clone)]
+pub(super) struct Together(Arc<Shared>);
+
+struct Shared {
+    source: Arc<dyn Source>,
+    budget: Budget,
+    descending: bool,
+    /// Whether reads are shared. A failure ends that.
+    is_on: AtomicBool,
+    state: Mutex<State>,
+}
+
+struct State {
+    directory: Directory,
+    /// The questions so far, with the latest one last.
+    questions: Vec<Question>,
+    /// The fields that any question has named.
+    fields: BTreeSet<Bytes>,
+    held: Held,
+}
+
+/// A read, whatever its measurement.
+struct Question {
+    text: String,
+    /// How often it was asked.
+    asked: usize,
+    /// The step of the last measurement that has asked it, or that it was read for.
+    reached: usize,
+    /// The waiting answers, by step. The steps count the measurements in the order of the statement's answer.
+    answers: BTreeMap<usize, Answer>,
+    /// The memory of the waiting answers.
+    bytes: usize,
+    _held: Held,
+}
+
+struct Answer {
+    items: Vec<Item>,
+    held: Held,
+}
+
+enum Item {
+    Rows((Bytes, Rows)),
+    Windows(SeriesWindows),
+}
+
+impl Item {
+    const fn key(&self) -> &Bytes {
+        match self {
+            Self::Rows((key, _)) | Self::Windows(SeriesWindows { key, .. }) => key,
+        }
+    }
+
+    /// The memory of the item, in buffers that may have doubled.
+    fn bytes(&self) -> usize {
+        let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
+        let window = |(_, it): &(i64, Partial)| {
+            size_of::<(i64, Partial)>() + text(&it.first.1) + text(&it.last.1)
+        };
+        let contents = match self {
+            Self::Rows((_, rows)) => rows.approximate_bytes(),
+            Self::Windows(series) => {
+                let fields = series.fields.iter();
+                fields.map(|it| OVERHEAD + it.windows.iter().map(window).sum::<usize>()).sum()
+            }
+        };
+        self.key().len() + 2 * (OVERHEAD + contents)
+    }
+}
+
+/// A text that fails to grow beyond [`QUESTION_BYTES`].
+struct Short(String);
+
+impl Write for Short {
+    fn write_str(&mut self, more: &str) -> fmt::Result {
+        if self.0.len() + more.len() > QUESTION_BYTES {
+            return Err(fmt::Error);
+        }
+        self.0.write_str(more)
+    }
+}
+
+impl Together {
+    pub(super) fn new(source: Arc<dyn Source>, budget: Budget, descending: bool) -> Self {
+        let (directory, held) = (Directory::new(&budget), budget.hold());
+        let state = State { directory, questions: Vec::new(), fields: BTreeSet::new(), held };
+        let (is_on, state) = (AtomicBool::new(false), Mutex::new(state));
+        Self(Arc::new(Shared { source, budget, descending, is_on, state }))
+    }
+
+    /// Says that some of these ascending measurements will now be read in turn, and forgets the waiting answers.
+    pub(super) async fn begin(&self, names: impl ExactSizeIterator<Item = &Bytes> + Clone) {
+        let Shared { source, is_on, state, .. } = &*self.0;
+        let pays = names.len() >= MANY && source.narrowed(Keys::Series(Vec::new())).is_some();
+        let mut state = state.lock().await;
+        state.questions.clear();
+        let is_ready = state.directory.begin(names.take(if pays { usize::MAX } else { 0 })).is_ok();
+        is_on.store(pays && is_ready, Relaxed);
+    }
+
+    /// The waiting answer to a read if there is one, and otherwise what reading it `alone` gives.
+    fn read<T: Send + 'static>(
+        &self,
+        (query, grid): (Query, Option<Grid>),
+        alone: fn(&dyn Source, Query, Grid) -> Items<T>,
+        open: fn(Item) -> Option<T>,
+    ) -> Items<T> {
+        if !self.0.is_on.load(Relaxed) {
+            return alone(&*self.0.source, query, grid.unwrap_or(Grid::WHOLE));
+        }
+        let shared = Arc::clone(&self.0);
+        let started = async move {
+            let answer =
+                shared.answer(&mut *shared.state.lock().await, &query, grid.as_ref()).await;
+            match shared.unless_failed(answer).await {
+                Some(Answer { items, held }) => counted(items.into_iter().filter_map(open), held),
+                None => alone(&*shared.source, query, grid.unwrap_or(Grid::WHOLE)),
+            }
+        };
+        started.flatten_stream().boxed()
+    }
+}
+
+impl Shared {
+    /// Ends the sharing after a failure, and frees its memory.
+    async fn unless_failed<T>(&self, outcome: Result<Option<T>, Error>) -> Option<T> {
+        if outcome.is_err() {
+            self.is_on.store(false, Relaxed);
+            let mut state = self.state.lock().await;
+            state.questions.clear();
+            state.directory = Directory::new(&self.budget);
+        }
+        outcome.ok()?
+    }
+
+    async fn answer(
+        &self,
+        state: &mut State,
+        query: &Query,
+        grid: Option<&Grid>,
+    ) -> Result<Option<Answer>, Error> {
+        let Some(at) = state.directory.position(query) else { return Ok(None) };
+        let step = self.turned(state, at);
+        // The debug form has every part of a query, also those that are added later, and its size can be bounded.
+        let (wide, mut text) = (Query { measurement: None, ..query.clone() }, Short(String::new()));
+        if query.limit.is_some() || write!(text, "{wide:?}{grid:?}").is_err() {
+            return Ok(None);
+        }
+        for question in &mut state.questions {
+            while let Some(passed) = question.answers.first_entry().filter(|it| *it.key() < step) {
+                question.bytes -= passed.remove().held.bytes();
+            }
+        }
+        let Some(known) = state.questions.iter().rposition(|it| it.text == text.0) else {
+            return self.note(state, query, text.0, step).map(|()| None);
+        };
+        let mut question = state.questions.remove(known);
+        question.asked += 1;
+        if step > question.reached {
+            question.reached = step;
+            Box::pin(self.read_ahead(state, &mut question, (wide, grid))).await?;
+        }
+        let answer = question.answers.remove(&step);
+        question.bytes -= answer.as_ref().map_or(0, |answer| answer.held.bytes());
+        state.questions.push(question);
+        Ok(answer)
+    }
+
+    /// Turns the position of a measurement among the ascending names into its step, or the other way round.
+    fn turned(&self, state: &State, at: usize) -> usize {
+        if self.descending { state.directory.names().len() - 1 - at } else { at }
+    }
+
+    /// Remembers a new question.
+    fn note(
+        &self,
+        state: &mut State,
+        query: &Query,
+        text: String,
+        step: usize,
+    ) -> Result<(), Error> {
+        if state.questions.len() == QUESTIONS {
+            state.questions.remove(0);
+        }
+        for field in &query.fields {
+            if !state.fields.contains(field) {
+                state.held.set(state.held.bytes() + 2 * size_of::<Bytes>())?;
+                state.fields.insert(field.clone());
+            }
+        }
+        let mut _held = self.budget.hold();
+        _held.set(OVERHEAD + text.capacity())?;
+        let answers = BTreeMap::new();
+        state.questions.push(Question { text, asked: 1, reached: step, answers, bytes: 0, _held });
+        Ok(())
+    }
+
+    /// Reads a question for the measurement that it has reached, and for the next ones that are likely to ask it.
+    async fn read_ahead(
+        &self,
+        state: &mut State,
+        question: &mut Question,
+        (query, grid): (Query, Option<&Grid>),
+    ) -> Result<(), Error> {
+        let (series, steps) = self.choose(state, question, &query).await?;
+        if series.is_empty() {
+            return Ok(());
+        }
+        let Some(source) = self.source.narrowed(Keys::Series(series.keys().cloned().collect()))
+        else {
+            return Ok(());
+        };
+        let mut items = match grid {
+            Some(grid) => source.windows(query, grid.clone()).map_ok(Item::Windows).boxed(),
+            None => source.rows(query).map_ok(Item::Rows).boxed(),
+        };
+        for step in steps {
+            let mut held = self.budget.hold();
+            held.set(OVERHEAD)?;
+            question.bytes += OVERHEAD;
+            question.answers.insert(step, Answer { items: Vec::new(), held });
+        }
+        let others: usize = state.questions.iter().map(|it| it.bytes).sum();
+        let room = (self.budget.most_bytes() / SHARE).saturating_sub(others);
+        while let Some(item) = items.try_next().await? {
+            let bytes = item.bytes();
+            if question.bytes + bytes > room {
+                // The answers are larger than was hoped. Those that are not whole are read again, and alone at first.
+                let unfinished = series.range(item.key().clone()..);
+                for answer in unfinished.filter_map(|(_, step)| question.answers.remove(step)) {
+                    question.bytes -= answer.held.bytes();
+                }
+                question.asked = question.answers.len() / AHEAD;
+                let whole = question.answers.keys().next_back().copied();
+                let count = series.len().min(AHEAD);
+                question.reached = whole.unwrap_or(question.reached + count);
+                return Ok(());
+            }
+            if let Some(answer) = series.get(item.key()).and_then(|it| question.answers.get_mut(it))
+            {
+                answer.held.set(answer.held.bytes() + bytes)?;
+                answer.items.push(item);
+                question.bytes += bytes;
+            }
+            self.budget.pause().await;
+        }
+        question.reached = question.answers.keys().next_back().copied().unwrap_or(question.reached);
+        Ok(())
+    }
+
+    /// The series to read ahead, each with the step of its measurement, and the steps of all measurements that are read.
+    async fn choose(
+        &self,
+        state: &mut State,
+        question: &Question,
+        query: &Query,
+    ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
+        let (map, first) = (self.source.map(), question.reached);
+        let database = source::database(&map, Some(&query.database))?;
+        let schema = map.schema(database, source::policy(database, query.policy.as_deref())?.id);
+        let at = self.turned(state, first);
+        state.directory.load(&*self.source, query, at).await?;
+        let (mut series, mut steps, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        let State { directory, fields, .. } = &*state;
+        if directory.keys(query, at).is_none() {
+            return Ok((series, steps));
+        }
+        let own = Vec::from_iter(named(schema, &directory.names()[at], fields));
+        // A question that few measurements ask must not look through all the others each time.
+        let most = question.asked.saturating_mul(AHEAD);
+        for step in (first..directory.names().len()).take(most.saturating_mul(AHEAD)) {
+            let at = self.turned(state, step);
+            let Some(keys) = directory.keys(query, at) else { continue };
+            if !named(schema, &directory.names()[at], fields).eq(own.iter().copied()) {
+                continue;
+            }
+            bytes += keys.iter().map(|key| key.len() + 3).sum::<usize>();
+            if bytes > KEY_BYTES || steps.len() == most {
+                break;
+            }
+            series.extend(keys.iter().map(|key| (key.clone(), step)));
+            steps.push(step);
+        }
+        Ok((series, steps))
+    }
+
+    /// The names of a list without a condition, if the directory has the keys of its measurement.
+    async fn names(&self, query: &Query, listed: &Listed) -> Result<Option<Items<Bytes>>, Error> {
+        let directory = &mut self.state.lock().await.directory;
+        let Some(at) = directory.position(query) else { return Ok(None) };
+        directory.load(&*self.source, query, at).await?;
+        let Some(keys) = directory.keys(query, at) else { return Ok(None) };
+        let (mut names, mut held) = (BTreeSet::new(), self.budget.hold());
+        for key in keys {
+            listed.names(key, |name| _ = names.insert(Bytes::copy_from_slice(name)));
+        }
+        held.set(names.iter().map(|name| OVERHEAD + name.len()).sum())?;
+        Ok(Some(counted(names.into_iter(), held)))
+    }
+}
+
+/// Those of some fields that a measurement has. Measurements in which they are the same get the same questions.
+fn named<'a>(
+    schema: Schema<'a>,
+    measurement: &[u8],
+    among: &'a BTreeSet<Bytes>,
+) -> impl Iterator<Item = (&'a Bytes, FieldType)> + use<'a> {
+    let fields = schema.measurement(measurement).into_iter().flat_map(|it| &it.fields);
+    fields.filter(|it| among.contains(&it.name)).map(|it| (&it.name, it.kind))
+}
+
+/// A stream of items whose memory stays counted until it is dropped.
+fn counted<T: Send + 'static>(
+    items: impl Iterator<Item = T> + Send + 'static,
+    held: Held,
+) -> Items<T> {
+    let items = stream::iter(items).map(move |item| {
+        let _counted = &held;
+        Ok(item)
+    });
+    items.boxed()
+}
+
+impl Source for Together {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.0.source.map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.0.source.confirm(level)
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        let open = |item| if let Item::Rows(rows) = item { Some(rows) } else { None };
+        self.read((query, None), |source, query, _| source.rows(query), open)
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        let open = |item| if let Item::Windows(windows) = item { Some(windows) } else { None };
+        self.read((query, Some(grid)), |source, query, grid| source.windows(query, grid), open)
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        let is_plain = query.condition.is_none() && query.tags.is_empty() && query.limit.is_none();
+        if !is_plain || !self.0.is_on.load(Relaxed) {
+            return self.0.source.list(query, listed);
+        }
+        let shared = Arc::clone(&self.0);
+        let started = async move {
+            let names = shared.names(&query, &listed).await;
+            shared.unless_failed(names).await.unwrap_or_else(|| shared.source.list(query, listed))
+        };
+        started.flatten_stream().boxed()
+    }
+
+    fn write<'a>(
+        &'a self,
+        database: &'a str,
+        policy: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        self.0.source.write(database, policy, level, batch)
+    }
+
+    fn copies(&self, measurement: &[u8]) -> bool {
+        self.0.source.copies(measurement)
+    }
+
+    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
+        self.0.source.skip_failed(measurement, error)
+    }
+}

@@ -1,0 +1,91 @@
+//! Joins the answers that a sweep keeps of one series, so that they take less memory than those of all shards.
+//!
+//! Invariant: the kept pieces give the same result as the pieces that were added.
+
+use bytes::Bytes;
+use quorate_protocol::{
+    aggregate::{FieldWindows, Partial},
+    point::Value,
+    rows::Rows,
+    select::{Content, Evaluator, Output, Selection},
+};
+
+/// The memory of a piece or a field beside its values, which lie in several allocations.
+const OVERHEAD: usize = 256;
+
+/// The memory of a piece. Its buffers may have twice the size of their contents.
+pub(in crate::read) fn bytes(piece: &Content) -> usize {
+    let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
+    let of_field = |field: &FieldWindows| {
+        let has_text =
+            field.windows.first().is_some_and(|it| matches!(it.1.last.1, Value::String(_)));
+        let windows = field.windows.iter().take_while(|_| has_text);
+        let texts: usize = windows.map(|(_, it)| text(&it.first.1) + text(&it.last.1)).sum();
+        OVERHEAD + field.name.len() + field.windows.capacity() * size_of::<(i64, Partial)>() + texts
+    };
+    OVERHEAD
+        + match piece {
+            Content::Rows(rows) => 2 * rows.approximate_bytes(),
+            Content::Windows(fields) => fields.iter().map(of_field).sum(),
+        }
+}
+
+/// Adds the next piece of a series, which is an answer with this output.
+pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut piece: Content) {
+    if piece.is_empty() {
+        return;
+    }
+    if let Output::Rows { limit: limit @ 1.., .. } = output {
+        let rows = |piece: &Content| if let Content::Rows(rows) = piece { rows.len() } else { 0 };
+        if kept.iter().map(rows).sum::<usize>() as u64 >= *limit {
+            return;
+        }
+    }
+    if let Content::Windows(fields) = &mut piece {
+        // The decoded keys would keep their whole frame in memory.
+        fields.iter_mut().for_each(|field| field.key = key.clone());
+    }
+    match (output, kept.last_mut(), piece) {
+        (_, Some(Content::Windows(known)), Content::Windows(new)) if continues(known, &new) => {
+            new.into_iter().for_each(|field| merge_window(known, field));
+        }
+        (Output::Picked(pick), Some(Content::Rows(known)), Content::Rows(new))
+            if pick.grid.every() == 0 =>
+        {
+            match picked(output, key, [known.clone(), new.clone()]) {
+                Some(rows) => *known = rows,
+                None => kept.push(Content::Rows(new)),
+            }
+        }
+        (_, _, piece) => kept.push(piece),
+    }
+}
+
+/// Whether a piece has only one window, and the known piece ends with it.
+fn continues(known: &[FieldWindows], new: &[FieldWindows]) -> bool {
+    let last = known.iter().filter_map(|field| Some(field.windows.last()?.0)).max();
+    new.iter().flat_map(|field| &field.windows).all(|(start, _)| Some(*start) == last)
+}
+
+fn merge_window(known: &mut Vec<FieldWindows>, new: FieldWindows) {
+    match known.binary_search_by_key(&(new.field, new.kind), |it| (it.field, it.kind)) {
+        Err(at) => known.insert(at, new),
+        Ok(at) => {
+            for (start, more) in new.windows {
+                match known[at].windows.last_mut().filter(|(last, _)| *last == start) {
+                    Some((_, partial)) => partial.merge(&more),
+                    None => known[at].windows.push((start, more)),
+                }
+            }
+        }
+    }
+}
+
+/// Picks again from rows that were picked.
+fn picked(output: &Output, key: &Bytes, pieces: [Rows; 2]) -> Option<Rows> {
+    let again =
+        Evaluator::new(Selection { output: output.clone(), ..Selection::default() }).ok()?;
+    let mut series = again.cut_after(usize::MAX).begin(key.clone())?;
+    pieces.into_iter().for_each(|rows| series.push(rows));
+    if let Content::Rows(rows) = series.finish()?.content { Some(rows) } else { None }
+}

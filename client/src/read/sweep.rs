@@ -1,0 +1,130 @@
+//! Merges more shards than a read has memory to keep open, by visiting them a few at a time.
+//!
+//! A sweep visits all shards in order, and keeps the series with the least keys, as many as fit. It then delivers those,
+//! and the next sweep begins with the least key that did not fit. No shard has a lesser one, so that series is delivered
+//! as it arrives, however long it is. Names, totals and last values take no more room for more shards, so they seldom
+//! need a second sweep.
+//!
+//! Invariants: a series is delivered with its pieces from all shards, in the order of the shards. Every sweep after the
+//! first moves past at least one series.
+
+use std::{collections::BTreeMap, pin::pin};
+
+use bytes::Bytes;
+use quorate_protocol::message::Question;
+use tokio::task::coop::consume_budget;
+
+use super::{
+    gather::Gathering,
+    outlet::{Join, Outlet},
+    owners::budget::Sweeping,
+    plan::Shard,
+    series::Reader,
+};
+use crate::error::Error;
+
+/// The memory of a kept series, beside its key and its pieces.
+const SERIES_BYTES: usize = 192;
+
+/// The series that a sweep has kept so far.
+struct Kept<P> {
+    /// The pieces of each series, and its memory.
+    series: BTreeMap<Bytes, (Vec<P>, usize)>,
+    bytes: usize,
+    /// The least key that did not fit.
+    end: Option<Bytes>,
+}
+
+/// Reads the shards until they end or the outlet takes no more. `limit` is that of the query.
+pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
+    mut shards: Vec<Shard>,
+    (first_pages, mut open): (Option<Question>, impl FnMut(Shard) -> R),
+    (size, limit): (Sweeping, Option<usize>),
+    outlet: &mut Outlet<J>,
+) -> Result<(), Error> {
+    let required = shards.iter().map(Shard::required).max().unwrap_or(1);
+    let together = (size.owners / required.max(1)).max(1);
+    let mut front: Option<Bytes> = None;
+    loop {
+        let mut kept = Kept { series: BTreeMap::new(), bytes: 0, end: None };
+        let (mut has_front, mut has_more) = (false, Vec::with_capacity(shards.len()));
+        for some in shards.chunks(together) {
+            let mut readers = Vec::from_iter(some.iter().cloned().map(&mut open));
+            let mut gathering = first_pages.clone().map(|it| Gathering::new(&some[0], it));
+            if let Some(gathering) = &mut gathering {
+                readers.iter_mut().for_each(|reader| reader.paging().enlist(gathering));
+                gathering.send();
+            }
+            readers.iter_mut().for_each(|reader| reader.paging().ask());
+            for mut reader in readers {
+                let mut has_later = false;
+                loop {
+                    let read = outlet.during(pin!(reader.read())).await?;
+                    let Some((key, piece)) = read else { break };
+                    consume_budget().await;
+                    // A lesser series was written after the read began, and its place has been passed.
+                    if let Some(front) = front.as_ref().filter(|front| key <= **front) {
+                        if key == *front {
+                            has_front = true;
+                            outlet.add(&key, piece).await;
+                        }
+                        if outlet.is_closed() {
+                            return Ok(());
+                        }
+                        continue;
+                    }
+                    has_later = true;
+                    if kept.end.as_ref().is_some_and(|end| key >= *end) {
+                        break;
+                    }
+                    kept.add(&reader, key, piece);
+                    kept.trim(size.kept_bytes, limit.unwrap_or(usize::MAX));
+                }
+                has_more.push(has_later);
+            }
+        }
+        if let Some(front) = front.as_ref().filter(|_| has_front) {
+            outlet.end(front).await;
+        }
+        let after = kept.series.keys().next_back().cloned().or(front);
+        for (key, (pieces, _)) in kept.series {
+            for piece in pieces {
+                outlet.add(&key, piece).await;
+            }
+            outlet.end(&key).await;
+            consume_budget().await;
+        }
+        if kept.end.is_none() || outlet.is_closed() {
+            return Ok(());
+        }
+        front = kept.end;
+        let mut has_more = has_more.into_iter();
+        shards.retain(|_| has_more.next() == Some(true));
+        if after.is_some() {
+            shards.iter_mut().for_each(|shard| shard.after.clone_from(&after));
+        }
+    }
+}
+
+impl<P> Kept<P> {
+    fn add<R: Reader<Piece = P>>(&mut self, reader: &R, key: Bytes, piece: P) {
+        let (pieces, bytes) = self.series.entry(key.clone()).or_default();
+        // Only the last piece can change.
+        let unchanged = pieces.len().saturating_sub(1);
+        let changing = |pieces: &[P]| pieces[unchanged..].iter().map(R::bytes).sum::<usize>();
+        let before = changing(pieces);
+        reader.keep(&key, pieces, piece);
+        let now = (*bytes).max(SERIES_BYTES + key.len()) - before + changing(pieces);
+        self.bytes = self.bytes - *bytes + now;
+        *bytes = now;
+    }
+
+    /// Leaves the series with the greatest keys to a later sweep.
+    fn trim(&mut self, most_bytes: usize, most_series: usize) {
+        while (self.bytes > most_bytes || self.series.len() > most_series)
+            && let Some((key, (_, bytes))) = self.series.pop_last()
+        {
+            (self.bytes, self.end) = (self.bytes - bytes, Some(key));
+        }
+    }
+}
