@@ -70,7 +70,7 @@ struct State {
     held: Held,
 }
 
-/// A read, whatever its measurement.
+/// A read of any of the measurements that are alike in the fields which the statement names.
 struct Question {
     text: String,
     /// How often it was asked.
@@ -191,9 +191,18 @@ impl Shared {
     ) -> Result<Option<Answer>, Error> {
         let Some(at) = state.directory.position(query) else { return Ok(None) };
         let step = self.turned(state, at);
+        for field in &query.fields {
+            if !state.fields.contains(field) {
+                state.held.set(state.held.bytes() + 2 * size_of::<Bytes>())?;
+                state.fields.insert(field.clone());
+            }
+        }
+        let map = self.source.map();
+        let name = &state.directory.names()[at];
+        let own = Vec::from_iter(named(schema_of(&map, query)?, name, &state.fields));
         // The debug form has every part of a query, also those that are added later, and its size can be bounded.
         let (wide, mut text) = (Query { measurement: None, ..query.clone() }, Short(String::new()));
-        if query.limit.is_some() || write!(text, "{wide:?}{grid:?}").is_err() {
+        if query.limit.is_some() || write!(text, "{wide:?}{grid:?}{own:?}").is_err() {
             return Ok(None);
         }
         for question in &mut state.questions {
@@ -202,7 +211,7 @@ impl Shared {
             }
         }
         let Some(known) = state.questions.iter().rposition(|it| it.text == text.0) else {
-            return self.note(state, query, text.0, step).map(|()| None);
+            return self.note(state, text.0, step).map(|()| None);
         };
         let mut question = state.questions.remove(known);
         question.asked += 1;
@@ -222,21 +231,9 @@ impl Shared {
     }
 
     /// Remembers a new question.
-    fn note(
-        &self,
-        state: &mut State,
-        query: &Query,
-        text: String,
-        step: usize,
-    ) -> Result<(), Error> {
+    fn note(&self, state: &mut State, text: String, step: usize) -> Result<(), Error> {
         if state.questions.len() == QUESTIONS {
             state.questions.remove(0);
-        }
-        for field in &query.fields {
-            if !state.fields.contains(field) {
-                state.held.set(state.held.bytes() + 2 * size_of::<Bytes>())?;
-                state.fields.insert(field.clone());
-            }
         }
         let mut _held = self.budget.hold();
         _held.set(OVERHEAD + text.capacity())?;
@@ -306,8 +303,7 @@ impl Shared {
         query: &Query,
     ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
         let (map, first) = (self.source.map(), question.reached);
-        let database = source::database(&map, Some(&query.database))?;
-        let schema = map.schema(database, source::policy(database, query.policy.as_deref())?.id);
+        let schema = schema_of(&map, query)?;
         let at = self.turned(state, first);
         state.directory.load(&*self.source, query, at).await?;
         let (mut series, mut steps, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
@@ -347,6 +343,11 @@ impl Shared {
         held.set(names.iter().map(|name| OVERHEAD + name.len()).sum())?;
         Ok(Some(counted(names.into_iter(), held)))
     }
+}
+
+fn schema_of<'m>(map: &'m ClusterMap, query: &Query) -> Result<Schema<'m>, Error> {
+    let database = source::database(map, Some(&query.database))?;
+    Ok(map.schema(database, source::policy(database, query.policy.as_deref())?.id))
 }
 
 /// Those of some fields that a measurement has. Measurements in which they are the same get the same questions.
