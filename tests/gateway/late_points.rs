@@ -125,3 +125,39 @@ fn late_points_are_found_after_disks_were_replaced_and_a_correction_stays() {
         scene.finish().await;
     });
 }
+
+#[test]
+fn late_points_of_many_measurements_take_few_requests_and_a_correction_stays() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let requests = || {
+        let text = recorder.handle().render();
+        let count =
+            text.lines().find_map(|it| it.strip_prefix("quorate_client_query_pages_total "));
+        count.unwrap().parse::<u64>().unwrap()
+    };
+    simulated(async {
+        let scene = Scene::start(6229).await;
+        scene
+            .create("c", "SELECT sum(v) AS v INTO long.:MEASUREMENT FROM /m/ GROUP BY time(1m), *")
+            .await;
+        let start = scene.next_window(60).await;
+        // The keys of `m1!` sort before those of `m1`, and its name sorts after it.
+        let lines = |from: u64, time: u64| {
+            let line =
+                |n: u64| format!("m{}{},h=a{n} v=1i {time}\n", n / 2, ["", "!"][n as usize % 2]);
+            String::from_iter((from..200).map(line))
+        };
+        let results = "SELECT v FROM long./m/";
+        scene.put("default", &lines(0, start)).await;
+        pass(60).await;
+        scene.becomes(results, &["1"; 200].join(" ")).await;
+        scene.put("long", &format!("m0,h=a0 v=7i {start}")).await;
+        let before = requests();
+        scene.put("default", &lines(1, start + 1)).await;
+        pass(120).await;
+        assert!(requests() - before < 100, "{} requests", requests() - before);
+        scene.stays(results, &format!("7 {}", ["2"; 199].join(" "))).await;
+        scene.finish().await;
+    });
+}
