@@ -21,6 +21,11 @@ use crate::{
 /// The size of a batch if the query has enough memory.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
+/// A batch with at most this many measurements is measured after every chunk.
+const FEW: usize = 16;
+/// What a new measurement or column is estimated to add to a batch, beside its values.
+const SMALL_BYTES: usize = 128;
+
 /// The series of some rows. Unlike the names in a [`Chunk`], it keeps bytes that are not UTF-8.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Origin {
@@ -36,6 +41,8 @@ pub(crate) struct Writer {
     /// The size of `batch`, and the size at which it is handed out to be written.
     bytes: usize,
     full: usize,
+    /// The size when it was last measured. What has come since is estimated.
+    measured: usize,
     written: usize,
 }
 
@@ -43,7 +50,14 @@ impl Writer {
     /// A writer into this measurement. With `None`, which stands for `:MEASUREMENT`, each series keeps its name.
     #[must_use]
     pub(crate) fn new(measurement: Option<String>, batch_bytes: usize) -> Self {
-        Self { measurement, batch: Batch::new(), bytes: 0, full: batch_bytes, written: 0 }
+        Self {
+            measurement,
+            batch: Batch::new(),
+            bytes: 0,
+            full: batch_bytes,
+            measured: 0,
+            written: 0,
+        }
     }
 
     /// The size of the rows that were not handed out yet.
@@ -61,9 +75,19 @@ impl Writer {
             let name = String::from_utf8_lossy(name);
             Error::statement(format!("INTO cannot write to the measurement {name:?}: {cause}"))
         })?;
+        // Measuring a batch visits all its measurements. If they are many, that waits until it may have grown by an eighth.
+        let tags = origin.tags.iter().map(|(key, value)| key.len() + value.len());
+        let columns = chunk.columns.iter().map(|column| SMALL_BYTES + column.bytes());
+        self.bytes +=
+            2 * (SMALL_BYTES + name.len() + 16 * chunk.len() + tags.chain(columns).sum::<usize>());
+        let is_near = self.bytes < self.full.min(self.measured + self.measured / 8);
+        if is_near && self.batch.measurements().len() > FEW {
+            return Ok(None);
+        }
         let bytes = self.batch.approximate_bytes();
         let is_full = bytes >= self.full;
         self.bytes = if is_full { 0 } else { bytes };
+        self.measured = self.bytes;
         Ok(is_full.then(|| std::mem::replace(&mut self.batch, Batch::new())))
     }
 
