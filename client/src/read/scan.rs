@@ -26,6 +26,7 @@ use super::{
     },
     plan::Shard,
     query::Query,
+    select::kept,
     series::{Paging, Reader},
 };
 use crate::error::Error;
@@ -175,6 +176,10 @@ impl Reader for Owners<Scan> {
         self
     }
 
+    fn bytes(piece: &Content) -> usize {
+        kept::bytes(piece)
+    }
+
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
         Ok(self.next(merge).await?.map(|(key, rows)| (key, Content::Rows(rows))))
     }
@@ -188,6 +193,10 @@ impl Reader for Versioned {
 
     fn paging(&mut self) -> &mut dyn Paging {
         &mut self.0
+    }
+
+    fn bytes(piece: &Content) -> usize {
+        kept::bytes(piece)
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
