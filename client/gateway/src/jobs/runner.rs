@@ -117,6 +117,8 @@ impl Runner {
         if before == self.followed {
             return;
         }
+        // A loss counts until the time at which it is noticed, so that must be soon.
+        self.jobs.values().for_each(|(job, _)| drop(job.executor.history(map)));
         let (ids, count) = (BTreeSet::from_iter(known.queries().map(|it| it.id)), self.jobs.len());
         self.jobs.retain(|id, _| ids.contains(id));
         self.unreadable.retain(|id, _| ids.contains(id));
