@@ -31,8 +31,8 @@ use crate::{
     error::{Error, LinesError, NotConverged, SpoolError, WriteError},
     lines::{self, LineOptions, LinesReceipt},
     read::{
-        self, Affected, FromRow, Grid, Listed, NameStream, Query, RowStream, StoredRows,
-        TypedStream, WindowStream,
+        self, Affected, FromRow, Grid, Grouping, Listed, NameStream, Query, ReducedStream,
+        RowStream, StoredRows, TypedStream, WindowStream,
     },
     receipt::Receipt,
     spool::Spool,
@@ -336,6 +336,18 @@ impl Client {
     /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
         read::aggregate(&self.core, &query, grid, self.read_bytes).await
+    }
+
+    /// Aggregates the rows of a query by group of series and by window. For many series this costs far less than
+    /// [`Self::aggregate_by`], but the caller has to merge the shares of different shards and series.
+    ///
+    /// The nodes answer in tables. What the owners cannot answer that way, or differ in, comes by series: as the rows of the
+    /// query's pick, which must then have the same windows, or else as windows. The limits of the query are ignored.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
+    pub async fn reduce(&self, query: Query, grouping: Grouping) -> Result<ReducedStream, Error> {
+        read::reduce(&self.core, query, grouping, self.read_bytes).await
     }
 
     /// Lists the keys of the series that a query selects. This is [`Self::list`] with [`Listed::Series`].

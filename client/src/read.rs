@@ -1,6 +1,6 @@
 //! Reading: queries, rows, aggregates and lists of names.
 //!
-//! [`Query::builder`] selects the rows. There are four ways to receive them, and each is a
+//! [`Query::builder`] selects the rows. There are five ways to receive them, and each is a
 //! [`Stream`](futures_core::Stream) that also has an inherent `next` method:
 //!
 //! | call | item |
@@ -8,6 +8,7 @@
 //! | [`Client::query_as`] | one row, as your own [`FromRow`] type or as a [`Row`] |
 //! | [`Client::query`] | the [`Rows`] of one series, in columns; this is the fastest way |
 //! | [`Client::aggregate_every`] | the [`SeriesWindows`] of one series: count, sum, minimum and so on for each window |
+//! | [`Client::reduce`] | a [`Reduced`] share of such aggregates, for whole groups of series at once |
 //! | [`Client::series`], [`Client::list`] | a series key, measurement, tag key or tag value, from the index |
 //!
 //! ```no_run
@@ -33,12 +34,13 @@
 //! [`Client::query_as`]: crate::Client::query_as
 //! [`Client::query`]: crate::Client::query
 //! [`Client::aggregate_every`]: crate::Client::aggregate_every
+//! [`Client::reduce`]: crate::Client::reduce
 //! [`Client::series`]: crate::Client::series
 //! [`Client::list`]: crate::Client::list
 
 // Reading order: `prepare` brings the map up to date, `plan` finds the shards, and `owners` reads the owners of one shard.
 // `scan` merges their rows, and `select` has them evaluate a query. `series` merges the shards into an `outlet`, for
-// `rows`, `aggregate` and `names`. `gather` and `outline` save requests when there are many shards.
+// `rows`, `aggregate`, `reduce` and `names`. `gather` and `outline` save requests when there are many shards.
 
 mod aggregate;
 mod deletion_checks;
@@ -52,6 +54,7 @@ mod plan;
 mod prepare;
 mod preview;
 mod query;
+mod reduce;
 mod row;
 mod rows;
 mod scan;
@@ -73,16 +76,16 @@ pub use quorate_protocol::{
     point::{ValueRef, key::SeriesName, time::system_time},
     rows::Rows,
     schema::FieldType,
-    select::{Comparison, Condition, Grid, Listed, Pick, Selector},
+    select::{Comparison, Condition, FieldCells, Grid, Grouping, Listed, Pick, Selector, Table},
 };
 
-pub(crate) use self::preview::preview_delete;
 pub use self::{
     aggregate::{SeriesWindows, WindowStream},
     from_row::FromRow,
     names::NameStream,
     preview::Affected,
     query::{Query, QueryBuilder},
+    reduce::{Reduced, ReducedStream},
     row::{Row, RowIter},
     rows::RowStream,
     stored::StoredRows,
@@ -91,6 +94,7 @@ pub use self::{
     value::FromValue,
 };
 use self::{owners::budget::Budget, prepare::prepared, query::compile};
+pub(crate) use self::{preview::preview_delete, reduce::reduce};
 use crate::{core::Core, error::Error};
 
 /// The sizes to which the memory of a query may be limited.

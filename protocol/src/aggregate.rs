@@ -20,6 +20,7 @@ mod function;
 mod sum;
 mod windows;
 
+pub(crate) use self::sum::two_sum;
 pub use self::{
     codec::FieldWindows,
     floats::FloatSummary,

@@ -1,7 +1,7 @@
 //! Selections: the part of a query that runs where the data is.
 //!
 //! A [`Selection`] names series, times and fields, filters rows by a [`Condition`], and reduces them to an [`Output`].
-//! An [`Evaluator`] computes it, one series at a time.
+//! An [`Evaluator`] computes it, one series at a time. A [`Reducer`] adds the rows that it selects into [`Table`]s instead.
 //!
 //! Invariant: the evaluator is the only definition of what a selection means. Nodes feed it their stored rows. A client
 //! feeds it merged rows when owners differ or are too old to evaluate. The answer is the same either way.
@@ -12,13 +12,18 @@ use serde::{Deserialize, Serialize};
 use crate::pattern::PatternError;
 
 mod answer;
+mod cells;
 mod collect;
 mod condition;
 mod digest;
 mod evaluator;
 mod grid;
+pub mod group;
 mod listed;
 mod matcher;
+mod reducer;
+mod table;
+mod totals;
 
 pub use self::{
     answer::{Content, EncodedAnswer, SeriesAnswer},
@@ -27,6 +32,8 @@ pub use self::{
     grid::Grid,
     listed::Listed,
     matcher::{MAX_PATTERNS, Matcher},
+    reducer::Reducer,
+    table::{FieldCells, Table},
 };
 
 /// What to read from a shard, and what to make of it. All names are unescaped.
@@ -86,6 +93,42 @@ pub enum Output {
         /// The number of times after which the answer for a series is cut; 0 for no limit.
         limit: u64,
     },
+    /// The aggregates of many series together, in [`Table`]s. For a single series, an [`Evaluator`] gives its windows.
+    Groups(Grouping),
+}
+
+impl Output {
+    /// The first minor version of the protocol that has this output.
+    #[must_use]
+    pub const fn minor(&self) -> u16 {
+        if matches!(self, Self::Groups(_)) { 5 } else { 3 }
+    }
+}
+
+/// Which aggregates a [`Table`] has for each field, group and window. It always has the count.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grouping {
+    /// The windows.
+    pub grid: Grid,
+    /// The distinct keys of the tags whose values make a group. Without any, all series are one group.
+    pub tags: Vec<Bytes>,
+    /// Whether the sums of numbers are wanted.
+    pub sums: bool,
+    /// The wanted selectors. Of values with the same time, the largest is the first and the last.
+    pub selectors: Vec<Selector>,
+    /// Whether the times of the smallest and the largest value are needed. Otherwise they are just times of their window.
+    pub has_times: bool,
+    /// The most memory of a table. The answer is cut into several tables to fit.
+    pub bytes: u32,
+}
+
+impl Grouping {
+    /// Counts the values in these windows, for each group of these tags.
+    #[must_use]
+    pub const fn new(grid: Grid, tags: Vec<Bytes>) -> Self {
+        let bytes = ANSWER_BYTES as u32;
+        Self { grid, tags, sums: false, selectors: Vec::new(), has_times: false, bytes }
+    }
 }
 
 /// Keeps only the rows that hold the smallest, largest, first or last value of a field in a window.

@@ -11,7 +11,7 @@ use quorate_protocol::{
     point::Value,
     rows::{Column, Rows},
     schema::FieldType,
-    select::{Evaluator, Grid, Output, Selection, SeriesAnswer},
+    select::{Evaluator, Grid, Grouping, Output, Reducer, Selection, Selector, SeriesAnswer},
 };
 
 use crate::spec::vectors;
@@ -84,6 +84,25 @@ fn bad_field_windows() {
         let name = format!("{error:?}").split('(').next().unwrap().to_owned();
         assert_eq!(name, vector.one("error"), "{}", vector.name);
     }
+}
+
+#[test]
+fn a_table_has_the_columns_that_the_document_defines() {
+    let grouping = Grouping::new(Grid::new(10, 0), vec!["r".into()]);
+    let output =
+        Output::Groups(Grouping { sums: true, selectors: vec![Selector::Max], ..grouping });
+    let evaluator = Evaluator::new(Selection { output, ..Selection::default() }).unwrap();
+    let (mut reducer, mut bytes) = (Reducer::new(&evaluator).unwrap(), Vec::new());
+    for (key, time, value) in [("m,h=a,r=x", 1, -7), ("m,h=b,r=x", 2, 3), ("m,h=c", 15, 1)] {
+        let mut column = Column::new(FieldId(3), "f".into(), FieldType::Integer);
+        column.present.push(true);
+        assert!(column.values.push(Value::Integer(value)));
+        reducer.begin(key.into());
+        reducer.push(Rows { times: vec![time], versions: vec![Version(1)], columns: vec![column] });
+        reducer.end(&mut bytes);
+    }
+    reducer.finish(&mut bytes);
+    assert_eq!(bytes, vectors("table")[0].bytes);
 }
 
 #[test]

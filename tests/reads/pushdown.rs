@@ -1,6 +1,7 @@
 //! A query gives the same answer pushed down and computed from raw rows, whatever state the replicas are in.
 
 mod command;
+mod groups;
 mod many_shards;
 mod model;
 mod question;

@@ -20,6 +20,7 @@ mod regroup;
 mod scan;
 mod shape;
 mod stage;
+mod tables;
 
 use std::{
     collections::BTreeSet,

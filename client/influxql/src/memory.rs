@@ -1,6 +1,6 @@
 //! A [`Source`] over points in memory, to run statements without a cluster.
 //!
-//! Invariant: it answers through the same [`Evaluator`] as a node. With pushdown switched off, it leaves as much work
+//! Invariant: it answers through the same [`Evaluator`] and [`Reducer`] as a node. With pushdown switched off, it leaves as much work
 //! to the engine as a source may, and no statement may notice the difference.
 
 use std::{
@@ -10,7 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
-use quorate_client::{Batch, Level, Query, read::SeriesWindows};
+use quorate_client::{
+    Batch, Level, Query,
+    read::{Reduced, SeriesWindows},
+};
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial},
     batch::Column,
@@ -19,7 +22,7 @@ use quorate_protocol::{
     point::{Point, key::SeriesName},
     rows::Rows,
     schema::FieldType,
-    select::{Content, Evaluator, Grid, Listed, Output},
+    select::{Content, EncodedAnswer, Evaluator, Grid, Grouping, Listed, Output, Reducer},
 };
 
 use crate::{
@@ -142,6 +145,31 @@ impl Memory {
         Ok(self.read(query, ALL_ROWS)?.into_iter().map(windows).collect())
     }
 
+    /// The tables of a query, each with the key after which it begins. `None` if the reducer declines.
+    fn tables(&self, query: &Query, grouping: Grouping) -> Option<Vec<(Bytes, Reduced)>> {
+        let store = self.store();
+        let policy = store.policy(&query.database, query.policy.as_deref()).ok()?;
+        let evaluator = Evaluator::new(query.selection(Output::Groups(grouping))).ok()?;
+        let (mut reducer, mut entries) = (Reducer::new(&evaluator)?, Vec::new());
+        for ((_, key), parts) in store.series.iter().filter(|((id, _), _)| *id == policy) {
+            reducer.begin(key.clone());
+            reducer.push(Rows::merge(parts.clone()));
+            entries.push(Vec::new());
+            reducer.end(entries.last_mut()?);
+        }
+        entries.push(Vec::new());
+        reducer.finish(entries.last_mut()?);
+        let (mut after, mut series) = (Bytes::new(), 0);
+        let decode = |entry: Vec<u8>| {
+            let answer = EncodedAnswer::parse(&entry.into()).ok()?;
+            let mut table = answer.table().ok()??;
+            series += table.series;
+            table.series = series;
+            Some((std::mem::replace(&mut after, answer.key), Reduced::Groups(table)))
+        };
+        entries.into_iter().filter(|entry| !entry.is_empty()).map(decode).collect()
+    }
+
     fn names(&self, query: &Query, listed: &Listed) -> Result<Vec<Bytes>, Error> {
         let mut names = BTreeSet::new();
         for (key, _) in self.read(query, ALL_ROWS)? {
@@ -251,6 +279,13 @@ impl Source for Memory {
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         items(self.partials(&query, grid))
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        match self.pushes_down.then(|| self.tables(&query, grouping.clone())).flatten() {
+            Some(tables) => items(Ok(tables)),
+            None => source::by_series(self, query, Some(grouping.grid)),
+        }
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -21,6 +21,7 @@ mod lower;
 mod outputs;
 mod resolve;
 mod scope;
+mod tables;
 mod tags;
 mod time;
 pub(crate) mod tree;

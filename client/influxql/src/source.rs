@@ -11,11 +11,11 @@ use futures_util::{
 };
 use quorate_client::{
     Batch, Client, Level, Query, WriteOptions,
-    read::{Rows, SeriesWindows},
+    read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
     map::{ClusterMap, Database, Policy},
-    select::{Grid, Listed},
+    select::{Grid, Grouping, Listed},
 };
 
 use crate::error::Error;
@@ -43,6 +43,11 @@ pub trait Source: Send + Sync + 'static {
 
     /// The partial aggregates of a query, for each series, field and window.
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows>;
+
+    /// The aggregates of a query by group and window, as [`Client::reduce`] gives them. By default they come by series.
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        by_series(self, query, Some(grouping.grid))
+    }
 
     /// Names from the index of the series that a query selects, ascending and each once.
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes>;
@@ -73,6 +78,22 @@ pub trait Source: Send + Sync + 'static {
     /// By default the failure itself, which ends the statement.
     fn skip_failed(&self, _measurement: &[u8], error: Error) -> Result<(), Error> {
         Err(error)
+    }
+}
+
+/// The rows of a query that has a pick or no grid, and otherwise its windows, each with the key of its series.
+pub(crate) fn by_series(
+    source: &(impl Source + ?Sized),
+    query: Query,
+    grid: Option<Grid>,
+) -> Items<(Bytes, Reduced)> {
+    match grid.filter(|_| query.pick.is_none()) {
+        Some(grid) => {
+            source.windows(query, grid).map_ok(|it| (it.key.clone(), Reduced::Windows(it))).boxed()
+        }
+        None => {
+            source.rows(query).map_ok(|(key, it)| (key.clone(), Reduced::Rows(key, it))).boxed()
+        }
     }
 }
 
@@ -119,6 +140,11 @@ impl Source for Client {
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         let client = self.clone();
         items(async move { client.aggregate_by(query, grid).await })
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        let client = self.clone();
+        items(async move { client.reduce(query, grouping).await })
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

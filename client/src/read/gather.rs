@@ -85,7 +85,11 @@ async fn fetch(
     (request, cut): (Gather, Option<u32>),
     senders: Vec<oneshot::Sender<Section>>,
 ) -> Option<()> {
-    let connection = core.connection(node).filter(|it| it.welcome().minor >= Gather::MINOR)?;
+    let since = match &request.question {
+        Question::Select { selection, .. } => selection.output.minor(),
+        _ => Gather::MINOR,
+    };
+    let connection = core.connection(node).filter(|it| it.welcome().minor >= since)?;
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     let deadline = Instant::now() + STREAM_TIMEOUT;
     let stream = match cut.filter(|_| connection.welcome().minor >= Select::CUT_MINOR) {

@@ -1,11 +1,13 @@
 //! Evaluates a selection over one shard: on its owners if they can, and otherwise in the client.
 //!
 //! `compare` asks the owners and checks that they agree, and `versions` fetches the rows of the series where they do not.
+//! `groups` asks for many series in one table, and comes back here for what differs.
 //!
 //! Invariant: the pieces of a series together are the selection's answer for the merged copies of the required number of
 //! owners, whichever way each piece was computed.
 
 mod compare;
+pub(super) mod groups;
 mod versions;
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
@@ -61,7 +63,7 @@ pub(super) fn reading(
         selection: evaluator.selection().clone(),
         digest: comparison.request.digest,
     });
-    let open = move |shard| Selecting { all: Answers::new(shard, comparison.clone()), rest: None };
+    let open = move |shard| Selecting::new(shard, comparison.clone(), None);
     Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
@@ -70,6 +72,13 @@ pub(super) struct Selecting {
     all: Answers,
     /// The remaining times of the last series.
     rest: Option<Box<Answers>>,
+}
+
+impl Selecting {
+    /// Reads the series after `after`, or all series.
+    fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
+        Self { all: Answers::new(shard, comparison, after), rest: None }
+    }
 }
 
 impl Reader for Selecting {
@@ -108,9 +117,9 @@ enum Source {
 }
 
 impl Answers {
-    fn new(shard: Shard, comparison: Comparison) -> Self {
-        let source = Source::Pushed(Box::new(Compared::new(shard, comparison.clone())));
-        Self { comparison, source, last_key: None }
+    fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
+        let compared = Compared::new(shard, comparison.clone(), after.clone());
+        Self { comparison, source: Source::Pushed(Box::new(compared)), last_key: after }
     }
 
     fn paging(&mut self) -> &mut dyn Paging {
@@ -180,7 +189,7 @@ impl Answers {
         let comparison = self.comparison.with(Evaluator::new(selection)?);
         let shard = self.shard();
         let (has_room, budget) = (shard.budget.is_at_front(), shard.budget.at_front());
-        let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison));
+        let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison, None));
         // Otherwise the request waits until the merge has reached this shard's part of the series.
         if has_room {
             rest.paging().ask();
@@ -218,6 +227,10 @@ impl Paged for Select {
     const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
     const IS_CUT: bool = true;
+
+    fn since(&self) -> u16 {
+        self.selection.output.minor()
+    }
 
     fn for_page(&self, page: &Page) -> Self {
         Self {

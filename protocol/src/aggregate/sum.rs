@@ -22,7 +22,8 @@ pub enum Sum {
 }
 
 /// `a + b` as a double, and what it is short of the exact sum.
-pub(super) fn two_sum(a: f64, b: f64) -> (f64, f64) {
+#[inline]
+pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
     let sum = a + b;
     let b_virtual = sum - a;
     (sum, (a - (sum - b_virtual)) + (b - b_virtual))

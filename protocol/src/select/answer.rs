@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::Table;
 use crate::{
     aggregate::FieldWindows,
     batch::{
@@ -145,6 +146,21 @@ impl EncodedAnswer {
         };
         let (key, rest) = (self.key.clone(), self.rest.clone());
         Ok(SeriesAnswer { key, content, digest: self.digest, rest })
+    }
+
+    /// Decodes an entry of the answer to [`Output::Groups`](super::Output::Groups). `None` says that the node has declined,
+    /// so that all series after the entry before this one must be read with another output.
+    ///
+    /// # Errors
+    /// The content breaks a rule of the format.
+    pub fn table(&self) -> Result<Option<Table>, DecodeError> {
+        (!self.content.is_empty()).then(|| Table::decode(&self.content)).transpose()
+    }
+
+    /// Whether the two contents are the same, byte for byte.
+    #[must_use]
+    pub fn has_content_of(&self, other: &Self) -> bool {
+        self.content == other.content
     }
 
     fn windows(&self) -> Result<Vec<FieldWindows>, DecodeError> {

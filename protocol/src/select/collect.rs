@@ -7,7 +7,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Content, Grid, Output, Pick, Selector};
+use super::{Content, Grid, Grouping, Output, Pick, Selector};
 use crate::{
     aggregate::{FieldWindows, Partial, value_cmp},
     id::FieldId,
@@ -81,7 +81,9 @@ impl Collector {
                 self.add_rows(rows, newest_first, limit, true)
             }
             Output::Picked(ref pick) => self.add_picked(rows, pick),
-            Output::Windows(ref grid) => self.add_windows(rows, grid),
+            Output::Windows(ref grid) | Output::Groups(Grouping { ref grid, .. }) => {
+                self.add_windows(rows, grid)
+            }
         }
     }
 
@@ -256,7 +258,7 @@ impl Collector {
 
     /// Takes the result. The picks of the open window stay, because later rows may beat them.
     pub(super) fn drain(&mut self, output: &Output, key: &Bytes) -> Content {
-        if !matches!(output, Output::Windows(_)) {
+        if !matches!(output, Output::Windows(_) | Output::Groups(_)) {
             return Content::Rows(Rows::merge(std::mem::take(&mut self.pieces)));
         }
         let fields = std::mem::take(&mut self.fields).into_iter();

@@ -27,8 +27,9 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
 }
 
 fn sum(column: &Column, range: &Range<usize>, word: impl Fn(usize) -> u64) -> u64 {
-    let rows =
-        column.present.runs().flat_map(|run| run.start.max(range.start)..run.end.min(range.end));
+    // The range may be one of very many short ones, so the rest of the column is not looked at.
+    let is_all = column.present.is_all();
+    let rows = range.clone().filter(|row| is_all || column.present.get(*row));
     rows.map(|row| mix(word(row))).fold(0, u64::wrapping_add)
 }
 

@@ -8,7 +8,7 @@ use std::{borrow::Cow, ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    Content, Matcher, Output, Selection, SelectionError, Selector, SeriesAnswer,
+    Content, Grouping, Matcher, Output, Selection, SelectionError, Selector, SeriesAnswer,
     collect::{Collector, Piece, Stop},
     digest::digest,
 };
@@ -29,8 +29,8 @@ const TESTS_AT_ONCE: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct Evaluator {
     compiled: Arc<Compiled>,
-    seed: Option<u64>,
-    most_bytes: usize,
+    pub(super) seed: Option<u64>,
+    pub(super) most_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -59,7 +59,9 @@ impl Evaluator {
         }
         let picking = match &selection.output {
             Output::Picked(pick) => pick.grid.check().map(|()| &pick.fields[..])?,
-            Output::Windows(grid) => grid.check().map(|()| &[][..])?,
+            Output::Windows(grid) | Output::Groups(Grouping { grid, .. }) => {
+                grid.check().map(|()| &[][..])?
+            }
             Output::Rows { .. } | Output::Versions { .. } => &[],
         };
         let answered = widened(&selection.fields, picking);
@@ -115,7 +117,7 @@ impl Evaluator {
                 *newest_first
             }
             Output::Picked(pick) => pick.selector == Selector::Last && pick.grid.every() == 0,
-            Output::Windows(_) => false,
+            Output::Windows(_) | Output::Groups(_) => false,
         }
     }
 
@@ -185,7 +187,42 @@ impl Evaluator {
         })
     }
 
-    fn verdict(&self, key: &[u8]) -> Option<bool> {
+    /// The selected times and the fields to read of a piece. Unless versions are kept, it then has each time once.
+    pub(super) fn selected(&self, mut rows: Rows) -> Rows {
+        let Compiled { selection, read, .. } = &*self.compiled;
+        let is_beyond = |(first, last)| first < selection.from || last >= selection.to;
+        if rows.time_range().is_some_and(is_beyond) {
+            rows = rows.slice(selection.from, selection.to);
+        }
+        rows = projected(&rows, read).unwrap_or(rows);
+        if !self.keeps_versions() {
+            if !rows.times.is_sorted_by(|one, next| one < next) {
+                rows = rows.collapse();
+            }
+            rows.versions.fill(Version(0));
+        }
+        rows
+    }
+
+    /// Whether the rows at some positions have no versions and no gaps, and need not be merged or narrowed.
+    pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
+        let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
+        let is_plain = |column: &Column| column.present.is_all() && self.answers(&column.name);
+        rows.versions.is_empty()
+            && !rows.columns.is_empty()
+            && rows.columns.iter().all(is_plain)
+            && times.is_sorted_by(|one, next| one < next)
+            && *first >= self.selection().from
+            && times[times.len() - 1] < self.selection().to
+    }
+
+    /// Whether the field with this name is part of the answer.
+    pub(super) fn answers(&self, name: &Bytes) -> bool {
+        is_named(&self.compiled.answered, name)
+    }
+
+    /// Whether all rows of a series are selected, or none. `None` if that depends on their fields.
+    pub(super) fn verdict(&self, key: &[u8]) -> Option<bool> {
         let Compiled { selection: Selection { series, .. }, matcher, measurement, .. } =
             &*self.compiled;
         let is_named = measurement.as_ref().is_none_or(|name| name == measurement_of(key))
@@ -256,20 +293,13 @@ impl SeriesEvaluator {
 
     /// Takes the next piece of the series, in the order of [`Evaluator::reads_newest_first`]. The piece must be merged,
     /// and must hold all versions of each of its times. Times and fields that are not selected are ignored.
-    pub fn push(&mut self, mut rows: Rows) {
+    pub fn push(&mut self, rows: Rows) {
         let Compiled { selection, matcher, answered, read, .. } = &*self.evaluator.compiled;
-        let Some((first, last)) = rows.time_range().filter(|_| self.stop.is_none()) else { return };
-        if first < selection.from || last >= selection.to {
-            rows = rows.slice(selection.from, selection.to);
+        if rows.is_empty() || self.stop.is_some() {
+            return;
         }
-        rows = projected(&rows, read).unwrap_or(rows);
-        let keeps_versions = self.evaluator.keeps_versions();
-        if !keeps_versions {
-            if !rows.times.is_sorted_by(|one, next| one < next) {
-                rows = rows.collapse();
-            }
-            rows.versions.fill(Version(0));
-        }
+        let (rows, keeps_versions) =
+            (self.evaluator.selected(rows), self.evaluator.keeps_versions());
         let mut kept = Cow::Borrowed(&rows);
         if self.filters {
             kept = Cow::Owned(rows.filter(&matcher.rows(&self.key, &rows)));
@@ -288,17 +318,8 @@ impl SeriesEvaluator {
     /// those rows have versions or gaps, or if they would have to be merged, filtered or narrowed first.
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
-        let Compiled { selection, answered, .. } = &*self.evaluator.compiled;
-        let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
-        let is_plain =
-            |column: &Column| column.present.is_all() && is_named(answered, &column.name);
-        let fits = !self.filters
-            && rows.versions.is_empty()
-            && !rows.columns.is_empty()
-            && rows.columns.iter().all(is_plain)
-            && times.is_sorted_by(|one, next| one < next)
-            && *first >= selection.from
-            && times[times.len() - 1] < selection.to;
+        let selection = self.evaluator.selection();
+        let fits = !self.filters && self.evaluator.is_plain(rows, &range);
         if fits && self.stop.is_none() {
             self.stop = self.collector.add(&selection.output, (rows, range.clone()));
             self.add_digest((rows, range));

@@ -27,7 +27,7 @@ use quorate_protocol::{
     line::{Options, parse_into},
     message::{self, *},
     rows::Rows,
-    select::SeriesAnswer,
+    select::{EncodedAnswer, SeriesAnswer},
 };
 use tokio_util::codec::{Decoder, Encoder};
 
@@ -188,6 +188,7 @@ pub fn rows() -> Target {
                 "field-windows",
                 "field-windows-bad",
                 "series-answer",
+                "table",
             ])
         },
         read: |input| {
@@ -201,6 +202,10 @@ pub fn rows() -> Target {
                     let mut bytes = Vec::new();
                     windows.encode(&mut bytes);
                     assert_eq!(FieldWindows::decode(&bytes).unwrap(), windows);
+                }
+                let entry = EncodedAnswer::parse(&Bytes::copy_from_slice(input));
+                if let Ok(Some(table)) = entry.and_then(|entry| entry.table()) {
+                    assert_eq!(table.differences(&table).is_empty(), table.has_digests());
                 }
                 if let Ok(answer) = SeriesAnswer::decode(&Bytes::copy_from_slice(input)) {
                     let mut bytes = Vec::new();

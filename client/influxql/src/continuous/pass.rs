@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::BoxFuture};
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Level, WriteOptions,
-    read::{Rows, SeriesWindows},
+    read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
     definition::{self, History, Tally},
@@ -23,7 +23,7 @@ use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
     point::key::SeriesName,
-    select::{Grid, Listed},
+    select::{Grid, Grouping, Listed},
 };
 
 use super::{
@@ -459,6 +459,10 @@ impl Source for Running {
 
     fn windows(&self, query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows> {
         self.client().windows(query, grid)
+    }
+
+    fn groups(&self, query: quorate_client::Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        self.client().groups(query, grouping)
     }
 
     fn list(&self, query: quorate_client::Query, listed: Listed) -> Items<Bytes> {

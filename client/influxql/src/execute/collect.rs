@@ -12,6 +12,7 @@ use super::{
     group::{self, Key},
     output::{Order, Output},
     piece::{Group, Groups, MayShare, Piece, Run},
+    tables::Cells,
 };
 use crate::{
     column::{Column, Frame},
@@ -47,6 +48,8 @@ pub(super) enum Input<'a> {
     Rows(Frame),
     /// The partial aggregates of one series. Its fields ascend by id, and the slots say which reduction reads which.
     Partials(&'a [Slot], &'a [FieldWindows]),
+    /// The same for many series.
+    Cells(&'a [Slot], Cells<'a>),
 }
 
 /// The memory of a collector.
@@ -128,11 +131,11 @@ impl Collector {
             (Work::Sort { keep }, Input::Rows(frame)) => {
                 state.append(frame, *keep, headroom, is_divisible).await?
             }
-            (Work::Sort { .. }, Input::Partials(..)) => true,
+            (Work::Sort { .. }, _) => true,
             (Work::Reduce { reductions, beside, .. }, input) => {
                 let beside = match &input {
                     Input::Rows(frame) => frame.columns.get(beside.clone()).unwrap_or_default(),
-                    Input::Partials(..) => &[],
+                    Input::Partials(..) | Input::Cells(..) => &[],
                 };
                 let beside = Vec::from_iter(beside);
                 state.reduce(reductions, (&input, &beside), headroom, is_divisible).await?
@@ -326,6 +329,16 @@ impl State {
                         return Ok(false);
                     }
                     windows.iter().for_each(|(start, it)| aggregator.push_partial(*start, it));
+                }
+                Input::Cells(slots, cells) => {
+                    let Some(Slot::Field(id, _)) = slots.get(it.column) else { continue };
+                    if !headroom
+                        .make(aggregator.growth_by_windows(cells.len()), is_divisible)
+                        .await?
+                    {
+                        return Ok(false);
+                    }
+                    cells.feed(*id, it.aggregate, aggregator);
                 }
             }
             headroom.resize(&mut self.bytes, before, aggregator.bytes());

@@ -10,11 +10,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
-use quorate_client::{Query, read::SeriesWindows};
-use quorate_protocol::{
-    rows::Rows,
-    select::{Condition, Grid, Listed},
+use quorate_client::{
+    Query,
+    read::{Reduced, SeriesWindows},
 };
+use quorate_protocol::select::{Condition, Grid, Listed, Table};
 
 use super::{
     collect::{Collector, Input},
@@ -22,13 +22,14 @@ use super::{
     piece::{Groups, MayShare, Piece, Pieces, Run},
     portions::{Listing, Overflow, Portion, Portions},
     shape,
+    tables::Cells,
 };
 use crate::{
     ast::Page,
     error::{Error, Limit},
-    limits::Held,
-    plan::tree::{Scan, Work},
-    source::{Items, Source},
+    limits::{Budget, Held},
+    plan::tree::{Scan, Slot, Work},
+    source::{Items, Source, by_series},
 };
 
 /// How often a read is tried while other queries have the memory for it.
@@ -44,12 +45,6 @@ pub(super) struct Scanning {
     portions: Option<Portions>,
     /// The memory of the listed groups.
     held: Held,
-}
-
-/// What the cluster sends of a series.
-enum Item {
-    Rows(Bytes, Rows),
-    Partials(SeriesWindows),
 }
 
 impl Pieces for Scanning {
@@ -158,9 +153,14 @@ impl Scanning {
         Ok(Listing { before, groups, after })
     }
 
-    /// The groups that remain after a read has stopped at a series. The collector keeps those that come before them.
+    /// The groups that remain after a read has stopped at a key. The collector keeps those that come before them.
     async fn unfinished(&mut self, series: &Bytes) -> Result<Listing, Error> {
-        let mut groups = BTreeSet::from([Key::from(self.grouper.of(series))]);
+        let mut groups = BTreeSet::new();
+        match series.is_empty() {
+            // The read has stopped in the first table of a shard, so no group is known to be whole.
+            true => self.collector.clear(),
+            false => _ = groups.insert(Key::from(self.grouper.of(series))),
+        }
         self.list(&mut groups, series, usize::MAX).await?;
         let first = self.run.first(groups.first().into_iter().chain(groups.last())).cloned();
         while let (Some(first), Some(last)) = (&first, self.collector.last())
@@ -246,32 +246,28 @@ impl Scanning {
     }
 
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
-    fn items(&self, query: Query) -> Items<Item> {
-        if let Some(grid) = self.scan.partials.clone() {
-            return self
-                .run
-                .reader(&*self.source)
-                .windows(query, grid)
-                .map_ok(Item::Partials)
-                .boxed();
-        }
-        let most = self.run.rows_at_once(self.scan.shape.slots.len());
-        let cut = move |(key, mut rows): (Bytes, Rows)| {
-            let len = rows.len();
-            stream::iter((0..len).step_by(most).map(move |start| {
-                let piece = if len > most {
-                    rows.range(start..len.min(start + most))
-                } else {
-                    std::mem::take(&mut rows)
-                };
-                Ok(Item::Rows(key.clone(), piece))
-            }))
+    fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
+        let source = self.run.reader(&*self.source);
+        let items = match &self.scan.grouping {
+            Some(grouping) => source.groups(query, grouping.clone()),
+            None => by_series(source, query, self.scan.partials.clone()),
         };
-        self.run.reader(&*self.source).rows(query).map_ok(cut).try_flatten().boxed()
+        let most = self.run.rows_at_once(self.scan.shape.slots.len());
+        let cut = move |(place, item): (Bytes, Reduced)| match item {
+            Reduced::Rows(key, rows) if rows.len() > most => {
+                let pieces = (0..rows.len()).step_by(most).map(move |start| {
+                    let piece = rows.range(start..rows.len().min(start + most));
+                    Ok((place.clone(), Reduced::Rows(key.clone(), piece)))
+                });
+                stream::iter(pieces).left_stream()
+            }
+            item => stream::iter([Ok::<_, Error>((place, item))]).right_stream(),
+        };
+        items.map_ok(cut).try_flatten().boxed()
     }
 
     /// Collects the answer to a query, for the groups of a portion or else for all. A divisible read stops when it
-    /// overflows, and then also returns the key of the series at which it stopped.
+    /// overflows, and then also returns a key before which it has read all series.
     async fn read(
         &mut self,
         query: Query,
@@ -279,59 +275,93 @@ impl Scanning {
     ) -> Result<Option<(Overflow, Bytes)>, Error> {
         let mut items = self.items(query);
         let Self { run, scan, grouper, collector, .. } = self;
-        let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
+        let (slots, limits) = (&scan.shape.slots, run.budget.limits());
+        let mut seen = Seen { portion, earliest: i64::MAX, latest: i64::MIN };
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
-        while let Some(item) = items.try_next().await? {
+        while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
-            if *item.key() != series {
-                (count, series) = (count + 1, item.key().clone());
-                run.budget.limits().check(Limit::Series, count)?;
+            if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
+                &item
+                && *next != series
+            {
+                // A series that corrects a table comes out of its order, and was counted with that table.
+                (count, series) = (count + u64::from(*next == place), next.clone());
+                limits.check(Limit::Series, count)?;
                 key = grouper.of(&series);
-                // A series that is newer than the list can belong to a group that an earlier portion has passed.
-                is_wanted = portion.is_none_or(|it| *it.ends[0] <= *key && *key <= *it.ends[1])
-                    && shape::selects(&scan.selector, &series, &run.budget).await?;
+                is_wanted =
+                    seen.wants(key) && shape::selects(&scan.selector, &series, &run.budget).await?;
             }
-            let Some((first, last)) = item.times().filter(|_| is_wanted) else { continue };
-            (earliest, latest) = (earliest.min(first), latest.max(last));
-            let is_divisible = portion.is_none_or(|portion| portion.is_divisible(earliest, latest));
             let fits = match item {
-                Item::Rows(_, rows) => {
-                    let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
-                    collector.add(key, Input::Rows(frame), is_divisible).await?
+                Reduced::Groups(table) => {
+                    limits.check(Limit::Series, table.series)?;
+                    let fits = seen.add_table(&table, slots, collector, &run.budget).await?;
+                    limits.check(Limit::Series, collector.groups() as u64)?;
+                    fits
                 }
-                Item::Partials(it) => {
-                    collector
-                        .add(key, Input::Partials(&scan.shape.slots, &it.fields), is_divisible)
-                        .await?
+                Reduced::Rows(_, rows) => {
+                    let Some(times) = rows.time_range().filter(|_| is_wanted) else { continue };
+                    let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
+                    collector.add(key, Input::Rows(frame), seen.is_divisible_with(times)).await?
+                }
+                Reduced::Windows(it) => {
+                    let Some(times) = starts(&it).filter(|_| is_wanted) else { continue };
+                    let input = Input::Partials(slots, &it.fields);
+                    collector.add(key, input, seen.is_divisible_with(times)).await?
                 }
             };
             if !fits {
+                let Seen { earliest, latest, .. } = seen;
                 let seen = Overflow { groups: collector.groups(), earliest, latest };
-                return Ok(Some((seen, Bytes::copy_from_slice(&series))));
+                return Ok(Some((seen, Bytes::copy_from_slice(&place))));
             }
         }
         Ok(None)
     }
 }
 
-impl Item {
-    const fn key(&self) -> &Bytes {
-        match self {
-            Self::Rows(key, _) | Self::Partials(SeriesWindows { key, .. }) => key,
-        }
+/// The earliest and the latest time of a row, or start of a window, that a read has collected.
+struct Seen<'a> {
+    portion: Option<&'a Portion>,
+    earliest: i64,
+    latest: i64,
+}
+
+impl Seen<'_> {
+    /// A series that is newer than the list can belong to a group that an earlier portion has passed.
+    fn wants(&self, group: &[u8]) -> bool {
+        self.portion.is_none_or(|it| *it.ends[0] <= *group && *group <= *it.ends[1])
     }
 
-    /// The earliest and the latest time of a row, or start of a window.
-    fn times(&self) -> Option<(i64, i64)> {
-        match self {
-            Self::Rows(_, rows) => rows.time_range(),
-            Self::Partials(series) => {
-                let ends = series
-                    .fields
-                    .iter()
-                    .filter_map(|it| Some((it.windows.first()?.0, it.windows.last()?.0)));
-                ends.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
+    /// Notes some times, and returns whether a smaller read would leave out some of what this one has collected.
+    fn is_divisible_with(&mut self, (first, last): (i64, i64)) -> bool {
+        (self.earliest, self.latest) = (self.earliest.min(first), self.latest.max(last));
+        self.portion.is_none_or(|portion| portion.is_divisible(self.earliest, self.latest))
+    }
+
+    /// Adds the wanted groups of a table. Returns false if the read overflows.
+    async fn add_table(
+        &mut self,
+        table: &Table,
+        slots: &[Slot],
+        collector: &mut Collector,
+        budget: &Budget,
+    ) -> Result<bool, Error> {
+        for (group, cells) in table.groups() {
+            budget.pause().await;
+            if let Some(cells) = Cells::new(table, cells.clone()).filter(|_| self.wants(group)) {
+                let is_divisible = self.is_divisible_with(cells.times());
+                if !collector.add(group, Input::Cells(slots, cells), is_divisible).await? {
+                    return Ok(false);
+                }
             }
         }
+        Ok(true)
     }
+}
+
+/// The earliest and the latest start of a window.
+fn starts(series: &SeriesWindows) -> Option<(i64, i64)> {
+    let ends =
+        series.fields.iter().filter_map(|it| Some((it.windows.first()?.0, it.windows.last()?.0)));
+    ends.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
 }

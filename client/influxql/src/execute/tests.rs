@@ -3,8 +3,15 @@
 use std::sync::{Mutex, atomic::AtomicUsize};
 
 use futures_util::future::BoxFuture;
-use quorate_client::{Batch, Level, Point, read::SeriesWindows};
-use quorate_protocol::{point::Value, rows::Rows, select::Grid};
+use quorate_client::{
+    Batch, Level, Point,
+    read::{Reduced, SeriesWindows},
+};
+use quorate_protocol::{
+    point::Value,
+    rows::Rows,
+    select::{Grid, Grouping},
+};
 
 use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
@@ -44,6 +51,10 @@ impl Source for Watched {
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         self.call().windows(query, grid)
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        self.call().groups(query, grouping)
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

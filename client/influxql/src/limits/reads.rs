@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, future::BoxFuture, stream};
 use quorate_client::{
     Batch, ClusterMap, Level, Query,
-    read::{Grid, Listed, Rows, SeriesWindows},
+    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 
 use super::{Budget, pool::Class};
@@ -81,6 +81,10 @@ impl Source for Counted {
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         self.read(query, |source, query| source.windows(query, grid))
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        self.read(query, |source, query| source.groups(query, grouping))
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -11,7 +11,12 @@ use std::{
     sync::Arc,
 };
 
-use quorate_protocol::{aggregate::Partial, point::Value, schema::FieldType, select::Grid};
+use quorate_protocol::{
+    aggregate::Partial,
+    point::Value,
+    schema::FieldType,
+    select::{Grid, Selector},
+};
 
 use self::{
     frequency::Tally,
@@ -118,6 +123,19 @@ impl Aggregate {
     pub(crate) const fn takes_partials(self) -> bool {
         use Aggregate::*;
         matches!(self, Count | Sum | Mean | Min | Max | First | Last | Spread)
+    }
+
+    /// The selectors whose values are all that the function needs of a window; empty if it needs something else.
+    #[must_use]
+    pub(crate) const fn selectors(self) -> &'static [Selector] {
+        match self {
+            Self::Min => &[Selector::Min],
+            Self::Max => &[Selector::Max],
+            Self::First => &[Selector::First],
+            Self::Last => &[Selector::Last],
+            Self::Spread => &[Selector::Min, Selector::Max],
+            _ => &[],
+        }
     }
 
     /// Whether the rows of all series of the group must arrive merged by ascending time.

@@ -7,6 +7,8 @@
 //! | rows under a `LIMIT` | the oldest or newest rows of each series |
 //! | anything else | the rows that meet the pushed conditions |
 //!
+//! In the first two cases, `tables` mostly lets the nodes reduce whole groups instead of single series.
+//!
 //! Invariant: nodes reduce only if they can also apply all of `WHERE`, and only fields that are read in their own type.
 
 use std::{
@@ -31,6 +33,7 @@ use super::{
     outputs::Variables,
     resolve::Plan,
     scope::{Origin, Role, Scope, Variable, find},
+    tables,
     tree::{Feed, Node, Reduction, Regroup, Scan, Shape, Slot, Work},
 };
 use crate::{
@@ -160,7 +163,17 @@ impl Input<'_> {
         };
         let (dimensions, work) = (self.demand.dimensions.clone(), Work::Sort { keep: None });
         let series = Page::default();
-        Ok(Some(Scan { query, partials: None, dimensions, filter, selector, shape, work, series }))
+        Ok(Some(Scan {
+            query,
+            partials: None,
+            grouping: None,
+            dimensions,
+            filter,
+            selector,
+            shape,
+            work,
+            series,
+        }))
     }
 
     /// Divides `WHERE` into the condition for the nodes and the parts that they cannot evaluate or that do not fit.
@@ -295,7 +308,8 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
             }
         }
     }
-    Box::new(Scan { work, ..scan })
+    scan.work = work;
+    Box::new(Scan { grouping: tables::grouping(&scan), ..scan })
 }
 
 /// The names of the stored fields that are reduced, unless one is read in another type.

@@ -8,7 +8,12 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Query;
-use quorate_protocol::{id::FieldId, point::Value, schema::FieldType, select::Grid};
+use quorate_protocol::{
+    id::FieldId,
+    point::Value,
+    schema::FieldType,
+    select::{Grid, Grouping},
+};
 
 use crate::{
     SeriesFilter,
@@ -87,6 +92,8 @@ pub(crate) struct Scan {
     pub(crate) query: Query,
     /// The windows for which nodes send partial aggregates instead of rows.
     pub(crate) partials: Option<Grid>,
+    /// The tables that nodes send instead of those aggregates, or of picked rows, where they can.
+    pub(crate) grouping: Option<Grouping>,
     pub(crate) dimensions: Vec<String>,
     /// The comparisons of tags that do not fit into a request.
     pub(crate) filter: Option<SeriesFilter>,

@@ -48,7 +48,7 @@ pub(super) async fn fetch<R: Paged>(
 ) -> Arrival<R::Entry> {
     let (node, size) = (page.node, page.bytes);
     let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
-    if connection.welcome().minor < R::SINCE {
+    if connection.welcome().minor < request.since() {
         return Err(OwnerFailure::too_old(core, node));
     }
     let failed = |error| OwnerFailure::failed(core, node, &error);

@@ -40,6 +40,11 @@ pub(in crate::read) trait Paged:
     /// Whether a node cuts large entries.
     const IS_CUT: bool = false;
 
+    /// The first minor version that has all parts of this request.
+    fn since(&self) -> u16 {
+        Self::SINCE
+    }
+
     /// The request for one page of one shard.
     fn for_page(&self, page: &Page) -> Self;
 

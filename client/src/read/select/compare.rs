@@ -58,8 +58,8 @@ pub(super) struct Compared {
 }
 
 impl Compared {
-    pub(super) fn new(shard: Shard, comparison: Comparison) -> Self {
-        let owners = Owners::new(shard, Arc::clone(&comparison.request), None);
+    pub(super) fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
+        let owners = Owners::new(shard, Arc::clone(&comparison.request), after);
         Self { owners, comparison, batch: None }
     }
 

@@ -66,6 +66,14 @@ pub(super) trait Consumer {
     /// Ends the series.
     fn end(&mut self, ready: &mut Ready<Self::Item>);
 
+    /// Follows the last series.
+    fn finish(&mut self, _ready: &mut Ready<Self::Item>) {}
+
+    /// Whether the consumer wants no further series.
+    fn has_ended(&self) -> bool {
+        false
+    }
+
     /// Whether the consumer has put off some of its work, because the turn was over.
     fn is_behind(&self) -> bool {
         false
@@ -162,8 +170,8 @@ impl<C: Consumer> Stepped for Scanner<C> {
         ready: &mut Ready<C::Item>,
     ) -> Result<bool, ShardError> {
         self.merger.consumer.catch_up(ready);
-        if self.merger.consumer.is_behind() {
-            return Ok(false);
+        if self.merger.consumer.is_behind() || self.merger.consumer.has_ended() {
+            return Ok(self.merger.consumer.has_ended());
         }
         if let Some(collector) = &mut self.collector {
             let Some(fresh) = collect(collector, access, &self.scope)? else { return Ok(false) };
@@ -182,7 +190,10 @@ impl<C: Consumer> Stepped for Scanner<C> {
         {
             return Ok(false);
         }
-        let Some(round) = std::mem::take(&mut self.merger.fresh).next else { return Ok(true) };
+        let Some(round) = std::mem::take(&mut self.merger.fresh).next else {
+            self.merger.consumer.finish(ready);
+            return Ok(true);
+        };
         self.scope.after.clone_from(&round.after);
         self.collector = Some(Box::new(Collector::new(access, round, self.last)));
         self.walk = Walk::new(&self.scope, access.store.config.scan_series);

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     aggregate::Partial,
     rows::{Rows, RowsRef},
-    select::{Evaluator, Output, Selection, Selector, SeriesEvaluator},
+    select::{Evaluator, Output, Reducer, Selection, Selector, SeriesEvaluator},
 };
 
 use super::{
@@ -25,6 +25,9 @@ use super::{
 
 /// The size of a page. Small pages let the reader work on the first answers while the node computes the next.
 const PAGE_BYTES: usize = 64 << 10;
+
+/// The most memory of a table for one field in one window of one group.
+const CELL_BYTES: usize = 136;
 
 /// A selection in progress.
 pub(crate) struct Selecting(Paged<Scanner<Encoding>>);
@@ -50,7 +53,7 @@ impl Selecting {
         wanted.min(PAGE_BYTES)
     }
 
-    /// The most memory that the answer for one series takes, collected and encoded, if it is cut after `cut` bytes.
+    /// The most memory that the answer for one series, or one table, takes, collected and encoded, if it is cut after `cut` bytes.
     pub(crate) fn answer_bytes(selection: &Selection, cut: usize) -> usize {
         let Selection { from, to, fields, output, .. } = selection;
         // A selection of all fields may meet many.
@@ -62,6 +65,14 @@ impl Selecting {
             Output::Rows { limit, .. } | Output::Versions { limit, .. } => (*limit, 64, 3 * cut),
             Output::Picked(pick) => (windows(pick.grid.every()), size_of::<Rows>() * 4, 3 * cut),
             Output::Windows(grid) => (windows(grid.every()), size_of::<Partial>() * 2, 5 * cut),
+            Output::Groups(grouping) => {
+                let one_group = grouping.tags.is_empty().then(|| windows(grouping.grid.every()));
+                (
+                    one_group.unwrap_or(u64::MAX),
+                    5 * CELL_BYTES,
+                    5 * cut.min(grouping.bytes as usize),
+                )
+            }
         };
         usize::try_from(items).unwrap_or(usize::MAX).saturating_mul(fields * item_bytes).min(most)
     }
@@ -92,6 +103,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
             (u64::from(is_an_end && pick.grid.every() == 0), None)
         }
         Output::Windows(grid) => (0, Some(grid.clone())),
+        Output::Groups(grouping) => (0, Some(grouping.grid.clone())),
     };
     // The evaluator passes over a row that a test of a field rejects, and goes on until each named field has a value.
     let is_about_one_field = evaluator.fields_to_read().len() == 1
@@ -122,21 +134,37 @@ pub(super) struct Evaluating {
     evaluator: Evaluator,
     /// The current series.
     pub(super) series: Option<SeriesEvaluator>,
+    /// Takes all series instead, if the output is by group.
+    reducer: Option<Box<Reducer>>,
 }
 
 impl Evaluating {
-    pub(super) const fn new(evaluator: Evaluator) -> Self {
-        Self { evaluator, series: None }
+    pub(super) fn new(evaluator: Evaluator) -> Self {
+        Self { reducer: Reducer::new(&evaluator).map(Box::new), evaluator, series: None }
     }
 
     /// Begins a series, and returns whether summaries may replace its rows.
     pub(super) fn begin(&mut self, key: Bytes) -> bool {
+        if let Some(reducer) = &mut self.reducer {
+            return reducer.begin(key);
+        }
         self.series = self.evaluator.begin(key);
         self.series.as_ref().is_some_and(SeriesEvaluator::takes_summaries)
     }
 
     /// Adds a piece to the current series, and returns whether more are wanted.
     pub(super) fn push(&mut self, piece: Piece) -> bool {
+        if let Some(reducer) = &mut self.reducer {
+            match piece {
+                Piece::Rows(rows) => reducer.push(rows),
+                Piece::Summary(fields) => {
+                    fields
+                        .iter()
+                        .for_each(|it| reducer.push_summary(it.field, &it.name, &it.partial));
+                }
+            }
+            return reducer.wants_rows();
+        }
         let Some(series) = &mut self.series else { return false };
         match piece {
             Piece::Rows(rows) => series.push(rows),
@@ -189,8 +217,16 @@ impl Consumer for Encoding {
     }
 
     fn take_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> Option<bool> {
-        let series = self.evaluating.series.as_mut().filter(|_| self.backlog.is_empty())?;
-        series.push_in_place(rows, range).then(|| !series.is_done())
+        match &mut self.evaluating {
+            _ if !self.backlog.is_empty() => None,
+            Evaluating { reducer: Some(reducer), .. } => {
+                reducer.push_in_place(rows, range).then(|| reducer.wants_rows())
+            }
+            Evaluating { series, .. } => {
+                let series = series.as_mut()?;
+                series.push_in_place(rows, range).then(|| !series.is_done())
+            }
+        }
     }
 
     fn end(&mut self, ready: &mut Ready<Bytes>) {
@@ -198,6 +234,17 @@ impl Consumer for Encoding {
             true => self.encode(ready),
             false => self.backlog.push_back(Deferred::End),
         }
+    }
+
+    fn finish(&mut self, ready: &mut Ready<Bytes>) {
+        if let Some(reducer) = &mut self.evaluating.reducer {
+            reducer.finish(&mut self.scratch);
+            self.pass_on(ready);
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        self.evaluating.reducer.as_ref().is_some_and(|reducer| reducer.has_ended())
     }
 
     fn is_behind(&self) -> bool {
@@ -245,14 +292,25 @@ impl Encoding {
     }
 
     fn encode(&mut self, ready: &mut Ready<Bytes>) {
-        let answer = self.evaluating.series.take().and_then(SeriesEvaluator::finish);
-        let Some(answer) = answer else { return };
-        self.scratch.clear();
-        answer.encode(&mut self.scratch);
+        if let Some(reducer) = &mut self.evaluating.reducer {
+            reducer.end(&mut self.scratch);
+        } else if let Some(answer) = self.evaluating.series.take().and_then(SeriesEvaluator::finish)
+        {
+            answer.encode(&mut self.scratch);
+        }
+        self.pass_on(ready);
+    }
+
+    /// Passes on the entry that was encoded, if there is one.
+    fn pass_on(&mut self, ready: &mut Ready<Bytes>) {
+        if self.scratch.is_empty() {
+            return;
+        }
         if self.answers.capacity() < self.scratch.len() {
             self.answers.reserve(self.scratch.len().max(PAGE_BYTES / 8));
         }
         self.answers.extend_from_slice(&self.scratch);
         ready.push(self.scratch.len(), Ok(self.answers.split().freeze()));
+        self.scratch.clear();
     }
 }

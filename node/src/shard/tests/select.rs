@@ -10,8 +10,8 @@ use quorate_protocol::{
     point::Value,
     rows::Rows,
     select::{
-        Comparison, Condition, Content, Evaluator, Grid, Output, Pick, Selection, Selector,
-        SeriesAnswer,
+        Comparison, Condition, Content, Evaluator, Grid, Grouping, Output, Pick, Reducer,
+        Selection, Selector, SeriesAnswer,
     },
 };
 
@@ -76,6 +76,28 @@ fn in_spent_turns(store: &ShardStore, evaluator: &Evaluator) -> (Vec<SeriesAnswe
         turns += 1;
     }
     (answers, turns)
+}
+
+/// The entries of a selection by group, as the store gives them in such turns.
+fn tables(store: &ShardStore, evaluator: &Evaluator, turn: fn() -> Turn) -> Vec<Bytes> {
+    let access = store.access(SHARD).unwrap();
+    let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
+    let mut entries = Vec::new();
+    while !selecting.is_over() {
+        entries.extend(selecting.page(turn()).into_iter().map(Result::unwrap));
+    }
+    entries
+}
+
+fn expected_tables(model: &Model, evaluator: &Evaluator) -> Vec<u8> {
+    let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
+    for (key, rows) in model {
+        reducer.begin(key.clone());
+        reducer.push(rows.clone());
+        reducer.end(&mut entries);
+    }
+    reducer.finish(&mut entries);
+    entries
 }
 
 fn is(key: &'static str, values: &[&'static str]) -> Condition {
@@ -184,6 +206,21 @@ proptest! {
         let writes = naive::surviving(&writes, &deletions);
         let model = model(writes.iter().map(|(version, cells)| naive::batch(*version, cells)));
         for (selection, seed, cut) in reads {
+            let grouping = match &selection.output {
+                Output::Windows(grid) => Some((grid, Vec::new())),
+                Output::Picked(pick) => Some((&pick.grid, vec![pick.selector])),
+                _ => None,
+            };
+            if let Some((grid, selectors)) = grouping {
+                let (tags, bytes) = (["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it)), 30 * cut as u32);
+                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes };
+                let by_group = Selection { output: Output::Groups(grouping), ..selection.clone() };
+                let evaluator = Evaluator::new(by_group).unwrap().with_digest(seed);
+                let expected = expected_tables(&model, &evaluator);
+                for turn in [Turn::default, Turn::spent] {
+                    prop_assert_eq!(&tables(&store, &evaluator, turn).concat(), &expected, "{:?}", evaluator);
+                }
+            }
             // Statistics cut an answer at the start of a window, and rows at its first time.
             let is_summed = seed.is_none() && matches!(selection.output, Output::Windows(_));
             let evaluator = Evaluator::new(selection).unwrap().with_digest(seed);

@@ -1,0 +1,40 @@
+//! Decides whether the nodes can reduce the series of a scan by group, and what their tables must hold.
+//!
+//! Invariant: a table has neither series keys nor strings nor whole rows, so a scan that needs one of those gets none.
+
+use bytes::Bytes;
+use quorate_protocol::{
+    schema::FieldType,
+    select::{Grouping, Selector},
+};
+
+use super::tree::{Scan, Work};
+use crate::operator::Aggregate;
+
+/// The tables that can replace the partial aggregates or the picked rows of a scan.
+pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
+    let Work::Reduce { reductions, beside, .. } = &scan.work else { return None };
+    let grid = match &scan.query.pick {
+        // A node stops reading a series at its first or last value, whereas a table covers the whole range.
+        Some(pick)
+            if pick.grid.every() == 0
+                && matches!(pick.selector, Selector::First | Selector::Last) =>
+        {
+            return None;
+        }
+        Some(pick) => &pick.grid,
+        None => scan.partials.as_ref()?,
+    };
+    let mut selectors =
+        Vec::from_iter(reductions.iter().flat_map(|it| it.aggregate.selectors()).copied());
+    selectors.sort_unstable_by_key(|selector| *selector as u8);
+    selectors.dedup();
+    let has_text = reductions.iter().any(|it| it.kind == FieldType::String);
+    let tests_keys = scan.filter.is_some() || scan.selector.filter.is_some();
+    if tests_keys || !beside.is_empty() || has_text && !selectors.is_empty() {
+        return None;
+    }
+    let sums = reductions.iter().any(|it| matches!(it.aggregate, Aggregate::Sum | Aggregate::Mean));
+    let tags = scan.dimensions.iter().cloned().map(Bytes::from).collect();
+    Some(Grouping { sums, selectors, ..Grouping::new(grid.clone(), tags) })
+}

@@ -1,0 +1,114 @@
+//! Passes on what the shards of a query have reduced by group and window.
+//!
+//! Invariant: every selected value counts in exactly one item of the stream. The order of the items does not depend on when
+//! the answers arrive.
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use quorate_protocol::{
+    aggregate::Partial,
+    rows::Rows,
+    select::{Grouping, Output, Table},
+};
+
+use super::{
+    SeriesWindows,
+    outlet::{Items, Join},
+    prepare::prepared,
+    query::{Query, compile},
+    select::groups,
+    series::merged,
+};
+use crate::{core::Core, error::Error};
+
+/// The result of [`Client::reduce`](crate::Client::reduce). It is a [`Stream`].
+///
+/// Each item comes with a key. These keys never descend, and all series before a key have been delivered whole.
+#[derive(Debug)]
+pub struct ReducedStream {
+    items: Items<Reduced>,
+}
+
+/// A share of an aggregate. The reader merges the shares that have the same group and window.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Reduced {
+    /// Many series of one shard. [`Table::series`] includes those of the shard's earlier tables.
+    Groups(Table),
+    /// Some windows of one series, which the owners could not reduce by group.
+    Windows(SeriesWindows),
+    /// The same for a query with a pick: the key of one series, and its picked rows in one shard.
+    Rows(Bytes, Rows),
+}
+
+pub(crate) async fn reduce(
+    core: &Arc<Core>,
+    query: Query,
+    grouping: Grouping,
+    bytes: Option<usize>,
+) -> Result<ReducedStream, Error> {
+    let by_series =
+        if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) };
+    let grouping = Grouping { has_times: grouping.has_times || query.pick.is_some(), ..grouping };
+    let query = Query { pick: None, limit: None, limit_per_series: None, ..query };
+    query.check_without_rows()?;
+    let by_series = compile(query.selection(by_series), 0)?;
+    let start = |unconfirmed| {
+        let reading = groups::reading(core, &query, (&grouping, &by_series), bytes)?;
+        Ok(ReducedStream { items: merged(core, &query, reading, Unjoined, unconfirmed) })
+    };
+    prepared(core, &query, "windows", start).await
+}
+
+impl ReducedStream {
+    /// Returns the next share, or `None` at the end. An error ends the stream.
+    pub async fn next(&mut self) -> Option<Result<(Bytes, Reduced), Error>> {
+        poll_fn(|context| self.items.poll_next(context)).await
+    }
+}
+
+impl Stream for ReducedStream {
+    type Item = Result<(Bytes, Reduced), Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.items.poll_next(context)
+    }
+}
+
+/// Passes each piece on as it is.
+struct Unjoined;
+
+impl Join for Unjoined {
+    type Piece = Reduced;
+    type Item = Reduced;
+
+    fn add(&mut self, _: &Bytes, piece: Reduced) -> Option<Reduced> {
+        Some(piece)
+    }
+
+    fn end(&mut self, _: &Bytes) -> Option<Reduced> {
+        None
+    }
+
+    /// The query has no limits.
+    fn keep(&self, _: &mut Reduced, _: usize) -> usize {
+        1
+    }
+
+    fn bytes(item: &Reduced) -> usize {
+        match item {
+            Reduced::Groups(table) => table.bytes(),
+            Reduced::Rows(_, rows) => rows.approximate_bytes(),
+            Reduced::Windows(SeriesWindows { fields, .. }) => {
+                let windows = fields.iter().map(|field| field.windows.len());
+                windows.sum::<usize>() * size_of::<(i64, Partial)>() + size_of_val(&fields[..])
+            }
+        }
+    }
+}

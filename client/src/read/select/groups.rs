@@ -1,0 +1,290 @@
+//! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
+//!
+//! The cells in which owners differ are read again by series. So is the whole rest of the shard if too few owners know
+//! tables, if an owner declines, or if the owners' tables do not cover the same series.
+//!
+//! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
+//! emptied in its table, so no value counts twice.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    message::{Question, Select},
+    rows::BlockError,
+    select::{
+        Condition, Content, EncodedAnswer, Evaluator, Grid, Grouping, Output, Selection, Table,
+        group::{Grouper, parts, value_of},
+    },
+};
+use tokio::task::coop::consume_budget;
+
+use super::{Selecting, compare::Comparison, request};
+use crate::{
+    core::Core,
+    error::{Error, MAX_QUERY_BYTES},
+    read::{
+        Reduced, SeriesWindows,
+        gather::MANY,
+        outline,
+        owners::{Owners, budget::Budget, needs_scan},
+        plan::{Shard, plan},
+        query::{Query, compile, encoded_bytes},
+        series::{Paging, Reader, Reading},
+    },
+};
+
+/// The most stretches of one table that are read again separately, since each takes a round trip.
+const STRETCHES: usize = 4;
+
+/// Plans to read the shards of a query. `by_series` evaluates what tables do not answer.
+pub(in crate::read) fn reading(
+    core: &Arc<Core>,
+    query: &Query,
+    (grouping, by_series): (&Grouping, &Evaluator),
+    bytes: Option<usize>,
+) -> Result<Reading<impl FnMut(Shard) -> Reducing + Send + use<>>, Error> {
+    let shards =
+        plan(core, query, |owners| Budget::within(bytes, core.config.query_bytes, owners, true))?;
+    let by_series = Comparison::new(core, &shards, by_series.clone());
+    // The cut of a budget grows during the read, but all owners must end their tables by the same size.
+    let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
+    let grouping = Grouping { bytes: grouping.bytes.min(cut), ..grouping.clone() };
+    let selection = query.selection(Output::Groups(grouping.clone()));
+    // The keys of very many tags may not fit into a request.
+    let fits = encoded_bytes(&selection) <= MAX_QUERY_BYTES;
+    let tables = fits.then(|| request(selection, by_series.request.digest));
+    let first_pages = (shards.len() >= MANY).then(|| {
+        let Select { selection, digest, .. } = &**tables.as_ref().unwrap_or(&by_series.request);
+        Question::Select { selection: selection.clone(), digest: *digest }
+    });
+    let shared = Arc::new(Shared { grouping, by_series });
+    let open = move |shard: Shard| Reducing {
+        shared: Arc::clone(&shared),
+        place: shard.floor.clone(),
+        source: match &tables {
+            Some(request) => {
+                Source::Tables(Box::new(Owners::new(shard, Arc::clone(request), None)))
+            }
+            None => Source::Series(Selecting::new(shard, shared.by_series.clone(), None)),
+        },
+        series: 0,
+        corrections: VecDeque::new(),
+    };
+    Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
+}
+
+/// What the shards of a query share.
+struct Shared {
+    grouping: Grouping,
+    by_series: Comparison,
+}
+
+/// Reads the tables of a shard, each followed by its corrections.
+pub(in crate::read) struct Reducing {
+    shared: Arc<Shared>,
+    source: Source,
+    /// The key under which the last table is merged with other shards. None of its series sorts before it.
+    place: Bytes,
+    /// The number of series in the tables so far.
+    series: u64,
+    corrections: VecDeque<Correction>,
+}
+
+enum Source {
+    Tables(Box<Owners<Select>>),
+    Series(Selecting),
+}
+
+/// A read by series of the cells that some groups of a table have in a stretch of windows.
+struct Correction {
+    reader: Selecting,
+    /// The last series of the table.
+    last: Bytes,
+    groups: BTreeSet<Bytes>,
+    grouper: Grouper,
+}
+
+/// The first owner's table, and the start and the group of each cell in which some owner differs from it.
+type Compared = (Table, Vec<(i64, Bytes)>);
+
+impl Reader for Reducing {
+    type Piece = Reduced;
+
+    fn paging(&mut self) -> &mut dyn Paging {
+        match &mut self.source {
+            Source::Tables(owners) => &mut **owners,
+            Source::Series(reader) => reader.paging(),
+        }
+    }
+
+    async fn read(&mut self) -> Result<Option<(Bytes, Reduced)>, Error> {
+        while let Some(correction) = self.corrections.front_mut() {
+            // The rare steps are boxed, because a query has this future for each of its shards.
+            match Box::pin(correction.next()).await? {
+                Some(piece) => return Ok(Some((self.place.clone(), piece))),
+                None => self.corrections.pop_front(),
+            };
+        }
+        loop {
+            let owners = match &mut self.source {
+                Source::Tables(owners) => owners,
+                Source::Series(reader) => {
+                    let Some((key, content)) = Box::pin(reader.read()).await? else {
+                        return Ok(None);
+                    };
+                    match piece(&key, content) {
+                        Some(piece) => return Ok(Some((key, piece))),
+                        None => consume_budget().await,
+                    }
+                    continue;
+                }
+            };
+            let after = owners.last_key().cloned();
+            let next = owners.next(compare).await;
+            let shard = owners.shard().clone();
+            match next {
+                Ok(None) => return Ok(None),
+                Ok(Some((last, Some(compared)))) if compared.0.fits(&self.shared.grouping) => {
+                    let table = self.corrected(compared, shard, (after.as_ref(), &last))?;
+                    self.place = after.unwrap_or_default().max(self.place.clone());
+                    return Ok(Some((self.place.clone(), Reduced::Groups(table))));
+                }
+                Err(error) if !needs_scan(&error) => return Err(error),
+                _ => {
+                    let by_series = self.shared.by_series.clone();
+                    self.source = Source::Series(Selecting::new(shard, by_series, after));
+                }
+            }
+        }
+    }
+}
+
+impl Reducing {
+    /// Empties the cells that differ in a table of the series after `after` up to `last`, and plans to read them again.
+    fn corrected(
+        &mut self,
+        (mut table, differences): Compared,
+        shard: Shard,
+        (after, last): (Option<&Bytes>, &Bytes),
+    ) -> Result<Table, Error> {
+        let Shared { grouping, by_series } = &*self.shared;
+        if differences.is_empty() {
+            by_series.agreed.increment(table.series);
+        }
+        // Owners are not told where a correction ends, so its first pages are no larger than its series need.
+        let budget = shard.budget.clone().for_limit(usize::try_from(table.series).ok());
+        for (times, groups) in stretches(differences, &grouping.grid) {
+            groups.iter().for_each(|group| table.clear(group, &times));
+            let whole = by_series.evaluator.selection();
+            let (from, to) = (whole.from.max(times.start), whole.to.min(times.end));
+            let mut selection = Selection { from, to, ..whole.clone() };
+            selection.condition =
+                tests_for(&grouping.tags, &groups).fold(selection.condition, Condition::and);
+            let evaluator = compile(selection, 0)
+                .or_else(|_| compile(Selection { from, to, ..whole.clone() }, 0))?;
+            let shard = Shard { budget: budget.clone(), ..shard.clone() };
+            let reader = Selecting::new(shard, by_series.with(evaluator), after.cloned());
+            let (last, grouper) = (last.clone(), Grouper::new(&grouping.tags));
+            self.corrections.push_back(Correction { reader, last, groups, grouper });
+        }
+        self.series = self.series.saturating_add(table.series);
+        table.series = self.series;
+        Ok(table)
+    }
+}
+
+impl Correction {
+    async fn next(&mut self) -> Result<Option<Reduced>, Error> {
+        while let Some((key, content)) = self.reader.read().await?.filter(|it| it.0 <= self.last) {
+            if self.groups.contains(self.grouper.of(&key))
+                && let Some(piece) = piece(&key, content)
+            {
+                return Ok(Some(piece));
+            }
+            consume_budget().await;
+        }
+        Ok(None)
+    }
+}
+
+fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
+    match content {
+        _ if content.is_empty() => None,
+        Content::Rows(rows) => Some(Reduced::Rows(key.clone(), rows)),
+        Content::Windows(mut fields) => {
+            // The decoded keys would keep their whole frame in memory.
+            fields.iter_mut().for_each(|field| field.key = key.clone());
+            Some(Reduced::Windows(SeriesWindows { key: key.clone(), fields }))
+        }
+    }
+}
+
+/// Returns `None` unless every owner has a table that ends with this series.
+fn compare(entries: &[Option<&EncodedAnswer>]) -> Result<Option<Compared>, (usize, BlockError)> {
+    let Some(entries) = entries.iter().copied().collect::<Option<Vec<_>>>() else {
+        return Ok(None);
+    };
+    let decode = |source: usize| entries[source].table().map_err(|error| (source, error.into()));
+    let Some(table) = decode(0)? else { return Ok(None) };
+    let mut differences = Vec::new();
+    for source in 1..entries.len() {
+        // Equal copies nearly always give the same bytes.
+        if !table.has_digests() || !entries[source].has_content_of(entries[0]) {
+            let Some(other) = decode(source)? else { return Ok(None) };
+            let found = table.differences(&other);
+            differences.extend(found.into_iter().map(|(start, group)| (start, group.clone())));
+        }
+    }
+    Ok(Some((table, differences)))
+}
+
+/// Joins the windows of some cells into a few stretches of time, each with the groups that have one of those cells in it.
+/// The longest gaps between the windows stay.
+fn stretches(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSet<Bytes>)> {
+    cells.sort_unstable();
+    let end = |at: usize| grid.bounds(cells[at].0).1;
+    let gaps = (1..cells.len()).filter(|at| end(at - 1) < cells[*at].0);
+    let mut cuts = Vec::from_iter(gaps);
+    cuts.sort_by_cached_key(|at| !cells[*at].0.abs_diff(end(at - 1)));
+    cuts.truncate(STRETCHES - 1);
+    cuts.extend([0, cells.len()]);
+    cuts.sort_unstable();
+    cuts.dedup();
+    let stretch = |two: &[usize]| {
+        let groups = cells[two[0]..two[1]].iter().map(|(_, group)| group.clone());
+        (cells[two[0]].0..end(two[1] - 1), groups.collect())
+    };
+    cuts.windows(2).map(stretch).collect()
+}
+
+/// Tests that the series of these groups pass, and few others.
+fn tests_for(tags: &[Bytes], groups: &BTreeSet<Bytes>) -> impl Iterator<Item = Condition> {
+    let mut values = vec![BTreeSet::new(); tags.len()];
+    for group in groups {
+        values.iter_mut().zip(parts(group)).for_each(|(values, part)| _ = values.insert(part));
+    }
+    tags.iter().zip(values).map(|(key, values)| Condition::TagIn {
+        key: key.clone(),
+        values: values.into_iter().map(value_of).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_gaps_divide_the_stretches() {
+        let cell = |start: i64| (start, Bytes::from(if start < 500 { "a" } else { "b" }));
+        let cells = [900, 0, 10, 30, 200, 220, 500, 900].map(cell).to_vec();
+        let found = stretches(cells, &Grid::new(10, 0));
+        let found = Vec::from_iter(found.into_iter().map(|(times, groups)| (times, groups.len())));
+        assert_eq!(found, [(0..40, 1), (200..230, 1), (500..510, 1), (900..910, 1)]);
+        assert_eq!(stretches(Vec::new(), &Grid::WHOLE), []);
+    }
+}

@@ -1,0 +1,92 @@
+//! The groups of series that have the same values in some tags, each named by a compact key.
+//!
+//! Invariant: the keys of groups order as their lists of values do. Each value ends with a zero, and has none within.
+
+use std::{borrow::Cow, iter::zip};
+
+use bytes::Bytes;
+
+use crate::point::key::{escape_tag, tags_of, unescaped_tag};
+
+const END: u8 = 0;
+/// Comes before a byte that stands for [`END`] or for this byte itself, and is greater by one.
+const ESCAPE: u8 = 1;
+
+/// The key of the group with these unescaped values.
+#[must_use]
+pub fn key_of(values: &[Bytes]) -> Vec<u8> {
+    let mut key = Vec::new();
+    values.iter().for_each(|value| push(&mut key, value));
+    key
+}
+
+fn push(key: &mut Vec<u8>, value: &[u8]) {
+    for byte in value {
+        if *byte <= ESCAPE { key.extend([ESCAPE, byte + 1]) } else { key.push(*byte) }
+    }
+    key.push(END);
+}
+
+/// The values of a key, each still in the form that it has there.
+pub fn parts(key: &[u8]) -> impl Iterator<Item = &[u8]> {
+    key.split_inclusive(|byte| *byte == END)
+}
+
+/// The value that one of the [`parts`] stands for.
+#[must_use]
+pub fn value_of(part: &[u8]) -> Bytes {
+    let mut bytes = part.iter().copied().take_while(|byte| *byte != END);
+    let next = || {
+        bytes.next().and_then(|it| if it == ESCAPE { Some(bytes.next()? - 1) } else { Some(it) })
+    };
+    std::iter::from_fn(next).collect()
+}
+
+/// The values of a key, most of them without a copy.
+pub fn texts(key: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    parts(key).map(|part| match part.split_last() {
+        Some((_, plain)) if !plain.contains(&ESCAPE) => Cow::Borrowed(plain),
+        _ => Cow::Owned(value_of(part).into()),
+    })
+}
+
+/// How many of their first values two groups have in common.
+#[must_use]
+pub fn shared(one: &[u8], other: &[u8]) -> usize {
+    zip(one, other).take_while(|(a, b)| a == b).filter(|(byte, _)| **byte == END).count()
+}
+
+/// Finds the group of a series.
+#[derive(Debug)]
+pub struct Grouper {
+    /// The escaped keys of the tags, in order, each with its position in a group.
+    tags: Vec<(Vec<u8>, usize)>,
+    key: Vec<u8>,
+}
+
+impl Grouper {
+    /// Groups by the tags with these unescaped keys, which must be distinct.
+    #[must_use]
+    pub fn new(names: &[impl AsRef<[u8]>]) -> Self {
+        let mut tags = Vec::from_iter((0..names.len()).map(|at| (Vec::new(), at)));
+        zip(&mut tags, names).for_each(|((key, _), name)| escape_tag(key, name.as_ref()));
+        tags.sort_unstable();
+        Self { tags, key: Vec::new() }
+    }
+
+    /// The key of the group of the series with this canonical key. A tag that the series lacks has the empty value.
+    pub fn of(&mut self, series: &[u8]) -> &[u8] {
+        let mut values = vec![&[][..]; self.tags.len()];
+        let (mut tags, mut missing) = (tags_of(series), self.tags.len());
+        while missing > 0
+            && let Some((tag, value)) = tags.next()
+        {
+            if let Ok(found) = self.tags.binary_search_by(|(key, _)| key[..].cmp(tag)) {
+                (values[self.tags[found].1], missing) = (value, missing - 1);
+            }
+        }
+        self.key.clear();
+        values.into_iter().for_each(|value| push(&mut self.key, &unescaped_tag(value)));
+        &self.key
+    }
+}

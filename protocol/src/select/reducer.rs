@@ -1,0 +1,272 @@
+//! Reduces consecutive series to tables, with a cell for each group and window.
+//!
+//! A table ends after a series by a lot that is drawn from the series' key, with odds that grow with its rows. Counting to a
+//! limit instead would let one late row move all later ends, and owners could then compare nothing.
+//!
+//! Invariants: a table covers all series after the key of the table before it, up to its own key. Its digests and its end
+//! depend only on the values of those series, and not on the pieces in which they were pushed. The reducer declines before
+//! its columns would exceed their size.
+
+use std::{mem::take, ops::Range};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    Evaluator, Grouping, Output, Selector,
+    cells::{Cells, Run},
+    digest::digest,
+    group::Grouper,
+    totals::Totals,
+};
+use crate::{
+    aggregate::Partial,
+    batch::codec::{put_bytes, put_varint, zigzag},
+    id::FieldId,
+    rows::{Rows, RowsRef},
+    schema::FieldType,
+};
+
+/// The rows of an average table. A read that is interrupted repeats at most the work for one table.
+const TABLE_ROWS: usize = 1 << 20;
+/// Finding a series is as much work as adding this many rows.
+const SERIES_ROWS: usize = 64;
+
+/// Evaluates a selection whose output is [`Output::Groups`].
+#[derive(Debug)]
+pub struct Reducer {
+    evaluator: Evaluator,
+    grouping: Grouping,
+    grouper: Grouper,
+    most_bytes: usize,
+    table: OpenTable,
+    series: Option<Series>,
+    runs: Vec<Run>,
+    has_declined: bool,
+}
+
+#[derive(Debug, Default)]
+struct OpenTable {
+    cells: Cells,
+    digests: Vec<u64>,
+    /// Ascending by id and type.
+    fields: Vec<Totals>,
+    /// The bytes of each cell in the columns of all fields.
+    width: usize,
+    /// The number of series that have added a value.
+    series: u64,
+    /// The key of the last series that had rows.
+    last: Bytes,
+}
+
+#[derive(Debug)]
+struct Series {
+    key: Bytes,
+    /// Whether each row has to be tested.
+    filters: bool,
+    /// It is looked up with the first row, so that a series without rows leaves no trace.
+    group: Option<usize>,
+    rows: usize,
+    has_values: bool,
+    /// The size of the table before this series.
+    bytes: usize,
+}
+
+impl Reducer {
+    /// The reducer for an evaluator's selection, or `None` if that has another output.
+    #[must_use]
+    pub fn new(evaluator: &Evaluator) -> Option<Self> {
+        let Output::Groups(grouping) = &evaluator.selection().output else { return None };
+        Some(Self {
+            evaluator: evaluator.clone(),
+            grouping: grouping.clone(),
+            grouper: Grouper::new(&grouping.tags),
+            most_bytes: evaluator.most_bytes.min(grouping.bytes as usize),
+            table: OpenTable::default(),
+            series: None,
+            runs: Vec::new(),
+            has_declined: false,
+        })
+    }
+
+    /// Begins the series with this canonical key, and returns whether [`Self::push_summary`] may stand in for its rows.
+    pub fn begin(&mut self, key: Bytes) -> bool {
+        let verdict = self.evaluator.verdict(&key);
+        let (filters, bytes) = (verdict.is_none(), self.bytes());
+        let series = Series { key, filters, group: None, rows: 0, has_values: false, bytes };
+        self.series = (verdict != Some(false) && !self.has_declined).then_some(series);
+        let is_extreme = |it: &Selector| matches!(it, Selector::Min | Selector::Max);
+        let needs_rows = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
+        !filters && !needs_rows && self.evaluator.seed.is_none()
+    }
+
+    /// Whether further rows of the current series count.
+    #[must_use]
+    pub const fn wants_rows(&self) -> bool {
+        self.series.is_some() && !self.has_declined
+    }
+
+    /// Whether the reducer has declined in an earlier series, so that it will give no further entry.
+    #[must_use]
+    pub const fn has_ended(&self) -> bool {
+        self.has_declined && self.series.is_none()
+    }
+
+    /// Takes the next piece of the series, as [`SeriesEvaluator::push`](super::SeriesEvaluator::push) does.
+    pub fn push(&mut self, rows: Rows) {
+        let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
+        let rows = self.evaluator.selected(rows);
+        series.rows += rows.len();
+        if !series.filters {
+            return self.add((rows.borrowed(), 0..rows.len()), true, true);
+        }
+        let kept = rows.filter(&self.evaluator.matcher().rows(&series.key, &rows));
+        // A row that one owner rejects may pass once it is merged with that of another.
+        if self.evaluator.seed.is_some() {
+            self.add((rows.borrowed(), 0..rows.len()), true, false);
+        }
+        self.add((kept.borrowed(), 0..kept.len()), false, true);
+    }
+
+    /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and takes nothing, if they
+    /// would have to be merged, filtered or narrowed first.
+    #[must_use]
+    pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
+        let Some(series) = &mut self.series else { return true };
+        let fits = !series.filters && self.evaluator.is_plain(rows, &range);
+        if fits {
+            series.rows += range.len();
+            self.add((rows, range), true, true);
+        }
+        fits
+    }
+
+    /// Takes the summary of a field instead of its rows, which must lie within one window and within the selected times.
+    pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: &Partial) {
+        if self.evaluator.answers(name)
+            && self.locate(&[partial.first.0], 0..1)
+            && let Some(at) = self.field((field, partial.kind()))
+            && let (Some(series), [(cell, _)]) = (&mut self.series, &self.runs[..])
+        {
+            (series.rows, series.has_values) = (series.rows + 1, true);
+            self.table.fields[at].add_summary(*cell, partial);
+        }
+    }
+
+    /// Ends the series. If a table ends with it, this appends that as an entry of the answer.
+    pub fn end(&mut self, out: &mut Vec<u8>) {
+        let Some(series) = self.series.take() else { return };
+        if self.has_declined {
+            self.table = OpenTable::default();
+            put_bytes(out, &series.key);
+            return out.push(0);
+        }
+        if series.rows == 0 {
+            return;
+        }
+        let (bytes, most) = (self.bytes(), self.most_bytes);
+        let lot = xxh3_64_with_seed(&series.key, 0);
+        let wins = |odds: usize, of: usize| lot % (of.max(1) as u64) < odds as u64;
+        self.table.series += u64::from(series.has_values);
+        self.table.last = series.key;
+        if wins(series.rows + SERIES_ROWS, TABLE_ROWS)
+            || bytes >= most / 2 && wins(bytes - series.bytes, most / 16)
+            || bytes >= most / 4 * 3
+        {
+            self.finish(out);
+        }
+    }
+
+    /// Appends the open table as an entry of the answer, unless it is empty. This must follow the last series.
+    pub fn finish(&mut self, out: &mut Vec<u8>) {
+        let OpenTable { cells, digests, mut fields, series, last, .. } = take(&mut self.table);
+        let len = cells.len();
+        if len == 0 {
+            return;
+        }
+        put_bytes(out, &last);
+        out.extend([0, u8::from(self.evaluator.seed.is_some())]);
+        put_varint(out, series);
+        let groups = cells.into_sorted();
+        put_varint(out, groups.len() as u64);
+        for (key, cells) in &groups {
+            put_bytes(out, key);
+            put_varint(out, cells.len() as u64);
+        }
+        let cells = groups.iter().flat_map(|(_, cells)| cells);
+        let (mut before, mut step) = (0_i64, 0_i64);
+        for cell in cells.clone() {
+            let next = cell.start.wrapping_sub(before);
+            put_varint(out, zigzag(next.wrapping_sub(step)));
+            (before, step) = (cell.start, next);
+        }
+        let order = Vec::from_iter(cells.map(|cell| cell.at));
+        let digests = order.iter().filter_map(|cell| digests.get(*cell));
+        digests.for_each(|digest| out.extend_from_slice(&digest.to_le_bytes()));
+        for field in &mut fields {
+            field.resize(len);
+            field.encode(order.iter().copied(), out);
+        }
+    }
+
+    fn width(&self) -> usize {
+        self.table.width + self.evaluator.seed.map_or(0, |seed| size_of_val(&seed))
+    }
+
+    fn bytes(&self) -> usize {
+        self.table.cells.bytes(self.width())
+    }
+
+    /// Adds some rows to the digests of their cells, to their aggregates, or to both.
+    fn add(&mut self, (rows, range): (RowsRef<'_>, Range<usize>), digests: bool, reduces: bool) {
+        if range.is_empty() || !self.locate(rows.times, range) {
+            return;
+        }
+        if let (true, Some(seed), Some(series)) = (digests, self.evaluator.seed, &self.series) {
+            // Without the key, two series of a group could swap their values unnoticed.
+            let (seed, sums) = (xxh3_64_with_seed(&series.key, seed), &mut self.table.digests);
+            sums.resize(self.table.cells.len(), 0);
+            for (cell, run) in &self.runs {
+                sums[*cell] = sums[*cell].wrapping_add(digest(seed, rows, run));
+            }
+        }
+        for column in rows.columns.iter().filter(|it| reduces && it.present.any()) {
+            if self.evaluator.answers(&column.name) {
+                let Some(at) = self.field((column.field, column.kind())) else { return };
+                self.table.fields[at].add(rows.times, column, &self.runs);
+                self.series.iter_mut().for_each(|series| series.has_values = true);
+            }
+        }
+    }
+
+    /// Finds the cells of some rows. Returns false if the reducer declines.
+    fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
+        let room = (self.width(), self.most_bytes);
+        let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else {
+            return false;
+        };
+        let cells = &mut self.table.cells;
+        let group = *series.group.get_or_insert_with(|| cells.group(self.grouper.of(&series.key)));
+        self.has_declined =
+            !cells.locate((group, &self.grouping.grid), (times, rows), room, &mut self.runs);
+        !self.has_declined
+    }
+
+    /// The position of a field's columns, which then have room for all cells. Returns `None` if the reducer declines.
+    fn field(&mut self, id: (FieldId, FieldType)) -> Option<usize> {
+        let OpenTable { fields, width, .. } = &mut self.table;
+        let at = fields.binary_search_by_key(&id, |field| field.id).unwrap_or_else(|at| {
+            fields.insert(at, Totals::new(id, &self.grouping));
+            *width += fields[at].width();
+            at
+        });
+        // Columns have a fixed width, so they cannot hold a selected string.
+        self.has_declined |= self.bytes() > self.most_bytes
+            || id.1 == FieldType::String && !self.grouping.selectors.is_empty();
+        if self.has_declined {
+            return None;
+        }
+        self.table.fields[at].resize(self.table.cells.len());
+        Some(at)
+    }
+}

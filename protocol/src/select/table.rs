@@ -1,0 +1,244 @@
+//! The aggregates of many series by group and window, as a reader gets them.
+//!
+//! Invariants: groups ascend by key, and the windows of a group by time. Every column that a table has is as long as its list
+//! of windows. Decoding takes at most a fixed multiple of the bytes that were received.
+
+use std::{cmp::Ordering, ops::Range};
+
+use bytes::Bytes;
+
+use super::{Grouping, Selector, group};
+use crate::{
+    aggregate::Sum,
+    batch::{DecodeError, codec::Reader},
+    id::FieldId,
+    point::Value,
+    schema::FieldType,
+};
+
+/// The selectors, in the order of their columns.
+pub(super) const SELECTORS: [Selector; 4] =
+    [Selector::Min, Selector::Max, Selector::First, Selector::Last];
+
+/// The aggregates of some series. A *cell* is one window of one group, and a position in every column.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Table {
+    /// The number of series that have added a value.
+    pub series: u64,
+    groups: Vec<(Bytes, Range<usize>)>,
+    starts: Vec<i64>,
+    /// Empty if no digests were asked for.
+    digests: Vec<u64>,
+    fields: Vec<FieldCells>,
+}
+
+/// The columns of one field in a [`Table`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct FieldCells {
+    /// The field, as metadata numbers it.
+    pub field: FieldId,
+    /// The type of its values.
+    pub kind: FieldType,
+    counts: Vec<u64>,
+    /// This column and the following ones are empty if they were not asked for.
+    sums: Vec<[u64; 2]>,
+    selected: [Vec<[u64; 2]>; 4],
+}
+
+impl FieldCells {
+    /// The number of values in a cell.
+    #[must_use]
+    pub fn count(&self, cell: usize) -> u64 {
+        self.counts.get(cell).copied().unwrap_or(0)
+    }
+
+    /// The sum of a cell, if it has numbers and sums were asked for.
+    #[must_use]
+    pub fn sum(&self, cell: usize) -> Sum {
+        match self.sums.get(cell).filter(|_| self.count(cell) > 0) {
+            None => Sum::None,
+            Some(&[high, low]) if self.kind == FieldType::Float => {
+                Sum::float(f64::from_bits(high), f64::from_bits(low))
+            }
+            Some(&[low, high]) => Sum::Integer(i128::from(high) << 64 | i128::from(low)),
+        }
+    }
+
+    /// The time and the value that a selector has chosen in a cell, if that has values and the selector was asked for.
+    #[must_use]
+    pub fn selected(&self, selector: Selector, cell: usize) -> Option<(i64, Value)> {
+        let [time, bits] =
+            *self.selected[selector as usize].get(cell).filter(|_| self.count(cell) > 0)?;
+        let value = match self.kind {
+            FieldType::Float => Value::Float(f64::from_bits(bits)),
+            FieldType::Integer => Value::Integer(bits.cast_signed()),
+            FieldType::Unsigned => Value::Unsigned(bits),
+            FieldType::Boolean => Value::Boolean(bits != 0),
+            FieldType::String => return None,
+        };
+        Some((time.cast_signed(), value))
+    }
+
+    fn decode(reader: &mut Reader<'_>, cells: usize) -> Result<Self, DecodeError> {
+        let field = FieldId(reader.u32()?);
+        let kind = FieldType::from_u8(reader.u8()?)
+            .ok_or(DecodeError::Invalid("a field type is unknown"))?;
+        let (columns, possible) = match kind {
+            FieldType::String => (reader.u8()?, 0),
+            FieldType::Boolean => (reader.u8()?, 0b1_1110),
+            _ => (reader.u8()?, 0b1_1111),
+        };
+        if columns & !possible != 0 {
+            return Err(DecodeError::Invalid("a field has a column that its type cannot have"));
+        }
+        let counts = column(cells, |_| reader.varint())?;
+        let mut pairs = |bit: usize| {
+            column(if columns >> bit & 1 == 1 { cells } else { 0 }, |cell| match counts[cell] {
+                0 => Ok([0; 2]),
+                _ => Ok([word(reader)?, word(reader)?]),
+            })
+        };
+        let (sums, selected) = (pairs(0)?, [pairs(1)?, pairs(2)?, pairs(3)?, pairs(4)?]);
+        let is_finite = |[_, bits]: &[u64; 2]| f64::from_bits(*bits).is_finite();
+        if kind == FieldType::Float && !selected.iter().flatten().all(is_finite) {
+            return Err(DecodeError::Invalid("a float is not finite"));
+        }
+        Ok(Self { field, kind, counts, sums, selected })
+    }
+}
+
+fn word(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
+    reader.array().map(u64::from_le_bytes)
+}
+
+fn column<T>(
+    cells: usize,
+    mut read: impl FnMut(usize) -> Result<T, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
+    let mut column = Vec::with_capacity(cells);
+    for cell in 0..cells {
+        column.push(read(cell)?);
+    }
+    Ok(column)
+}
+
+impl Table {
+    /// The groups, each with its [key](group) and its cells.
+    #[must_use]
+    pub fn groups(&self) -> &[(Bytes, Range<usize>)] {
+        &self.groups
+    }
+
+    /// The start of each cell's window.
+    #[must_use]
+    pub fn starts(&self) -> &[i64] {
+        &self.starts
+    }
+
+    /// The fields, in ascending order of id and type.
+    #[must_use]
+    pub fn fields(&self) -> &[FieldCells] {
+        &self.fields
+    }
+
+    /// The approximate memory of the table, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let pairs = |it: &FieldCells| it.sums.len() + it.selected.iter().flatten().count();
+        let fields = self.fields.iter().map(|it| 8 * it.counts.len() + 16 * pairs(it));
+        let keys = self.groups.iter().map(|group| size_of_val(group) + group.0.len());
+        8 * (self.starts.len() + self.digests.len()) + fields.chain(keys).sum::<usize>()
+    }
+
+    /// Whether the table has the groups and the columns that were asked for.
+    #[must_use]
+    pub fn fits(&self, grouping: &Grouping) -> bool {
+        let has_columns = |it: &FieldCells| {
+            let is_number = !matches!(it.kind, FieldType::String | FieldType::Boolean);
+            let has = |selector: &Selector| !it.selected[*selector as usize].is_empty();
+            (!grouping.sums || !is_number || !it.sums.is_empty())
+                && grouping.selectors.iter().all(has)
+        };
+        let has_tags = |key: &Bytes| group::parts(key).count() == grouping.tags.len();
+        self.fields.iter().all(has_columns) && self.groups.iter().all(|(key, _)| has_tags(key))
+    }
+
+    /// Whether the cells have digests.
+    #[must_use]
+    pub const fn has_digests(&self) -> bool {
+        !self.digests.is_empty()
+    }
+
+    /// The start and the group of each cell that the two tables have not computed from the same values, or that only one of
+    /// them has. A cell without a digest agrees with none.
+    #[must_use]
+    pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<(i64, &'a Bytes)> {
+        let cells = |table: &'a Self| {
+            let groups = table.groups.iter().flat_map(move |(key, cells)| {
+                cells.clone().map(move |at| ((key, table.starts[at]), table.digests.get(at)))
+            });
+            groups.peekable()
+        };
+        let (mut own, mut others, mut found) = (cells(self), cells(other), Vec::new());
+        loop {
+            let order = match (own.peek(), others.peek()) {
+                (None, None) => return found,
+                (Some(one), Some(other)) => one.0.cmp(&other.0),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+            };
+            let (one, other) = (own.next_if(|_| order.is_le()), others.next_if(|_| order.is_ge()));
+            if let Some(((key, start), digest)) = one.or(other)
+                && (one != other || digest.is_none())
+            {
+                found.push((start, key));
+            }
+        }
+    }
+
+    /// Empties the cells of a group whose windows start within these times.
+    pub fn clear(&mut self, group: &[u8], starts: &Range<i64>) {
+        let Ok(at) = self.groups.binary_search_by(|(key, _)| key[..].cmp(group)) else { return };
+        for cell in self.groups[at].1.clone().filter(|cell| starts.contains(&self.starts[*cell])) {
+            self.fields.iter_mut().for_each(|field| field.counts[cell] = 0);
+        }
+    }
+
+    /// Reads a table as `SPEC.md` defines it. The keys share the memory of `bytes`.
+    pub(super) fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        let (flags, series) = (reader.u8()?, reader.varint()?);
+        let mut cells = 0;
+        let groups = column(reader.count(2)?, |_| {
+            let (key, first) = (bytes.slice_ref(reader.bytes()?), cells);
+            cells += reader.count(1)?;
+            match first < cells && cells <= reader.remaining() {
+                true => Ok((key, first..cells)),
+                false => Err(DecodeError::Invalid("a group has an impossible number of windows")),
+            }
+        })?;
+        let (mut start, mut step) = (0_i64, 0_i64);
+        let starts = column(cells, |_| {
+            step = step.wrapping_add(reader.zigzag()?);
+            start = start.wrapping_add(step);
+            Ok(start)
+        })?;
+        let digests = column(if flags == 1 { cells } else { 0 }, |_| word(&mut reader))?;
+        let mut fields = Vec::new();
+        while cells > 0 && reader.remaining() > 0 {
+            fields.push(FieldCells::decode(&mut reader, cells)?);
+        }
+        let ascends = |cells: &Range<usize>| starts[cells.clone()].is_sorted_by(|a, b| a < b);
+        let is_valid = flags <= 1
+            && cells > 0
+            && groups.is_sorted_by(|one, next| one.0 < next.0)
+            && groups.iter().all(|(_, cells)| ascends(cells))
+            && fields.is_sorted_by(|one, next| (one.field, one.kind) < (next.field, next.kind));
+        if !is_valid {
+            return Err(DecodeError::Invalid(
+                "a table is empty, out of order, or has unknown flags",
+            ));
+        }
+        Ok(Self { series, groups, starts, digests, fields })
+    }
+}

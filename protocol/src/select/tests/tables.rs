@@ -1,0 +1,208 @@
+//! The tables of a reducer equal the merged answers that the evaluator gives for single series.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::{collection::vec, prelude::*};
+
+use super::{FIELDS, Table as Series, condition, names, rows, table};
+use crate::{
+    aggregate::{Partial, Sum},
+    point::Value,
+    select::{
+        Condition, Content, EncodedAnswer, Evaluator, Grid, Grouping, Output, Pick, Reducer,
+        Selection, Selector, Table, group::Grouper, table::SELECTORS,
+    },
+};
+
+/// A group, the start of a window, and the id of a field.
+type Place = (Vec<u8>, i64, u32);
+
+fn key(number: usize) -> Bytes {
+    let zone = ["", r",zone=a\ b", ",zone=\x01"][number % 3];
+    format!("cpu,host=h{number},rack=r{}{zone}", number % 2).into()
+}
+
+/// The entries for some series, each of which is pushed in two pieces.
+fn entries(evaluator: &Evaluator, all: &[Series], cut: i64) -> Vec<Bytes> {
+    let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
+    for (number, series) in all.iter().enumerate() {
+        reducer.begin(key(number));
+        reducer.push(rows(series, i64::MIN..cut, cut % 2 == 0));
+        reducer.push(rows(series, cut..i64::MAX, false));
+        entries.push(Vec::new());
+        reducer.end(entries.last_mut().unwrap());
+    }
+    entries.push(Vec::new());
+    reducer.finish(entries.last_mut().unwrap());
+    entries.into_iter().filter(|entry| !entry.is_empty()).map(Bytes::from).collect()
+}
+
+fn decoded(entry: &Bytes) -> (Bytes, Option<Table>) {
+    let answer = EncodedAnswer::parse(entry).unwrap();
+    (answer.key.clone(), answer.table().unwrap())
+}
+
+/// What the evaluator answers for one series.
+fn answer(
+    selection: &Selection,
+    output: Output,
+    number: usize,
+    series: &Series,
+) -> Option<Content> {
+    let evaluator = Evaluator::new(Selection { output, ..selection.clone() }).unwrap();
+    let mut evaluating = evaluator.begin(key(number))?;
+    evaluating.push(rows(series, i64::MIN..i64::MAX, false));
+    Some(evaluating.finish()?.content)
+}
+
+fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
+    let tags = prop::sample::subsequence(vec!["zone", "host", "rack"], 0..3);
+    let selectors =
+        prop_oneof![Just(Vec::new()), prop::sample::subsequence(SELECTORS.to_vec(), 1..5)];
+    let grid = (prop_oneof![Just(0), 1_u64..20], -5_i64..5).prop_map(|it| Grid::new(it.0, it.1));
+    let bytes = prop_oneof![Just(1_u32 << 20), 500_u32..20_000];
+    let grouping = (grid, tags, any::<bool>(), selectors, bytes).prop_map(
+        |(grid, tags, sums, selectors, bytes)| {
+            let tags = tags.into_iter().map(Bytes::from).collect();
+            Grouping { grid, tags, sums, selectors, has_times: true, bytes }
+        },
+    );
+    let condition = prop_oneof![Just(Condition::default()), condition()];
+    let fields = prop_oneof![Just(vec![FIELDS[0].0.into(), FIELDS[1].0.into()]), names()];
+    (condition, fields, -40_i64..0, 0_i64..40, grouping).prop_map(
+        |(condition, fields, from, to, grouping)| {
+            let output = Output::Groups(grouping.clone());
+            (Selection { condition, fields, from, to, output, ..Selection::default() }, grouping)
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn tables_equal_the_merged_windows_of_their_series(
+        all in vec(table(), 1..10),
+        (selection, grouping) in selection(),
+        seed in any::<Option<u64>>(),
+        cut in -30_i64..30,
+    ) {
+        let evaluator = Evaluator::new(selection.clone()).unwrap().with_digest(seed);
+        let found = entries(&evaluator, &all, cut);
+        prop_assert_eq!(&found, &entries(&evaluator, &all, i64::MIN));
+        let (mut grouper, mut left) = (Grouper::new(&grouping.tags), all.iter().enumerate().peekable());
+        for (last, table) in found.iter().map(decoded) {
+            let Some(table) = table else { return Ok(()) };
+            prop_assert!(table.fits(&grouping) && table.bytes() <= 2 * grouping.bytes as usize);
+            let mut expected = BTreeMap::<Place, Partial>::new();
+            let mut series = 0;
+            while let Some((number, rows)) = left.next_if(|(number, _)| key(*number) <= last) {
+                let windows = answer(&selection, Output::Windows(grouping.grid.clone()), number, rows);
+                let Some(Content::Windows(fields)) = windows else { continue };
+                series += 1;
+                for field in fields {
+                    for (start, partial) in field.windows {
+                        let place = (grouper.of(&key(number)).to_vec(), start, field.field.0);
+                        expected.entry(place).and_modify(|known| known.merge(&partial)).or_insert(partial);
+                    }
+                }
+            }
+            prop_assert_eq!(table.series, series);
+            for (group, cells) in table.groups() {
+                for (cell, field) in cells.clone().flat_map(|cell| table.fields().iter().map(move |it| (cell, it))) {
+                    let Some(partial) = expected.remove(&(group.to_vec(), table.starts()[cell], field.field.0)) else {
+                        prop_assert_eq!(field.count(cell), 0);
+                        continue;
+                    };
+                    prop_assert_eq!(field.count(cell), partial.count);
+                    prop_assert_eq!(field.sum(cell), if grouping.sums { partial.sum } else { Sum::None });
+                    for selector in &grouping.selectors {
+                        let (time, value) = field.selected(*selector, cell).unwrap();
+                        match selector {
+                            Selector::Min => prop_assert_eq!(&value, &partial.min),
+                            Selector::Max => prop_assert_eq!(&value, &partial.max),
+                            Selector::First => prop_assert_eq!(&(time, value), &partial.first),
+                            Selector::Last => prop_assert_eq!(&(time, value), &partial.last),
+                        }
+                    }
+                }
+            }
+            prop_assert!(expected.is_empty(), "{:?}", expected);
+        }
+        for (number, rows) in left {
+            prop_assert_eq!(answer(&selection, Output::Windows(Grid::WHOLE), number, rows), None);
+        }
+    }
+
+    #[test]
+    fn an_extreme_has_the_time_of_the_picked_row(series in table(), selector in prop::sample::select(SELECTORS.to_vec())) {
+        let grouping = Grouping { selectors: vec![selector], has_times: true, ..Grouping::new(Grid::WHOLE, Vec::new()) };
+        let selection = Selection { fields: vec!["f".into()], output: Output::Groups(grouping), ..Selection::default() };
+        let pick = Pick { selector, fields: Vec::new(), grid: Grid::WHOLE };
+        let picked = answer(&selection, Output::Picked(pick), 0, &series).map(|content| match content {
+            Content::Rows(rows) => rows.times[0],
+            Content::Windows(_) => unreachable!(),
+        });
+        let found = entries(&Evaluator::new(selection).unwrap(), &[series], 0);
+        let time = |entry| decoded(entry).1.unwrap().fields()[0].selected(selector, 0).unwrap().0;
+        prop_assert_eq!(found.first().map(time), picked);
+    }
+
+    #[test]
+    fn a_damaged_table_is_refused_or_can_be_read(
+        all in vec(table(), 1..4),
+        (selection, grouping) in selection(),
+        (at, byte) in any::<(prop::sample::Index, u8)>(),
+    ) {
+        for entry in entries(&Evaluator::new(selection).unwrap().with_digest(Some(1)), &all, 0) {
+            let (mut changed, at) = (entry.to_vec(), at.index(entry.len()));
+            changed[at] = byte;
+            for bytes in [changed.into(), entry.slice(..at)] {
+                let Ok(Ok(Some(mut table))) = EncodedAnswer::parse(&bytes).map(|it| it.table()) else { continue };
+                let _ = (table.fits(&grouping), table.differences(&table));
+                table.clear(&table.groups()[0].0.clone(), &(i64::MIN..i64::MAX));
+            }
+        }
+    }
+}
+
+/// The table of the sums of `i` for these series, by rack and in windows of ten.
+fn sums(all: &[&[(i64, i64)]], condition: Condition) -> Table {
+    let series = |values: &&[(i64, i64)]| -> Series {
+        values.iter().map(|(time, value)| (*time, [(1, Value::Integer(*value))].into())).collect()
+    };
+    let grouping = Grouping { sums: true, ..Grouping::new(Grid::new(10, 0), vec!["rack".into()]) };
+    let selection =
+        Selection { condition, output: Output::Groups(grouping), ..Selection::default() };
+    let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7));
+    decoded(&entries(&evaluator, &Vec::from_iter(all.iter().map(series)), 0)[0]).1.unwrap()
+}
+
+#[test]
+fn digests_tell_apart_what_aggregates_do_not() {
+    let differences = |one: &Table, other: &Table| {
+        Vec::from_iter(one.differences(other).into_iter().map(|(start, it)| (start, it.to_vec())))
+    };
+    let all = Condition::default;
+    let table = sums(&[&[(1, 1), (11, 5)], &[(1, 9)], &[(1, 2)]], all());
+    assert_eq!(differences(&table, &table), []);
+    // Two series of a group swap their values.
+    let swapped = sums(&[&[(1, 2), (11, 5)], &[(1, 9)], &[(1, 1)]], all());
+    assert_eq!(table.fields(), swapped.fields());
+    assert_eq!(differences(&table, &swapped), [(0, b"r0\0".to_vec())]);
+    // Each side has a window that the other lacks.
+    let moved = sums(&[&[(1, 1)], &[(1, 9), (21, 5)], &[(1, 2)]], all());
+    assert_eq!(differences(&table, &moved), [(10, b"r0\0".to_vec()), (20, b"r1\0".to_vec())]);
+    // The condition rejects both values.
+    let [one, other] = [1, 2].map(|value| {
+        sums(&[&[(1, value)]], Condition::field("i", crate::select::Comparison::Less, 0_i64))
+    });
+    assert_eq!(differences(&one, &other), [(0, b"r0\0".to_vec())]);
+}
+
+#[test]
+fn sums_of_integers_are_exact_beyond_their_type() {
+    for value in [i64::MAX, i64::MIN] {
+        let table = sums(&[&[(1, value), (2, value)], &[], &[(3, value)]], Condition::default());
+        assert_eq!(table.fields()[0].sum(0), Sum::Integer(3 * i128::from(value)));
+    }
+}

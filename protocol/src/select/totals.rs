@@ -1,0 +1,222 @@
+//! The flat columns into which the values of one field are added, with a position for each cell.
+//!
+//! Invariants: sums of integers are exact, and sums of floats carry their rounding error along. The choice of a selector
+//! does not depend on the order of the values. A column that was not asked for stays empty.
+
+use super::{Grouping, Selector, cells::Run, table::SELECTORS};
+use crate::{
+    aggregate::{Partial, Sum, two_sum},
+    batch::{Column, Values, codec::put_varint},
+    id::FieldId,
+    point::Value,
+    schema::FieldType,
+};
+
+const SIGN: u64 = 1 << 63;
+
+/// What a selector looks at first, and what it looks at to break a tie. The highest score wins.
+type Score = (u64, u64);
+
+#[derive(Debug)]
+pub(super) struct Totals {
+    pub(super) id: (FieldId, FieldType),
+    counts: Vec<u64>,
+    floats: Option<Vec<(f64, f64)>>,
+    integers: Option<Vec<i128>>,
+    scores: Vec<(Selector, Vec<Score>)>,
+}
+
+impl Totals {
+    pub(super) fn new(id: (FieldId, FieldType), grouping: &Grouping) -> Self {
+        let is_whole = matches!(id.1, FieldType::Integer | FieldType::Unsigned);
+        let selectors = SELECTORS.into_iter().filter(|it| grouping.selectors.contains(it));
+        Self {
+            id,
+            counts: Vec::new(),
+            floats: (grouping.sums && id.1 == FieldType::Float).then(Vec::new),
+            integers: (grouping.sums && is_whole).then(Vec::new),
+            scores: selectors.map(|selector| (selector, Vec::new())).collect(),
+        }
+    }
+
+    /// The bytes of each cell.
+    pub(super) const fn width(&self) -> usize {
+        8 + 16 * (self.has_sums() as usize + self.scores.len())
+    }
+
+    const fn has_sums(&self) -> bool {
+        self.floats.is_some() || self.integers.is_some()
+    }
+
+    /// Makes room for so many cells.
+    pub(super) fn resize(&mut self, cells: usize) {
+        self.counts.resize(cells, 0);
+        self.floats.iter_mut().for_each(|sums| sums.resize(cells, (0.0, 0.0)));
+        self.integers.iter_mut().for_each(|sums| sums.resize(cells, 0));
+        self.scores.iter_mut().for_each(|(_, scores)| scores.resize(cells, (0, 0)));
+    }
+
+    /// Adds the present values of a column.
+    pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[Run]) {
+        if column.present.is_all() {
+            self.add_rows(times, &column.values, runs.iter().cloned());
+        } else {
+            let is_present = |row: &usize| column.present.get(*row);
+            let runs = runs.iter().map(|(cell, rows)| (*cell, rows.clone().filter(is_present)));
+            self.add_rows(times, &column.values, runs);
+        }
+    }
+
+    fn add_rows<R: DoubleEndedIterator<Item = usize>>(
+        &mut self,
+        times: &[i64],
+        values: &Values,
+        runs: impl Iterator<Item = (usize, R)> + Clone,
+    ) {
+        runs.clone().for_each(|(cell, rows)| self.counts[cell] += rows.count() as u64);
+        match values {
+            Values::Float(slots) => {
+                if let Some(sums) = &mut self.floats {
+                    for (cell, rows) in runs.clone() {
+                        let run = rows.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)));
+                        sums[cell] = plus(sums[cell], run);
+                    }
+                }
+                self.select(times, runs, |row| float_rank(slots[row]));
+            }
+            Values::Integer(slots) => {
+                self.add_whole(runs.clone(), |row| slots[row].into());
+                self.select(times, runs, |row| slots[row].cast_unsigned() ^ SIGN);
+            }
+            Values::Unsigned(slots) => {
+                self.add_whole(runs.clone(), |row| slots[row].into());
+                self.select(times, runs, |row| slots[row]);
+            }
+            Values::Boolean(slots) => self.select(times, runs, |row| slots[row].into()),
+            Values::String(_) => {}
+        }
+    }
+
+    fn add_whole<R: Iterator<Item = usize>>(
+        &mut self,
+        runs: impl Iterator<Item = (usize, R)>,
+        value: impl Fn(usize) -> i128,
+    ) {
+        let Some(sums) = &mut self.integers else { return };
+        // More than 2^63 values would be needed to leave the range.
+        runs.for_each(|(cell, rows)| sums[cell] += rows.map(&value).sum::<i128>());
+    }
+
+    fn select<R: DoubleEndedIterator<Item = usize>>(
+        &mut self,
+        times: &[i64],
+        runs: impl Iterator<Item = (usize, R)> + Clone,
+        rank: impl Fn(usize) -> u64,
+    ) {
+        for (selector, scores) in &mut self.scores {
+            for (cell, mut rows) in runs.clone() {
+                // Of equal keys, the first is the minimum.
+                let best = match selector {
+                    Selector::Min => rows.min_by_key(|row| rank(*row)),
+                    Selector::Max => rows.min_by_key(|row| !rank(*row)),
+                    Selector::First => rows.next(),
+                    Selector::Last => rows.next_back(),
+                };
+                if let Some(row) = best {
+                    scores[cell] = scores[cell].max(score(*selector, times[row], rank(row)));
+                }
+            }
+        }
+    }
+
+    /// Adds a summary of some values. Its first time stands in for those of its smallest and its largest value.
+    pub(super) fn add_summary(&mut self, cell: usize, partial: &Partial) {
+        self.counts[cell] += partial.count;
+        match (partial.sum, &mut self.floats, &mut self.integers) {
+            (Sum::Float { high, low }, Some(sums), _) => sums[cell] = plus(sums[cell], (high, low)),
+            (Sum::Integer(sum), _, Some(sums)) => sums[cell] = sums[cell].saturating_add(sum),
+            _ => {}
+        }
+        for (selector, scores) in &mut self.scores {
+            let (time, value) = match selector {
+                Selector::Min => (partial.first.0, &partial.min),
+                Selector::Max => (partial.first.0, &partial.max),
+                Selector::First => (partial.first.0, &partial.first.1),
+                Selector::Last => (partial.last.0, &partial.last.1),
+            };
+            let rank = match *value {
+                Value::Float(value) => float_rank(value),
+                Value::Integer(value) => value.cast_unsigned() ^ SIGN,
+                Value::Unsigned(value) => value,
+                Value::Boolean(value) => value.into(),
+                Value::String(_) => 0,
+            };
+            scores[cell] = scores[cell].max(score(*selector, time, rank));
+        }
+    }
+
+    /// Appends the columns of these cells, as `SPEC.md` defines them.
+    pub(super) fn encode(&self, cells: impl Iterator<Item = usize> + Clone, out: &mut Vec<u8>) {
+        let (field, kind) = self.id;
+        out.extend_from_slice(&field.0.to_le_bytes());
+        let selectors = self.scores.iter().map(|(selector, _)| 2 << *selector as u8);
+        out.extend([kind as u8, selectors.sum::<u8>() | u8::from(self.has_sums())]);
+        cells.clone().for_each(|cell| put_varint(out, self.counts[cell]));
+        let filled = cells.filter(|cell| self.counts[*cell] > 0);
+        let mut put = |one: u64, other: u64| {
+            out.extend_from_slice(&(u128::from(other) << 64 | u128::from(one)).to_le_bytes());
+        };
+        if let Some(sums) = &self.floats {
+            for (high, low) in filled.clone().map(|cell| sums[cell]) {
+                if let Sum::Float { high, low } = Sum::float(high, low) {
+                    put(high.to_bits(), low.to_bits());
+                }
+            }
+        }
+        if let Some(sums) = &self.integers {
+            filled.clone().for_each(|cell| put(sums[cell] as u64, (sums[cell] >> 64) as u64));
+        }
+        for (selector, scores) in &self.scores {
+            for (first, second) in filled.clone().map(|cell| scores[cell]) {
+                let (lateness, rank) = match selector {
+                    Selector::Min => (!second, !first),
+                    Selector::Max => (!second, first),
+                    Selector::First => (!first, second),
+                    Selector::Last => (first, second),
+                };
+                let bits = match kind {
+                    FieldType::Float if rank & SIGN == 0 => !rank,
+                    FieldType::Float | FieldType::Integer => rank ^ SIGN,
+                    _ => rank,
+                };
+                put(lateness ^ SIGN, bits);
+            }
+        }
+    }
+}
+
+/// Adds two sums of floats, each of which has its rounding error beside it.
+#[inline]
+fn plus((high, low): (f64, f64), (more, rest): (f64, f64)) -> (f64, f64) {
+    let (sum, error) = two_sum(high, more);
+    (sum, low + (rest + error))
+}
+
+/// These integers have the order of `f64::total_cmp`.
+#[inline]
+const fn float_rank(value: f64) -> u64 {
+    let bits = value.to_bits();
+    if bits & SIGN == 0 { bits | SIGN } else { !bits }
+}
+
+/// Of equal values the earliest wins, and of equal times the largest value.
+#[inline]
+const fn score(selector: Selector, time: i64, rank: u64) -> Score {
+    let lateness = time.cast_unsigned() ^ SIGN;
+    match selector {
+        Selector::Min => (!rank, !lateness),
+        Selector::Max => (rank, !lateness),
+        Selector::First => (!lateness, rank),
+        Selector::Last => (lateness, rank),
+    }
+}

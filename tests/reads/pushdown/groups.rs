@@ -1,0 +1,379 @@
+//! A statement gives the same answer from the tables of groups as from the answers for single series.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt, TryStreamExt,
+    future::{BoxFuture, join, join_all},
+};
+use quorate_client::{
+    Batch, Client, ClusterMap, Level, Point, Query,
+    admin::DeleteQuery,
+    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+};
+use quorate_influxql::{
+    Bound, Context, Engine, Error, Limits, parse_commands,
+    source::{Items, Source},
+};
+use quorate_protocol::{id::NodeId, map::Wish};
+use quorate_tests::harness::{
+    cluster::Cluster,
+    dice::Dice,
+    disk::Keep,
+    limit::{simulated, soak},
+    load::EPOCH,
+    observe::{create_database, wait_until},
+    ql::put,
+};
+use tokio::time::sleep;
+
+use super::{World, in_world, question::HOUR};
+
+/// What the cluster has sent for some statements.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Sent {
+    tables: usize,
+    /// The answers for single series, and the windows in them.
+    series: usize,
+    windows: usize,
+}
+
+/// A cluster that is asked for tables of this size, or for none.
+#[derive(Clone)]
+struct Asked {
+    client: Client,
+    table_bytes: Option<u32>,
+    sent: Arc<Mutex<Sent>>,
+}
+
+impl Source for Asked {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.client.map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.client.confirm(level)
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        self.client.rows(query)
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        self.client.windows(query, grid)
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        let Some(bytes) = self.table_bytes else {
+            return match query.pick {
+                Some(_) => self
+                    .rows(query)
+                    .map_ok(|(key, it)| (key.clone(), Reduced::Rows(key, it)))
+                    .boxed(),
+                None => self
+                    .windows(query, grouping.grid)
+                    .map_ok(|it| (it.key.clone(), Reduced::Windows(it)))
+                    .boxed(),
+            };
+        };
+        let sent = Arc::clone(&self.sent);
+        let count = move |(_, item): &(Bytes, Reduced)| {
+            let mut sent = sent.lock().unwrap();
+            *if matches!(item, Reduced::Groups(_)) {
+                &mut sent.tables
+            } else {
+                &mut sent.series
+            } += 1;
+            if let Reduced::Windows(it) = item {
+                sent.windows += it.fields.iter().map(|field| field.windows.len()).sum::<usize>();
+            }
+        };
+        self.client.groups(query, Grouping { bytes, ..grouping }).inspect_ok(count).boxed()
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        Source::list(&self.client, query, listed)
+    }
+
+    fn write<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        _: Level,
+        _: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        unreachable!()
+    }
+}
+
+impl Asked {
+    fn new(client: &Client, table_bytes: Option<u32>) -> Self {
+        Self { client: client.clone(), table_bytes, sent: Arc::default() }
+    }
+
+    async fn lines(&self, text: &str, limits: Limits) -> Result<Vec<String>, String> {
+        let database = Some(self.map().databases[0].name.clone());
+        let context = Context { database, now: EPOCH + HOUR, ..Context::default() };
+        let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
+        let (mut chunks, mut lines) =
+            (Engine::new(self.clone(), limits).execute(&command, &context), Vec::new());
+        while let Some(chunk) = chunks.try_next().await.map_err(|error| error.to_string())? {
+            for row in 0..chunk.len() {
+                let time = chunk.times.as_ref().map(|times| times[row]);
+                let values = Vec::from_iter(chunk.columns.iter().map(|column| column.get(row)));
+                lines.push(format!("{:?} {time:?} {values:?}", chunk.series.tags));
+            }
+        }
+        Ok(lines)
+    }
+}
+
+/// The size of a table that holds any answer of these tests, and one that holds a few series.
+const AMPLE: u32 = 1 << 20;
+const SMALL: u32 = 6_000;
+
+fn statement(dice: &Dice) -> String {
+    let one = |all: &[&'static str]| dice.one(all).unwrap();
+    let calls = one(&[
+        "mean(x)",
+        "sum(n), count(s)",
+        "max(n)",
+        "min(x)",
+        "first(n), last(x), spread(n), mean(n)",
+        "min(n), max(n), sum(x)",
+    ]);
+    let condition = one(&[
+        "",
+        "",
+        " AND n > 0",
+        " AND (x < 0.5 AND n < 2 OR rack = 'h1')",
+        " AND host != 'h1'",
+    ]);
+    let from = EPOCH - (100 + dice.below(200).cast_signed()) * HOUR;
+    let windows = one(&["", "time(5h), ", "time(1d, 3h), ", "time(10d), "]);
+    let (tags, order) =
+        (one(&["none", "rack", "host", "rack, host"]), one(&["ASC", "ASC", "DESC"]));
+    format!(
+        "SELECT {calls} FROM cpu WHERE time >= {from}{condition} GROUP BY {windows}{tags} ORDER BY time {order}"
+    )
+}
+
+/// Random statements, and their answers from single series.
+async fn expected(world: &World, count: usize) -> Vec<(String, Vec<String>)> {
+    let (by_series, mut all) = (Asked::new(&world.client, None), Vec::new());
+    for text in (0..count).map(|_| statement(&world.dice)) {
+        let lines = by_series.lines(&text, Limits::default()).await.unwrap();
+        assert!(!lines.is_empty(), "{text}");
+        all.push((text, lines));
+    }
+    all
+}
+
+/// Asks for tables 5 ms apart, so that a fault meets the reads in every phase.
+async fn check(client: &Client, table_bytes: u32, expected: &[(String, Vec<String>)]) -> Sent {
+    let asked = &Asked::new(client, Some(table_bytes));
+    let all = (0..).zip(expected).map(|(place, (text, lines))| async move {
+        sleep(Duration::from_millis(5 * place)).await;
+        assert_eq!(asked.lines(text, Limits::default()).await.as_ref(), Ok(lines), "{text}");
+    });
+    join_all(all).await;
+    asked.sent.lock().unwrap().clone()
+}
+
+#[test]
+fn tables_give_the_same_answers_while_replicas_differ_and_die() {
+    for seed in 0..soak(1) as u64 {
+        in_world(6_300 + seed, async |world| {
+            world.fill().await;
+            let answers = expected(world, 25).await;
+            let whole = check(&world.client, AMPLE, &answers).await;
+            assert!(whole.tables >= 25 && whole.series == 0, "{whole:?}");
+            let cut = check(&world.client, SMALL, &answers).await;
+            assert!(cut.tables > whole.tables, "{cut:?}");
+            // No series fits, so the nodes decline.
+            let declined = check(&world.client, 100, &answers).await;
+            assert!(declined.tables == 0 && declined.series > 0, "{declined:?}");
+
+            world.diverge().await;
+            let answers = expected(world, 40).await;
+            for bytes in [AMPLE, SMALL] {
+                let sent = check(&world.client, bytes, &answers).await;
+                assert!(sent.tables > 0 && sent.series > 0, "{sent:?}");
+            }
+            let lost = world.owners()[0];
+            let crash = async {
+                sleep(Duration::from_millis(100)).await;
+                world.cluster.crash(lost, Keep::Synced);
+            };
+            join(check(&world.client, SMALL, &answers), crash).await;
+        });
+    }
+}
+
+/// A point of one of 40 hosts in four racks, in one of the 60 minutes after [`EPOCH`].
+fn report(host: i64, minute: i64, value: i64) -> Point {
+    let point = Point::builder("cpu").tag("host", format!("h{host:02}"));
+    let point = point.tag("rack", format!("r{}", host % 4)).field("n", value);
+    point.at(EPOCH + minute * HOUR / 60).unwrap()
+}
+
+fn fleet() -> Vec<Point> {
+    (0..40 * 60).map(|number| report(number % 40, number / 40, number % 17)).collect()
+}
+
+fn panel(calls: &str, tags: &str) -> String {
+    let end = EPOCH + HOUR;
+    format!(
+        "SELECT {calls} FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(1m), {tags}"
+    )
+}
+
+#[test]
+fn only_the_groups_and_windows_that_differ_are_read_by_series() {
+    in_world(6_310, async |world| {
+        world.write_all(&fleet()).await;
+        let sent = async |world: &World| {
+            let text = panel("mean(n)", "rack");
+            let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
+            check(&world.client, AMPLE, &[(text, lines.unwrap())]).await
+        };
+        assert_eq!(sent(world).await, Sent { tables: 1, series: 0, windows: 0 });
+        // Each asked owner lacks one value: an old one of the first rack, and the newest of the second.
+        let owners = world.owners();
+        world
+            .write_without([(owners[0], report(4, 7, 900)), (owners[1], report(5, 59, 900))])
+            .await;
+        assert_eq!(sent(world).await, Sent { tables: 1, series: 20, windows: 20 });
+        // The tables of the owners end with different series.
+        world.write_without([(owners[0], report(41, 3, 900))]).await;
+        assert_eq!(sent(world).await.series, 41);
+    });
+}
+
+#[test]
+fn a_read_that_overflows_within_a_table_continues_in_portions() {
+    // The rows lie in three shards.
+    super::in_world_of(6_311, HOUR, async |world| {
+        let points = (0..400 * 30).map(|it| report(it % 400, it / 400 * 6, it % 17));
+        world.write_all(&points.collect::<Vec<_>>()).await;
+        world.write_without([(world.owners()[0], report(204, 6, 900))]).await;
+        let end = EPOCH + 3 * HOUR;
+        for (tags, order) in [("host", "ASC"), ("host", "DESC"), ("rack, host", "ASC")] {
+            let text = format!(
+                "SELECT mean(n), max(n) FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(6m), {tags} ORDER BY time {order}"
+            );
+            let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
+            assert_eq!(lines.as_ref().map(Vec::len), Ok(400 * 30));
+            for bytes in [AMPLE, 40_000] {
+                let limits = Limits { memory_bytes: 2 << 20, ..Limits::default() };
+                let asked = Asked::new(&world.client, Some(bytes));
+                assert!(asked.lines(&text, limits).await == lines, "{text}");
+                assert!(asked.sent.lock().unwrap().tables > 6, "{:?}", asked.sent);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_sum_that_overflows_only_across_series_is_an_error() {
+    in_world(6_312, async |world| {
+        world.write_all(&[report(0, 0, i64::MAX), report(4, 0, 1), report(1, 0, -1)]).await;
+        let asked = Asked::new(&world.client, Some(AMPLE));
+        let error = asked.lines(&panel("sum(n)", "rack"), Limits::default()).await.unwrap_err();
+        assert!(error.contains("sum()"), "{error}");
+        let lines = asked.lines(&panel("sum(n)", "none"), Limits::default()).await.unwrap();
+        assert!(lines[0].contains(&i64::MAX.to_string()), "{}", lines[0]);
+    });
+}
+
+#[test]
+fn tables_leave_out_what_a_deletion_covers_although_an_owner_has_missed_it() {
+    in_world(6_313, async |world| {
+        world.fill().await;
+        world.diverge().await;
+        let (text, away) = ("SELECT count(n) FROM cpu GROUP BY rack", world.owners()[0]);
+        let asked = Asked::new(&world.client, Some(AMPLE));
+        assert_eq!(asked.lines(text, Limits::default()).await.unwrap().len(), 3);
+        world.cluster.stop(away).await;
+        let all = || DeleteQuery::all("db").measurement("cpu");
+        for deletion in [all().tag("rack", "h0"), all().range(EPOCH - 90 * HOUR..EPOCH - 30 * HOUR)]
+        {
+            world.client.admin().delete(&deletion).await.unwrap();
+        }
+        let answers = expected(world, 20).await;
+        world.restart(away).await;
+        assert_eq!(asked.lines(text, Limits::default()).await.unwrap().len(), 2);
+        for bytes in [AMPLE, SMALL] {
+            assert!(check(&world.client, bytes, &answers).await.tables > 0);
+        }
+    });
+}
+
+#[test]
+fn owners_of_the_last_release_answer_by_series() {
+    in_world(6_314, async |world| {
+        world.fill().await;
+        let (answers, owners) = (expected(world, 25).await, world.owners());
+        let downgrade = async |world: &mut World, node| {
+            world.cluster.stop(node).await;
+            world.cluster.set_minor(node, 4);
+            world.restart(node).await;
+        };
+        // Two new owners are a quorum.
+        downgrade(world, owners[0]).await;
+        assert_eq!(check(&world.client, AMPLE, &answers).await.series, 0);
+        // Reads that lose one of them continue by series.
+        let crash = async {
+            sleep(Duration::from_millis(60)).await;
+            world.cluster.crash(owners[1], Keep::Synced);
+        };
+        let (sent, ()) = join(check(&world.client, SMALL, &answers), crash).await;
+        assert!(sent.tables > 0 && sent.series > 0, "{sent:?}");
+        world.cluster.set_minor(owners[1], 4);
+        world.restart(owners[1]).await;
+        downgrade(world, owners[2]).await;
+        assert_eq!(check(&world.client, AMPLE, &answers).await.tables, 0);
+        assert_eq!(world.metric(super::FALLBACKS, ""), 0.0);
+    });
+}
+
+#[test]
+fn a_read_of_tables_follows_a_shard_that_moves() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(2, 6_315).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+        let second = EPOCH / 1_000_000_000;
+        let line = |it: i64| format!("cpu,host=h{} n={it}i {}\n", it % 3_000, second + it / 3_000);
+        let policy = client.map().databases[0].policies[0].name.clone();
+        put(&client, &policy, &String::from_iter((0..12_000).map(line))).await.unwrap();
+        let shard = client.map().shards().next().unwrap().shard.clone();
+        let (from, to) = (shard.owners[0], NodeId(3 - shard.owners[0].0));
+
+        // The pages of this read are small, so most of them are asked for after the move.
+        let grouping = Grouping::new(Grid::new(1_000_000_000, 0), vec!["host".into()]);
+        let grouping = Grouping { sums: true, ..grouping };
+        let mut read =
+            client.with_read_bytes(1).reduce(Query::all("metrics"), grouping).await.unwrap();
+        let mut items = vec![read.next().await.unwrap().unwrap()];
+        client.admin().wish(Wish::Drain { node: from, leave: false }).await.unwrap();
+        wait_until("the move", async || client.map().shard(shard.id).unwrap().shard.owners == [to])
+            .await;
+        items.extend(read.try_collect::<Vec<_>>().await.unwrap());
+
+        let (mut count, mut sum) = (0, 0.0);
+        for (_, item) in items {
+            let Reduced::Groups(table) = item else { panic!("{item:?}") };
+            for cell in 0..table.starts().len() {
+                count += table.fields()[0].count(cell);
+                sum += table.fields()[0].sum(cell).to_f64().unwrap();
+            }
+        }
+        assert_eq!((count, sum), (12_000, 11_999.0 * 6_000.0));
+        cluster.finish().await;
+    });
+}
