@@ -45,6 +45,10 @@ impl Cells {
         self.bytes + self.len * (size_of::<Cell>() + width)
     }
 
+    pub(super) fn has(&self, group: &[u8]) -> bool {
+        self.numbers.contains_key(group)
+    }
+
     /// The number of the group with this key, which is added if it is new.
     pub(super) fn group(&mut self, key: &[u8]) -> usize {
         if let Some(number) = self.numbers.get(key) {

@@ -1,7 +1,8 @@
 //! Reduces consecutive series to tables, with a cell for each group and window.
 //!
 //! A table ends after a series by a lot that is drawn from the series' key, with odds that grow with its rows. Counting to a
-//! limit instead would let one late row move all later ends, and owners could then compare nothing.
+//! limit instead would let one late row move all later ends, and owners could then compare nothing. A table that has used up its memory
+//! still takes the series of the groups that it has, because those mostly need no further cell.
 //!
 //! Invariants: a table covers all series after the key of the table before it, up to its own key. Its digests and its end
 //! depend only on the values of those series, and not on the pieces in which they were pushed. The reducer declines before
@@ -40,6 +41,8 @@ pub struct Reducer {
     grouper: Grouper,
     most_bytes: usize,
     table: OpenTable,
+    /// The table that has ended before the current series, encoded.
+    ended: Vec<u8>,
     series: Option<Series>,
     runs: Vec<Run>,
     has_declined: bool,
@@ -57,6 +60,9 @@ struct OpenTable {
     series: u64,
     /// The key of the last series that had rows.
     last: Bytes,
+    /// Whether the table takes no further group, and whether it takes no further series.
+    is_full: bool,
+    is_closed: bool,
 }
 
 #[derive(Debug)]
@@ -83,6 +89,7 @@ impl Reducer {
             grouper: Grouper::new(&grouping.tags),
             most_bytes: evaluator.most_bytes.min(grouping.bytes as usize),
             table: OpenTable::default(),
+            ended: Vec::new(),
             series: None,
             runs: Vec::new(),
             has_declined: false,
@@ -92,8 +99,8 @@ impl Reducer {
     /// Begins the series with this canonical key, and returns whether [`Self::push_summary`] may stand in for its rows.
     pub fn begin(&mut self, key: Bytes) -> bool {
         let verdict = self.evaluator.verdict(&key);
-        let (filters, bytes) = (verdict.is_none(), self.bytes());
-        let series = Series { key, filters, group: None, rows: 0, has_values: false, bytes };
+        let filters = verdict.is_none();
+        let series = Series { key, filters, group: None, rows: 0, has_values: false, bytes: 0 };
         self.series = (verdict != Some(false) && !self.has_declined).then_some(series);
         let is_extreme = |it: &Selector| matches!(it, Selector::Min | Selector::Max);
         let needs_rows = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
@@ -153,15 +160,16 @@ impl Reducer {
         }
     }
 
-    /// Ends the series. If a table ends with it, this appends that as an entry of the answer.
+    /// Ends the series. If a table has ended before it, this appends that as an entry of the answer.
     pub fn end(&mut self, out: &mut Vec<u8>) {
         let Some(series) = self.series.take() else { return };
         if self.has_declined {
-            self.table = OpenTable::default();
+            (self.table, self.ended) = Default::default();
             put_bytes(out, &series.key);
             return out.push(0);
         }
-        if series.rows == 0 {
+        out.append(&mut take(&mut self.ended));
+        if series.group.is_none() {
             return;
         }
         let (bytes, most) = (self.bytes(), self.most_bytes);
@@ -169,12 +177,12 @@ impl Reducer {
         let wins = |odds: usize, of: usize| lot % (of.max(1) as u64) < odds as u64;
         self.table.series += u64::from(series.has_values);
         self.table.last = series.key;
-        if wins(series.rows + SERIES_ROWS, TABLE_ROWS)
-            || bytes >= most / 2 && wins(bytes - series.bytes, most / 16)
-            || bytes >= most / 4 * 3
-        {
-            self.finish(out);
-        }
+        let growth = bytes - series.bytes;
+        let fills =
+            bytes >= most / 2 && wins(growth, most / 16) || bytes >= most / 4 * 3 && growth > 0;
+        self.table.is_closed |=
+            self.table.is_full && fills || wins(series.rows + SERIES_ROWS, TABLE_ROWS);
+        self.table.is_full |= fills;
     }
 
     /// Appends the open table as an entry of the answer, unless it is empty. This must follow the last series.
@@ -239,14 +247,29 @@ impl Reducer {
         }
     }
 
+    /// The group of the current series, unless the reducer has declined. The first call may end the table before the series.
+    fn group(&mut self) -> Option<usize> {
+        let series = self.series.as_ref().filter(|_| !self.has_declined)?;
+        if series.group.is_some() {
+            return series.group;
+        }
+        let OpenTable { cells, is_full, is_closed, .. } = &self.table;
+        if *is_closed || *is_full && !cells.has(self.grouper.of(&series.key)) {
+            let mut ended = Vec::new();
+            self.finish(&mut ended);
+            self.ended = ended;
+        }
+        let bytes = self.bytes();
+        let series = self.series.as_mut()?;
+        (series.group, series.bytes) =
+            (Some(self.table.cells.group(self.grouper.of(&series.key))), bytes);
+        series.group
+    }
+
     /// Finds the cells of some rows. Returns false if the reducer declines.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
-        let room = (self.width(), self.most_bytes);
-        let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else {
-            return false;
-        };
-        let cells = &mut self.table.cells;
-        let group = *series.group.get_or_insert_with(|| cells.group(self.grouper.of(&series.key)));
+        let Some(group) = self.group() else { return false };
+        let (room, cells) = ((self.width(), self.most_bytes), &mut self.table.cells);
         self.has_declined =
             !cells.locate((group, &self.grouping.grid), (times, rows), room, &mut self.runs);
         !self.has_declined

@@ -120,7 +120,7 @@ impl Asked {
         let context = Context { database, now: EPOCH + HOUR, ..Context::default() };
         let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
         let (mut chunks, mut lines) =
-            (Engine::new(self.clone(), limits).execute(&command, &context), Vec::new());
+            (Engine::over(Arc::new(self.clone()), limits).execute(&command, &context), Vec::new());
         while let Some(chunk) = chunks.try_next().await.map_err(|error| error.to_string())? {
             for row in 0..chunk.len() {
                 let time = chunk.times.as_ref().map(|times| times[row]);

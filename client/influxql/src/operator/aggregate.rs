@@ -413,6 +413,8 @@ struct Windows<S> {
     empty: S,
     /// The windows that began in ascending order, as nearly all do.
     states: Vec<(i64, S)>,
+    /// The position in `states` after the one that was used last. Series mostly have the same windows, so it is tried first.
+    next: usize,
     /// The other windows. Inserting them into `states` would take quadratic time.
     late: BTreeMap<i64, S>,
     /// The sum of the states' [`State::bytes`].
@@ -440,7 +442,7 @@ fn table_growth<K, V>(map: &HashMap<K, V>, more: usize) -> usize {
 }
 
 fn windows(empty: impl State) -> Box<dyn Reducer> {
-    Box::new(Windows { empty, states: Vec::new(), late: BTreeMap::new(), held: 0 })
+    Box::new(Windows { empty, states: Vec::new(), next: 0, late: BTreeMap::new(), held: 0 })
 }
 
 impl<S: State> Windows<S> {
@@ -454,6 +456,7 @@ impl<S: State> Windows<S> {
 
     fn state(&mut self, start: i64) -> &mut S {
         let found = match self.states.last() {
+            _ if self.states.get(self.next).is_some_and(|(it, _)| *it == start) => Some(self.next),
             Some((last, _)) if start <= *last => {
                 self.states.binary_search_by_key(&start, |(start, _)| *start).ok()
             }
@@ -466,6 +469,7 @@ impl<S: State> Windows<S> {
                 Some(self.states.len() - 1)
             }
         };
+        self.next = found.map_or(self.next, |at| at + 1);
         match found {
             Some(at) => &mut self.states[at].1,
             None => self.late.entry(start).or_insert_with(|| self.empty.clone()),

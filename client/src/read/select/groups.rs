@@ -41,6 +41,9 @@ use crate::{
 /// The most stretches of one table that are read again separately, since each takes a round trip.
 const STRETCHES: usize = 4;
 
+/// A budget has room for windows that take this many times its cut once they are decoded. A table may take as much.
+const DECODED: u32 = 4;
+
 /// Plans to read the shards of a query. `by_series` evaluates what tables do not answer.
 pub(in crate::read) fn reading(
     core: &Arc<Core>,
@@ -53,7 +56,8 @@ pub(in crate::read) fn reading(
     let by_series = Comparison::new(core, &shards, by_series.clone());
     // The cut of a budget grows during the read, but all owners must end their tables by the same size.
     let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
-    let grouping = Grouping { bytes: grouping.bytes.min(cut), ..grouping.clone() };
+    let grouping =
+        Grouping { bytes: grouping.bytes.min(cut.saturating_mul(DECODED)), ..grouping.clone() };
     let selection = query.selection(Output::Groups(grouping.clone()));
     // The keys of very many tags may not fit into a request.
     let fits = encoded_bytes(&selection) <= MAX_QUERY_BYTES;

@@ -150,7 +150,10 @@ impl Core {
         if !lease.cover(bytes) {
             return Ok(None);
         }
-        let cut = self.shards.cut(cut);
+        let cut = self.shards.cut(match &request.question {
+            Question::Select { selection, .. } if !Selecting::heeds_cut(selection) => None,
+            _ => cut,
+        });
         let compile = move || Asked::new(request, (encoded, lease), (cut, minor));
         let asked = if bytes == 0 {
             compile()

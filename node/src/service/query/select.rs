@@ -86,6 +86,7 @@ impl Core {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
         };
+        let cut = cut.filter(|_| Selecting::heeds_cut(&selection));
         let (cut, bytes) = (self.shards.cut(cut), Selecting::page_bytes(at_a_time(limit, 0)));
         let more_bytes = encoded.compiled_bytes + Selecting::answer_bytes(&selection, cut);
         let seat = self.shards.seat(class_of(after.as_ref()), bytes, more_bytes);

@@ -53,6 +53,11 @@ impl Selecting {
         wanted.min(PAGE_BYTES)
     }
 
+    /// Whether the reader's cut applies. Tables have their size in the selection, so that it is the same for all owners.
+    pub(crate) const fn heeds_cut(selection: &Selection) -> bool {
+        !matches!(selection.output, Output::Groups(_))
+    }
+
     /// The most memory that the answer for one series, or one table, takes, collected and encoded, if it is cut after `cut` bytes.
     pub(crate) fn answer_bytes(selection: &Selection, cut: usize) -> usize {
         let Selection { from, to, fields, output, .. } = selection;

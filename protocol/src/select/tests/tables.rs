@@ -200,6 +200,19 @@ fn digests_tell_apart_what_aggregates_do_not() {
 }
 
 #[test]
+fn a_full_table_takes_further_series_of_its_groups() {
+    let series: Series = (0..100).map(|time| (time, [(1, Value::Integer(1))].into())).collect();
+    let tables = |tags| {
+        let grouping = Grouping { bytes: 4_000, ..Grouping::new(Grid::new(1, 0), tags) };
+        let selection = Selection { output: Output::Groups(grouping), ..Selection::default() };
+        let found = entries(&Evaluator::new(selection).unwrap(), &vec![series.clone(); 6], 0);
+        Vec::from_iter(found.iter().map(|entry| decoded(entry).1.unwrap().series))
+    };
+    assert_eq!(tables(Vec::new()), [6]);
+    assert_eq!(tables(vec!["host".into()]), [1; 6]);
+}
+
+#[test]
 fn sums_of_integers_are_exact_beyond_their_type() {
     for value in [i64::MAX, i64::MIN] {
         let table = sums(&[&[(1, value), (2, value)], &[], &[(3, value)]], Condition::default());
