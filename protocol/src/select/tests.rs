@@ -178,14 +178,16 @@ fn naive(selection: &Selection, mut table: Table) -> Whole {
         Output::Rows { limit, .. } => {
             whole.rows = table.into_iter().take(*limit as usize).collect()
         }
-        Output::Windows(grid) => cells.for_each(|(time, field, value)| {
-            let one = Partial::one(time, value.clone());
-            whole
-                .windows
-                .entry((field, grid.bounds(time).0))
-                .and_modify(|all| all.merge(&one))
-                .or_insert(one);
-        }),
+        Output::Windows(grid) | Output::Groups(Grouping { grid, .. }) => {
+            cells.for_each(|(time, field, value)| {
+                let one = Partial::one(time, value.clone());
+                whole
+                    .windows
+                    .entry((field, grid.bounds(time).0))
+                    .and_modify(|all| all.merge(&one))
+                    .or_insert(one);
+            })
+        }
         Output::Picked(pick) => {
             let mut best: BTreeMap<(usize, i64), (i64, &Value)> = BTreeMap::new();
             for (time, field, value) in cells.filter(|cell| more.is_empty() || is_in(&more, cell.1))

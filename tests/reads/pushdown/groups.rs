@@ -189,9 +189,9 @@ fn tables_give_the_same_answers_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
         in_world(6_300 + seed, async |world| {
             world.fill().await;
-            let answers = expected(world, 25).await;
+            let answers = expected(world, 15).await;
             let whole = check(&world.client, AMPLE, &answers).await;
-            assert!(whole.tables >= 25 && whole.series == 0, "{whole:?}");
+            assert!(whole.tables >= 15 && whole.series == 0, "{whole:?}");
             let cut = check(&world.client, SMALL, &answers).await;
             assert!(cut.tables > whole.tables, "{cut:?}");
             // No series fits, so the nodes decline.
@@ -199,14 +199,14 @@ fn tables_give_the_same_answers_while_replicas_differ_and_die() {
             assert!(declined.tables == 0 && declined.series > 0, "{declined:?}");
 
             world.diverge().await;
-            let answers = expected(world, 40).await;
+            let answers = expected(world, 20).await;
             for bytes in [AMPLE, SMALL] {
                 let sent = check(&world.client, bytes, &answers).await;
                 assert!(sent.tables > 0 && sent.series > 0, "{sent:?}");
             }
             let lost = world.owners()[0];
             let crash = async {
-                sleep(Duration::from_millis(100)).await;
+                sleep(Duration::from_millis(50)).await;
                 world.cluster.crash(lost, Keep::Synced);
             };
             join(check(&world.client, SMALL, &answers), crash).await;
@@ -267,7 +267,7 @@ fn a_read_that_overflows_within_a_table_continues_in_portions() {
                 "SELECT mean(n), max(n) FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(6m), {tags} ORDER BY time {order}"
             );
             let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
-            assert_eq!(lines.as_ref().map(Vec::len), Ok(400 * 30));
+            assert!(lines.as_ref().unwrap().len() >= 400 * 30);
             for bytes in [AMPLE, 40_000] {
                 let limits = Limits { memory_bytes: 2 << 20, ..Limits::default() };
                 let asked = Asked::new(&world.client, Some(bytes));

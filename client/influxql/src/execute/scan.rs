@@ -14,7 +14,7 @@ use quorate_client::{
     Query,
     read::{Reduced, SeriesWindows},
 };
-use quorate_protocol::select::{Condition, Grid, Listed, Table};
+use quorate_protocol::select::{Condition, Grid, Grouping, Listed, Table};
 
 use super::{
     collect::{Collector, Input},
@@ -249,7 +249,7 @@ impl Scanning {
     fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
         let source = self.run.reader(&*self.source);
         let items = match &self.scan.grouping {
-            Some(grouping) => source.groups(query, grouping.clone()),
+            Some(grouping) => source.groups(query, Grouping::clone(grouping)),
             None => by_series(source, query, self.scan.partials.clone()),
         };
         let most = self.run.rows_at_once(self.scan.shape.slots.len());

@@ -309,7 +309,7 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
         }
     }
     scan.work = work;
-    Box::new(Scan { grouping: tables::grouping(&scan), ..scan })
+    Box::new(Scan { grouping: tables::grouping(&scan).map(Box::new), ..scan })
 }
 
 /// The names of the stored fields that are reduced, unless one is read in another type.

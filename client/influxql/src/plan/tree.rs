@@ -93,7 +93,7 @@ pub(crate) struct Scan {
     /// The windows for which nodes send partial aggregates instead of rows.
     pub(crate) partials: Option<Grid>,
     /// The tables that nodes send instead of those aggregates, or of picked rows, where they can.
-    pub(crate) grouping: Option<Grouping>,
+    pub(crate) grouping: Option<Box<Grouping>>,
     pub(crate) dimensions: Vec<String>,
     /// The comparisons of tags that do not fit into a request.
     pub(crate) filter: Option<SeriesFilter>,
