@@ -7,7 +7,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{FIELDS, Table as Series, condition, names, rows, table};
 use crate::{
-    aggregate::{Partial, Sum},
+    aggregate::{Partial, Sum, value_cmp},
     point::Value,
     select::{
         Condition, Content, EncodedAnswer, Evaluator, Grid, Grouping, Output, Pick, Reducer,
@@ -56,6 +56,18 @@ fn answer(
     Some(evaluating.finish()?.content)
 }
 
+/// Merges the partials of two series. Of values with the same time, InfluxQL takes the largest as the first and the last.
+fn merge(known: &mut Partial, other: &Partial) {
+    let ends = [(known.first.clone(), &other.first), (known.last.clone(), &other.last)];
+    known.merge(other);
+    for (end, (own, other)) in [&mut known.first, &mut known.last].into_iter().zip(ends) {
+        if own.0 == other.0 {
+            let is_larger = value_cmp(own.1.as_ref(), other.1.as_ref()).is_gt();
+            *end = if is_larger { own } else { other.clone() };
+        }
+    }
+}
+
 fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
     let tags = prop::sample::subsequence(vec!["zone", "host", "rack"], 0..3);
     let selectors =
@@ -102,7 +114,7 @@ proptest! {
                 for field in fields {
                     for (start, partial) in field.windows {
                         let place = (grouper.of(&key(number)).to_vec(), start, field.field.0);
-                        expected.entry(place).and_modify(|known| known.merge(&partial)).or_insert(partial);
+                        expected.entry(place).and_modify(|known| merge(known, &partial)).or_insert(partial);
                     }
                 }
             }
