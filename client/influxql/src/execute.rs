@@ -22,6 +22,7 @@ mod regroup;
 mod scan;
 mod shape;
 mod stage;
+mod tables;
 mod together;
 
 use std::{

@@ -126,6 +126,7 @@ impl Query {
             from: self.from,
             to: self.to,
             output,
+            grouping: None,
         }
     }
 

@@ -15,7 +15,7 @@ use futures_util::{TryStreamExt, future::BoxFuture};
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Level, WriteOptions,
     error::RowId,
-    read::{Rows, SeriesWindows},
+    read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
     definition::{self, History, Tally},
@@ -24,7 +24,7 @@ use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
     point::key::SeriesName,
-    select::{Grid, Listed},
+    select::{Grid, Grouping, Listed},
 };
 
 use super::{
@@ -467,6 +467,10 @@ impl Source for Running {
 
     fn windows(&self, query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows> {
         self.client().windows(query, grid)
+    }
+
+    fn groups(&self, query: quorate_client::Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        self.client().groups(query, grouping)
     }
 
     fn list(&self, query: quorate_client::Query, listed: Listed) -> Items<Bytes> {

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use quorate_client::{
     Batch, ClusterMap, Level, Query,
-    read::{Grid, Listed, Partial, Rows, SeriesWindows},
+    read::{Grid, Listed, Partial, Reduced, Rows, SeriesWindows},
 };
-use quorate_protocol::{map::Schema, point::Value, schema::FieldType};
+use quorate_protocol::{map::Schema, point::Value, schema::FieldType, select::Grouping};
 use tokio::sync::Mutex;
 
 use self::directory::Directory;
@@ -389,6 +389,22 @@ impl Source for Together {
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         let open = |item| if let Item::Windows(windows) = item { Some(windows) } else { None };
         self.read((query, Some(grid)), |source, query, grid| source.windows(query, grid), open)
+    }
+
+    /// Small measurements gain more from sharing their reads than from tables.
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        if !self.0.is_on.load(Relaxed) {
+            return self.0.source.groups(query, grouping);
+        }
+        let together = self.clone();
+        let started = async move {
+            let is_large = together.0.state.lock().await.directory.is_large(&query);
+            match is_large {
+                true => together.0.source.groups(query, grouping),
+                false => source::by_series(&together, query, Some(grouping.grid)),
+            }
+        };
+        started.flatten_stream().boxed()
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -11,7 +11,12 @@ use std::{
     sync::Arc,
 };
 
-use quorate_protocol::{aggregate::Partial, point::Value, schema::FieldType, select::Grid};
+use quorate_protocol::{
+    aggregate::Partial,
+    point::Value,
+    schema::FieldType,
+    select::{Grid, Selector},
+};
 
 use self::{
     frequency::Tally,
@@ -118,6 +123,19 @@ impl Aggregate {
     pub(crate) const fn takes_partials(self) -> bool {
         use Aggregate::*;
         matches!(self, Count | Sum | Mean | Min | Max | First | Last | Spread)
+    }
+
+    /// The selectors whose values are all that the function needs of a window; empty if it needs something else.
+    #[must_use]
+    pub(crate) const fn selectors(self) -> &'static [Selector] {
+        match self {
+            Self::Min => &[Selector::Min],
+            Self::Max => &[Selector::Max],
+            Self::First => &[Selector::First],
+            Self::Last => &[Selector::Last],
+            Self::Spread => &[Selector::Min, Selector::Max],
+            _ => &[],
+        }
     }
 
     /// Whether the rows of all series of the group must arrive merged by ascending time.
@@ -395,6 +413,8 @@ struct Windows<S> {
     empty: S,
     /// The windows that began in ascending order, as nearly all do.
     states: Vec<(i64, S)>,
+    /// The position in `states` after the one that was used last. Series mostly have the same windows, so it is tried first.
+    next: usize,
     /// The other windows. Inserting them into `states` would take quadratic time.
     late: BTreeMap<i64, S>,
     /// The sum of the states' [`State::bytes`].
@@ -422,7 +442,7 @@ fn table_growth<K, V>(map: &HashMap<K, V>, more: usize) -> usize {
 }
 
 fn windows(empty: impl State) -> Box<dyn Reducer> {
-    Box::new(Windows { empty, states: Vec::new(), late: BTreeMap::new(), held: 0 })
+    Box::new(Windows { empty, states: Vec::new(), next: 0, late: BTreeMap::new(), held: 0 })
 }
 
 impl<S: State> Windows<S> {
@@ -436,6 +456,7 @@ impl<S: State> Windows<S> {
 
     fn state(&mut self, start: i64) -> &mut S {
         let found = match self.states.last() {
+            _ if self.states.get(self.next).is_some_and(|(it, _)| *it == start) => Some(self.next),
             Some((last, _)) if start <= *last => {
                 self.states.binary_search_by_key(&start, |(start, _)| *start).ok()
             }
@@ -448,6 +469,7 @@ impl<S: State> Windows<S> {
                 Some(self.states.len() - 1)
             }
         };
+        self.next = found.map_or(self.next, |at| at + 1);
         match found {
             Some(at) => &mut self.states[at].1,
             None => self.late.entry(start).or_insert_with(|| self.empty.clone()),

@@ -93,6 +93,13 @@ impl Directory {
         page.keys.get(at - page.positions.start)?.as_deref()
     }
 
+    /// Whether a list has passed over the measurement of a query, as it does for one with many series.
+    pub(super) fn is_large(&self, query: &Query) -> bool {
+        self.position(query).is_some_and(|at| {
+            self.pages.iter().any(|page| page.is_for(query, at)) && self.keys(query, at).is_none()
+        })
+    }
+
     /// Lists the measurement at a position and its neighbours, unless that was tried before.
     pub(super) async fn load(
         &mut self,

@@ -1,0 +1,64 @@
+//! A selection as it travels, where a grouping is one more kind of output.
+//!
+//! Invariant: a selection without a grouping has the bytes that it had before minor 5. The public [`Output`](super::Output) has
+//! no such variant, because released programs may match on all of its variants.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, Grid, Grouping, Pick};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Selection {
+    measurement: Option<Bytes>,
+    series: Vec<Bytes>,
+    condition: Condition,
+    fields: Vec<Bytes>,
+    from: i64,
+    to: i64,
+    output: Output,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Output {
+    Rows { newest_first: bool, limit: u64 },
+    Picked(Pick),
+    Windows(Grid),
+    Versions { newest_first: bool, limit: u64 },
+    Groups(Grouping),
+}
+
+impl From<super::Selection> for Selection {
+    fn from(selection: super::Selection) -> Self {
+        use super::Output as Public;
+        let super::Selection { measurement, series, condition, fields, from, to, output, grouping } =
+            selection;
+        let output = match (grouping, output) {
+            (Some(grouping), _) => Output::Groups(grouping),
+            (None, Public::Rows { newest_first, limit }) => Output::Rows { newest_first, limit },
+            (None, Public::Picked(pick)) => Output::Picked(pick),
+            (None, Public::Windows(grid)) => Output::Windows(grid),
+            (None, Public::Versions { newest_first, limit }) => {
+                Output::Versions { newest_first, limit }
+            }
+        };
+        Self { measurement, series, condition, fields, from, to, output }
+    }
+}
+
+impl From<Selection> for super::Selection {
+    fn from(selection: Selection) -> Self {
+        use super::Output as Public;
+        let Selection { measurement, series, condition, fields, from, to, output } = selection;
+        let (output, grouping) = match output {
+            Output::Rows { newest_first, limit } => (Public::Rows { newest_first, limit }, None),
+            Output::Picked(pick) => (Public::Picked(pick), None),
+            Output::Windows(grid) => (Public::Windows(grid), None),
+            Output::Versions { newest_first, limit } => {
+                (Public::Versions { newest_first, limit }, None)
+            }
+            Output::Groups(grouping) => (Public::Windows(grouping.grid.clone()), Some(grouping)),
+        };
+        Self { measurement, series, condition, fields, from, to, output, grouping }
+    }
+}
