@@ -169,11 +169,12 @@ def run(cluster: Cluster, args: argparse.Namespace, url: str, ready, points) -> 
             cluster.write(n, f"load v={rounds}")
     wanted = rounds * args.subscriptions
 
-    def dropped() -> int:
+    def counted(name: str) -> int:
         cluster.link.request("GET", "/metrics")
         lines = cluster.link.getresponse().read().decode().splitlines()
-        return sum(int(float(it.split()[-1])) for it in lines if it.startswith("quorate_gateway_subscription_dropped_total"))
+        return sum(int(float(it.split()[-1])) for it in lines if it.startswith(f"quorate_gateway_{name}_total"))
 
+    dropped = lambda: counted("subscription_dropped")
     is_forwarded = until(lambda: points.value + dropped() >= wanted, 60)
     print(f"of {wanted} points, {points.value} were forwarded and {dropped()} counted as dropped", flush=True)
     missing = list(range(args.queries))
@@ -185,10 +186,12 @@ def run(cluster: Cluster, args: argparse.Namespace, url: str, ready, points) -> 
 
     until(are_computed, 3 * WINDOW)
     print(f"{args.queries - len(missing)} of {args.queries} queries have counted every point; {cluster.refused} writes were refused")
+    failed = counted("continuous_runs_failed")
+    print(f"of {counted('continuous_runs')} runs, {failed} have failed")
     print("the nodes take " + ", ".join(f"{memory} MiB" for _, memory in cluster.usage()))
     notices = [line for line in cluster.status("").splitlines() if "subscription" in line or "continuous quer" in line]
     print("\n".join(notices) or "status has no notice about them")
-    return is_forwarded and not (missing or notices or cluster.refused)
+    return is_forwarded and not (missing or failed or notices or cluster.refused)
 
 
 def main() -> None:

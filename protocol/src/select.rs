@@ -56,14 +56,15 @@ pub struct Selection {
     /// The form of the answer.
     pub output: Output,
     /// Asks for [`Table`]s of many series, in the place of an answer for each. [`Self::grouped`] sets it.
-    pub grouping: Option<Grouping>,
+    pub grouping: Option<Box<Grouping>>,
 }
 
 impl Selection {
     /// The same rows, reduced to [`Table`]s. For a single series, an [`Evaluator`] gives its windows.
     #[must_use]
     pub fn grouped(self, grouping: Grouping) -> Self {
-        Self { output: Output::Windows(grouping.grid.clone()), grouping: Some(grouping), ..self }
+        let output = Output::Windows(grouping.grid.clone());
+        Self { output, grouping: Some(Box::new(grouping)), ..self }
     }
 
     /// The first minor version of the protocol that can answer it.

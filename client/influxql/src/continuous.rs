@@ -91,7 +91,7 @@ impl Query {
             target: (target.database.unwrap_or_default(), target.policy.unwrap_or_default()),
             measurement: target.measurement,
             // Clocks that count in whole microseconds never give a version that ends like this.
-            mark: hash % (1 << MARK_BITS) | 0b111,
+            mark: (hash % (1 << MARK_BITS)) | 0b111,
             unrepeatable,
         })
     }

@@ -82,7 +82,7 @@ impl Reducer {
     /// The reducer for an evaluator's selection, or `None` if that has no grouping.
     #[must_use]
     pub fn new(evaluator: &Evaluator) -> Option<Self> {
-        let grouping = evaluator.selection().grouping.as_ref()?;
+        let grouping = evaluator.selection().grouping.as_deref()?;
         Some(Self {
             evaluator: evaluator.clone(),
             grouping: grouping.clone(),

@@ -25,7 +25,7 @@ enum Output {
     Picked(Pick),
     Windows(Grid),
     Versions { newest_first: bool, limit: u64 },
-    Groups(Grouping),
+    Groups(Box<Grouping>),
 }
 
 impl From<super::Selection> for Selection {

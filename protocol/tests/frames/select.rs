@@ -16,6 +16,7 @@ const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\
 pub(super) fn cases() -> [Case; 8] {
     let (shard, meta_index, measurement) = (ShardId(7), MetaIndex(12), Some("cpu".into()));
     let selection = Selection {
+        grouping: None,
         measurement: measurement.clone(),
         series: Vec::new(),
         condition: (!Condition::tag("host", "a")).and(Condition::field(

@@ -23,8 +23,8 @@ use crate::gateway::process::GatewayProcess;
 const RAW: &str = "m n=1i 1\n";
 
 async fn put(client: &Client, database: &str, policy: &str, lines: &str) {
-    let mut options = WriteOptions::default();
-    options.retention_policy = Some(policy.to_owned());
+    let options =
+        WriteOptions { retention_policy: Some(policy.to_owned()), ..WriteOptions::default() };
     client.write(database, &batch(lines), &options).await.unwrap();
 }
 

@@ -186,7 +186,8 @@ impl Forwarding {
 
         let is_worth_waiting = || {
             queues.iter().any(|(queue, report, at, end)| {
-                !queue.is_empty() && !(queue.counts().0 < *end && report.is_failing(*at))
+                let is_stuck = queue.counts().0 < *end && report.is_failing(*at);
+                !queue.is_empty() && !is_stuck
             })
         };
         wait_while(deadline, is_worth_waiting).await;

@@ -110,7 +110,7 @@ proptest! {
             Verdict::Add => prop_assert!(stored.is_none() && (is_as_influxdb || !is_deleted)),
             Verdict::Replace => {
                 let it = stored.unwrap();
-                prop_assert!(!is_incomplete && !(it.is_own && it.is_rolled_back));
+                prop_assert!(!(is_incomplete || it.is_own && it.is_rolled_back));
                 prop_assert!(is_as_influxdb || it.is_own && !it.is_same);
             }
             _ => prop_assert!(stored.is_some() || is_deleted || window.is_some()),

@@ -164,6 +164,7 @@ fn selection() -> impl Strategy<Value = Selection> {
     let times = prop_oneof![Just((i64::MIN, i64::MAX)), (-10_i64..3, -2_i64..10)];
     (measurement, series, condition(), fields(), times, output()).prop_map(
         |(measurement, series, condition, fields, (from, to), output)| Selection {
+            grouping: None,
             measurement: measurement.map(Bytes::from),
             series: series.into_iter().map(Bytes::from).collect(),
             condition,
