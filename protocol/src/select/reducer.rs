@@ -150,8 +150,9 @@ impl Reducer {
 
     /// Takes the summary of a field instead of its rows, which must lie within one window and within the selected times.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: &Partial) {
-        if self.evaluator.answers(name)
-            && self.locate(&[partial.first.0], 0..1)
+        // A field that only the condition reads gives its window a cell, as its rows would.
+        if self.locate(&[partial.first.0], 0..1)
+            && self.evaluator.answers(name)
             && let Some(at) = self.field((field, partial.kind()))
             && let (Some(series), [(cell, _)]) = (&mut self.series, &self.runs[..])
         {
