@@ -86,7 +86,7 @@ pub(crate) struct Core {
     pub(crate) departure: Arc<Departure>,
     pub(crate) transfers: image::Transfers,
     pub(crate) growth: health::growth::Growth,
-    pub(crate) measuring: query::usage::Turns,
+    pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
     /// Held while a password is hashed, so that logins take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,

@@ -233,7 +233,7 @@ async fn accept(session: &Arc<Session>) -> quinn::ConnectionError {
     loop {
         match session.quic.accept_bi().await {
             Ok((send, recv)) => {
-                if session.is_counted() && session.share.streams.turn().await {
+                if session.is_counted() && session.share.streams.wait().await {
                     limits::busy("peer_streams_per_s");
                 }
                 stream::spawn(session, FrameWriter::new(send), FrameReader::new(recv));

@@ -112,7 +112,7 @@ pub(crate) use self::{
         repair_scan::RepairScan,
         select::Selecting,
         time_range::Progress,
-        turn::Turn,
+        time_slice::TimeSlice,
     },
     verify::background::{Checkpoint, Pass, ShardCheck},
 };

@@ -27,8 +27,8 @@ pub use builder::Batch;
 pub use column::Column;
 pub use decode::{
     DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
-    EncodedSeries, Home, KnownSeries, ListedMeasurement, Outline, PartError, SeriesList,
-    SeriesTags,
+    EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement,
+    ListedMeasurement, Outline, PartError, SeriesList, SeriesTags,
 };
 pub use encode::{EncodeError, FieldIds, Selection, encode_part};
 pub use fill::{Cell, CellSlice, Cells, FillError, Filler};

@@ -130,6 +130,8 @@ pub struct Grouping {
     pub has_times: bool,
     /// The most memory of a table. The answer is cut into several tables to fit.
     pub bytes: u32,
+    /// Whether a table that has digests leaves out its fields. A client sets this for the owners that only confirm another's table.
+    pub only_digests: bool,
 }
 
 impl Grouping {
@@ -137,7 +139,15 @@ impl Grouping {
     #[must_use]
     pub const fn new(grid: Grid, tags: Vec<Bytes>) -> Self {
         let bytes = ANSWER_BYTES as u32;
-        Self { grid, tags, sums: false, selectors: Vec::new(), has_times: false, bytes }
+        Self {
+            grid,
+            tags,
+            sums: false,
+            selectors: Vec::new(),
+            has_times: false,
+            bytes,
+            only_digests: false,
+        }
     }
 }
 

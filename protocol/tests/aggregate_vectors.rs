@@ -90,18 +90,26 @@ fn bad_field_windows() {
 fn a_table_has_the_columns_that_the_document_defines() {
     let grouping = Grouping::new(Grid::new(10, 0), vec!["r".into()]);
     let grouping = Grouping { sums: true, selectors: vec![Selector::Max], ..grouping };
-    let evaluator = Evaluator::new(Selection::default().grouped(grouping)).unwrap();
-    let (mut reducer, mut bytes) = (Reducer::new(&evaluator).unwrap(), Vec::new());
-    for (key, time, value) in [("m,h=a,r=x", 1, -7), ("m,h=b,r=x", 2, 3), ("m,h=c", 15, 1)] {
-        let mut column = Column::new(FieldId(3), "f".into(), FieldType::Integer);
-        column.present.push(true);
-        assert!(column.values.push(Value::Integer(value)));
-        reducer.begin(key.into());
-        reducer.push(Rows { times: vec![time], versions: vec![Version(1)], columns: vec![column] });
-        reducer.end(&mut bytes);
+    for (at, seed) in [None, Some(9)].into_iter().enumerate() {
+        let grouping = Grouping { only_digests: seed.is_some(), ..grouping.clone() };
+        let evaluator = Evaluator::new(Selection::default().grouped(grouping)).unwrap();
+        let (mut reducer, mut bytes) =
+            (Reducer::new(&evaluator.with_digest(seed)).unwrap(), Vec::new());
+        for (key, time, value) in [("m,h=a,r=x", 1, -7), ("m,h=b,r=x", 2, 3), ("m,h=c", 15, 1)] {
+            let mut column = Column::new(FieldId(3), "f".into(), FieldType::Integer);
+            column.present.push(true);
+            assert!(column.values.push(Value::Integer(value)));
+            reducer.begin(key.into());
+            reducer.push(Rows {
+                times: vec![time],
+                versions: vec![Version(1)],
+                columns: vec![column],
+            });
+            reducer.end(&mut bytes);
+        }
+        reducer.finish(&mut bytes);
+        assert_eq!(bytes, vectors("table")[at].bytes);
     }
-    reducer.finish(&mut bytes);
-    assert_eq!(bytes, vectors("table")[0].bytes);
 }
 
 #[test]

@@ -5,12 +5,7 @@
 //! into an idle gateway gets 413; one that only finds the room in use gets 503. The long texts of queries take at most
 //! half of the room, so that queries cannot keep writes out.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
-};
-
-use quorate_memory::{Purpose, advice, can_allocate};
+use quorate_memory::{Counter, Purpose, advice, can_allocate};
 
 use crate::refusal::Refusal;
 
@@ -20,104 +15,84 @@ const SHORT_QUERY: usize = 16 << 10;
 /// The room as one request sees it. Clones belong to the same request.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
-    total: usize,
-    used: Arc<Used>,
-    /// Bytes that this request holds.
-    own: Arc<AtomicUsize>,
+    by_all: Counter,
+    by_queries: Counter,
+    /// Its limit is the most bytes of one request.
+    own: Counter,
     purpose: Purpose,
-}
-
-/// Bytes that all requests hold.
-#[derive(Debug, Default)]
-struct Used {
-    by_all: AtomicUsize,
-    by_queries: AtomicUsize,
 }
 
 /// Bytes that a request holds until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Share {
     memory_budget: MemoryBudget,
-    bytes: usize,
+    of_all: quorate_memory::Share,
+    of_queries: quorate_memory::Share,
+    own: quorate_memory::Share,
 }
 
 impl MemoryBudget {
     pub(crate) fn new(bytes: u32) -> Self {
-        Self {
-            total: bytes as usize,
-            used: Arc::default(),
-            own: Arc::default(),
-            purpose: Purpose::Write,
-        }
+        let [by_all, by_queries, own] =
+            [bytes, bytes / 2, bytes].map(|it| Counter::new(it as usize));
+        Self { by_all, by_queries, own, purpose: Purpose::Write }
     }
 
     /// The same room for a new request, which holds nothing yet.
     pub(crate) fn for_request(&self) -> Self {
-        let (total, used) = (self.total, Arc::clone(&self.used));
-        Self { total, used, own: Arc::default(), purpose: Purpose::Write }
+        Self { own: Counter::new(self.total()), purpose: Purpose::Write, ..self.clone() }
     }
 
     /// The same room for a new query.
     pub(crate) fn for_query(&self) -> Self {
-        Self { purpose: Purpose::Query, ..self.for_request() }
+        Self { own: Counter::new(self.by_queries.limit()), purpose: Purpose::Query, ..self.clone() }
     }
 
     /// The bytes of all requests together.
     pub(crate) const fn total(&self) -> usize {
-        self.total
-    }
-
-    /// The most bytes of this request.
-    fn limit(&self) -> usize {
-        if self.purpose == Purpose::Query { self.total / 2 } else { self.total }
+        self.by_all.limit()
     }
 
     /// A share that belongs to no request, unless more than `ceiling` bytes would then be in use.
     pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
-        add(&self.used.by_all, bytes, ceiling).then(|| {
-            let memory_budget = self.for_request();
-            memory_budget.own.store(bytes, Relaxed);
-            Share { memory_budget, bytes }
-        })
+        let mut share = self.for_request().share();
+        share.own.resize(bytes);
+        share.of_all.grow_if(bytes, |then| then <= ceiling).then_some(share)
     }
 
     /// An empty share.
     pub(crate) fn share(&self) -> Share {
-        Share { memory_budget: self.clone(), bytes: 0 }
+        let [of_all, of_queries, own] =
+            [&self.by_all, &self.by_queries, &self.own].map(Counter::share);
+        Share { memory_budget: self.clone(), of_all, of_queries, own }
     }
 
     /// A share for something that the gateway builds, such as a batch. The sender has no say in its size, so it never makes
     /// a request too large: it counts as half of the room at most. Batches are cut to about a quarter.
     pub(crate) fn take_for_work(&self, bytes: usize) -> Result<Share, Refusal> {
         let mut share = self.share();
-        share.grow(bytes.min(self.total / 2).min(self.most()))?;
+        share.grow(bytes.min(self.total() / 2).min(self.most()))?;
         Ok(share)
     }
 
     /// Whether [`Self::take_for_work`] would succeed now for a batch of the usual sizes.
     pub(crate) fn has_spare(&self) -> bool {
-        self.used.by_all.load(Relaxed) + self.total / 4 <= self.total
+        self.by_all.used() + self.total() / 4 <= self.total()
     }
 
     /// How many more bytes this request could take if it were the only one.
     pub(crate) fn most(&self) -> usize {
-        self.limit().saturating_sub(self.own.load(Relaxed))
+        self.own.limit().saturating_sub(self.own.used())
     }
 
     /// The answer to a request that needs more than [`Self::most`].
     pub(crate) fn too_small(&self) -> Refusal {
         Refusal::too_large(format!(
             "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once{}",
-            self.limit(),
+            self.own.limit(),
             advice()
         ))
     }
-}
-
-/// Adds to a count, unless it would exceed `ceiling`.
-fn add(count: &AtomicUsize, bytes: usize, ceiling: usize) -> bool {
-    let with = |used: usize| Some(used + bytes).filter(|used| *used <= ceiling);
-    count.fetch_update(Relaxed, Relaxed, with).is_ok()
 }
 
 impl Share {
@@ -127,41 +102,36 @@ impl Share {
         if bytes > memory_budget.most() {
             return Err(memory_budget.too_small());
         }
-        let Used { by_all, by_queries } = &*memory_budget.used;
-        let is_short = memory_budget.own.load(Relaxed) + bytes <= SHORT_QUERY;
+        let MemoryBudget { by_all, own, purpose, .. } = memory_budget;
+        let is_short = own.used() + bytes <= SHORT_QUERY;
         // Some requests always get through, because the process may stay short of memory whatever they do.
-        let is_much = !is_short && by_all.load(Relaxed) + bytes > memory_budget.total / 8;
-        if is_much && !can_allocate(memory_budget.purpose, bytes as u64) {
+        let is_much = !is_short && by_all.used() + bytes > by_all.limit() / 8;
+        if is_much && !can_allocate(*purpose, bytes as u64) {
             return Err(Refusal::busy("the process is short of memory"));
         }
-        if !add(by_all, bytes, memory_budget.total) {
+        if !self.of_all.grow(bytes) {
             return Err(Refusal::busy("too many bytes of requests at once (buffer_bytes)"));
         }
-        let ceiling = if is_short { memory_budget.total } else { memory_budget.limit() };
-        if memory_budget.purpose == Purpose::Query && !add(by_queries, bytes, ceiling) {
-            by_all.fetch_sub(bytes, Relaxed);
+        let fits = |then| is_short || then <= own.limit();
+        if *purpose == Purpose::Query && !self.of_queries.grow_if(bytes, fits) {
+            self.of_all.resize(self.own.bytes());
             return Err(Refusal::busy("too many long queries at once (buffer_bytes)"));
         }
-        memory_budget.own.fetch_add(bytes, Relaxed);
-        self.bytes += bytes;
+        self.own.resize(self.of_all.bytes());
         Ok(())
     }
 
     /// Gives back what it has beyond so many bytes.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
-        let freed = self.bytes.saturating_sub(bytes);
-        self.memory_budget.used.by_all.fetch_sub(freed, Relaxed);
-        if self.memory_budget.purpose == Purpose::Query {
-            self.memory_budget.used.by_queries.fetch_sub(freed, Relaxed);
+        for share in [&mut self.of_all, &mut self.of_queries, &mut self.own] {
+            share.resize(share.bytes().min(bytes));
         }
-        self.memory_budget.own.fetch_sub(freed, Relaxed);
-        self.bytes -= freed;
     }
 
     /// Takes or gives back bytes, so that it has so many.
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
         self.shrink_to(bytes);
-        if bytes > self.bytes { self.grow(bytes - self.bytes) } else { Ok(()) }
+        if bytes > self.bytes() { self.grow(bytes - self.bytes()) } else { Ok(()) }
     }
 
     /// Gives `vector` the capacity `wanted`, or as much of it as a request may have, but at least `needed`. The share
@@ -172,7 +142,7 @@ impl Share {
         needed: usize,
         wanted: usize,
     ) -> Result<(), Refusal> {
-        let most = self.bytes + self.memory_budget.most();
+        let most = self.bytes() + self.memory_budget.most();
         let capacity = wanted.min(most).max(needed);
         // The old allocation lives until it has been copied. That alone makes no request too large.
         self.set((capacity + vector.capacity()).min(most).max(capacity))?;
@@ -182,13 +152,7 @@ impl Share {
     }
 
     pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        self.shrink_to(0);
+        self.own.bytes()
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) const BATCH_BYTES: usize = 64 << 10;
 /// The number of batches that may wait for the application, if `read_ahead_bytes` has room for them.
 const READ_AHEAD: usize = 16;
 /// How long the application may read without yielding, so that the runtime can poll its sockets and timers.
-const TURN: Duration = Duration::from_millis(2);
+const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// Makes the items of a stream from the pieces that the shards have of a series. No item is empty.
 pub(super) trait Join: Send + 'static {
@@ -98,12 +98,12 @@ impl<T> Items<T> {
         });
     }
 
-    /// Yields to the runtime if the application has been reading for a whole [`TURN`].
+    /// Yields to the runtime if the application has been reading for a whole [`TIME_SLICE`].
     pub(crate) fn poll_yield(&mut self, context: &mut Context<'_>) -> Poll<()> {
         // While pages are in memory, the application and the merge wake each other, so the runtime is never idle. It
         // then polls its sockets only once in thousands of series, and a busy application would make all connections
         // time out.
-        if self.running_since.get_or_insert_with(Instant::now).elapsed() >= TURN {
+        if self.running_since.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE {
             self.running_since = None;
             // Unlike a plain wake, the first poll of this future defers the task until the sockets have been polled.
             ready!(pin!(yield_now()).poll(context));
@@ -287,7 +287,7 @@ mod tests {
         outlet.finish(Ok(())).await;
         std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&[1], address).unwrap();
         while let Some(Ok(_)) = next(&mut items).await {
-            std::thread::sleep(TURN);
+            std::thread::sleep(TIME_SLICE);
         }
         assert!(heard.is_finished(), "a packet has waited for all 64 series");
     }

@@ -139,7 +139,8 @@ impl<R: Paged> Owners<R> {
             // Owners that are up come first, so that a node that is down costs nothing.
             self.unused.sort_by_key(|node| self.shard.core.rank(*node));
             let (node, request) = (self.unused.remove(0), Arc::clone(&self.request));
-            self.sources.push(Pages::new(&self.shard, node, request, self.last_key.as_ref()));
+            let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref());
+            self.sources.push(pages.beside(&self.sources));
         }
         self.sources.len() >= required
     }

@@ -243,10 +243,12 @@ impl Paged for Select {
     }
 
     fn for_page(&self, page: &Page) -> Self {
+        let mut selection = self.selection.clone();
+        selection.grouping.iter_mut().for_each(|it| it.only_digests = page.only_confirms);
         Self {
             shard: page.shard,
             meta_index: page.index,
-            selection: self.selection.clone(),
+            selection,
             digest: self.digest.filter(|_| page.is_compared),
             after: page.after.clone(),
             limit: page.bytes,

@@ -1,6 +1,6 @@
 //! A rate per second, with a burst of the same size; whatever exceeds it waits.
 //!
-//! Invariant: callers get their turn in the order of asking. Sessions use it for streams and requests.
+//! Invariant: callers pass in the order of asking. Sessions use it for streams and requests.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -19,13 +19,13 @@ pub(crate) struct Rate {
 impl Rate {
     /// A rate of 0 means no limit.
     pub(crate) fn per_second(per_second: u32) -> Self {
-        // One turn passes beyond the burst, so that a second's worth may come at once.
+        // One caller passes beyond the burst, so that a second's worth may come at once.
         let burst = Duration::from_secs(1) - Duration::from_secs(1) / per_second.max(1);
         Self { per_second, limiter: Mutex::new(RateLimiter::rested(burst, Instant::now())) }
     }
 
     /// Waits for the next turn, and returns whether it had to wait. A turn is lost if the future is dropped.
-    pub(crate) async fn turn(&self) -> bool {
+    pub(crate) async fn wait(&self) -> bool {
         if self.per_second == 0 {
             return false;
         }
@@ -46,10 +46,10 @@ mod tests {
     async fn a_seconds_worth_comes_at_once_and_the_rest_in_time() {
         let (rate, begun) = (Rate::per_second(10), Instant::now());
         for n in 0..10 {
-            assert!(!rate.turn().await, "{n}");
+            assert!(!rate.wait().await, "{n}");
         }
         for _ in 0..10 {
-            assert!(rate.turn().await);
+            assert!(rate.wait().await);
         }
         let took = begun.elapsed();
         assert!(
@@ -58,9 +58,9 @@ mod tests {
         );
         tokio::time::sleep(Duration::from_secs(5)).await;
         for _ in 0..10 {
-            assert!(!rate.turn().await);
+            assert!(!rate.wait().await);
         }
-        assert!(rate.turn().await, "an hour of rest is worth no more than a second");
-        assert!(!Rate::per_second(0).turn().await);
+        assert!(rate.wait().await, "an hour of rest is worth no more than a second");
+        assert!(!Rate::per_second(0).wait().await);
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct Open {
     /// The shares of the limits that the request holds.
     held: Mutex<(Option<Held>, Option<Held>)>,
     /// Its place among the queries of its peer.
-    turn: Mutex<Option<Held>>,
+    permit: Mutex<Option<Held>>,
     /// What it holds instead of its shares, once it has become a follower.
     follower: Mutex<Option<FollowerSlot>>,
     /// The outlet of its stream, if its answer is endless.
@@ -97,7 +97,7 @@ impl Open {
             others,
             counted: (counted || Class::of(request.op) == Class::Read) && !is_endless(request.op),
             held: Mutex::new((held, place)),
-            turn: Mutex::default(),
+            permit: Mutex::default(),
             follower: Mutex::default(),
             outlet: is_endless(request.op).then(|| Arc::clone(outlet)),
             answers,
@@ -179,8 +179,8 @@ impl Open {
     }
 
     /// Takes a place among the queries of the peer, or gives it back.
-    pub(super) fn set_turn(&self, turn: Option<Held>) {
-        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = turn;
+    pub(super) fn set_permit(&self, permit: Option<Held>) {
+        *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = permit;
     }
 
     pub(super) fn is_for_client(&self) -> bool {

@@ -90,8 +90,8 @@ impl ReplySink {
     }
 
     /// Lets the peer's next query begin, although this one goes on. The caller must limit such queries itself.
-    pub(crate) fn end_turn(&self) {
-        self.open.set_turn(None);
+    pub(crate) fn release_permit(&self) {
+        self.open.set_permit(None);
     }
 
     /// Exchanges the place of a request for that of a follower, which is held until the last frame.

@@ -223,7 +223,7 @@ impl Stream {
     /// Starts the work on a request, or sends the refusal.
     async fn admit(&mut self, mut request: Frame, held: Option<Held>) -> Result<(), Broken> {
         self.session.asked();
-        if self.session.is_counted() && self.session.share.asked.turn().await {
+        if self.session.is_counted() && self.session.share.asked.wait().await {
             limits::busy("peer_requests_per_s");
         }
         if !keeps_payload(request.op) {
@@ -308,13 +308,13 @@ impl Stream {
         self.running.insert(request.id, (cancel.clone(), Arc::downgrade(&open)));
         let session = &self.session;
         let sink = ReplySink::new(Arc::clone(&open));
-        let turn = (is_query(request.op) && self.session.is_counted())
+        let permit = (is_query(request.op) && self.session.is_counted())
             .then(|| session.share.queries.clone());
         let work = session.shared.service.call(Arc::clone(&session.peer), request, sink);
         let waiting = Arc::clone(&open);
         let work = async move {
-            if let Some(queries) = turn {
-                waiting.set_turn(turn_of(&queries).await);
+            if let Some(queries) = permit {
+                waiting.set_permit(permit_of(&queries).await);
             }
             work.await;
         };
@@ -335,9 +335,9 @@ impl Stream {
 }
 
 /// Waits until a query may be worked on.
-async fn turn_of(queries: &Quota) -> Option<Held> {
-    if let Some(turn) = queries.try_take(1) {
-        return Some(turn);
+async fn permit_of(queries: &Quota) -> Option<Held> {
+    if let Some(permit) = queries.try_take(1) {
+        return Some(permit);
     }
     limits::busy("queries");
     queries.take(1).await

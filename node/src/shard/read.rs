@@ -4,9 +4,9 @@
 //! so the read misses none.
 //!
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results through [`paged`].
-//! - A query takes a [`admission`] in the [`memory`] of all reads, and works one [`turn`] at a time.
-//! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`walk`] and [`slicing`] find the
-//!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`fresh_join`] copies fresh ones together. [`block_cache`]
+//! - A query takes a [seat](admission) in the [`memory`] of all reads, and works one [`time_slice`] at a time.
+//! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`fresh_search`], [`walk`] and
+//!   [`slicing`] find the series, [`fresh_pieces`] and [`seek`] find their rows, and [`fresh_join`] copies fresh ones together. [`block_cache`]
 //!   keeps shared blocks, and [`selections`] keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
@@ -30,6 +30,7 @@ mod fresh_join;
 mod fresh_keys;
 pub(super) mod fresh_pieces;
 pub(super) mod fresh_rows;
+mod fresh_search;
 pub(super) mod list;
 pub(super) mod memory;
 pub(super) mod paged;
@@ -44,6 +45,6 @@ mod selections;
 pub(super) mod slicing;
 pub(super) mod stored;
 pub(super) mod time_range;
-pub(super) mod turn;
+pub(super) mod time_slice;
 mod usage;
 pub(super) mod walk;

@@ -1,18 +1,22 @@
 //! The memory of a process that runs a node or a gateway.
 //!
-//! The setting `memory` is divided into [`Part`]s, and each part counts its own bytes before it takes them. No count
-//! sees what the allocator wastes. A part that can refuse work therefore also asks [`can_allocate`], which looks at what the
+//! The setting `memory` is divided into [`Part`]s, and each part adds its bytes to a [`Counter`] before it takes them. No
+//! count sees what the allocator wastes. A part that can refuse work therefore also asks [`can_allocate`], which looks at what the
 //! process really uses.
 //!
 //! A process has no limit until it calls [`Limit::install`]. Until then there is always room.
 
 use std::sync::OnceLock;
 
+mod counter;
 mod gauge;
 mod machine;
 
 use self::gauge::Gauge;
-pub use self::machine::{Machine, used};
+pub use self::{
+    counter::{Counter, Share},
+    machine::{Machine, used},
+};
 
 /// One of the budgets into which the memory of a process is divided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,16 +18,18 @@ use crate::{
 };
 
 mod check;
+mod excerpt;
 mod keys;
 mod known;
+mod lazy;
 mod measurement;
-mod outline;
 mod tags;
 
 pub use check::{Home, PartError};
+pub use excerpt::{EncodedMeasurement, Excerpt};
 pub use keys::{DecodedKeys, SeriesList};
 pub use known::KnownSeries;
-pub use outline::{EncodedColumn, EncodedSeries, Outline};
+pub use lazy::{EncodedColumn, EncodedSeries, LazyMeasurement, Outline};
 pub use tags::SeriesTags;
 
 /// The bytes of one part, their checksum verified.

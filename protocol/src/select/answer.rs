@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Table;
+use super::{Table, table::ONLY_DIGESTS};
 use crate::{
     aggregate::FieldWindows,
     batch::{
@@ -157,10 +157,19 @@ impl EncodedAnswer {
         (!self.content.is_empty()).then(|| Table::decode(&self.content)).transpose()
     }
 
-    /// Whether the two contents are the same, byte for byte.
+    /// Whether the entry is a table that only confirms that of another owner.
     #[must_use]
-    pub fn has_content_of(&self, other: &Self) -> bool {
-        self.content == other.content
+    pub fn has_only_digests(&self) -> bool {
+        self.content.first() == Some(&ONLY_DIGESTS)
+    }
+
+    /// Whether the entry has the same cells and digests as `table`, which was decoded from `other`. This decodes nothing.
+    #[must_use]
+    pub fn confirms(&self, table: &Table, other: &Self) -> bool {
+        let head = 1..table.head_len;
+        table.has_digests()
+            && matches!(self.content.first(), Some(1..=ONLY_DIGESTS))
+            && self.content.get(head.clone()) == other.content.get(head)
     }
 
     fn windows(&self) -> Result<Vec<FieldWindows>, DecodeError> {

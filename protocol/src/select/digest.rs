@@ -5,6 +5,9 @@
 
 use std::ops::Range;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::cells::Run;
 use crate::rows::{Column, RowsRef, Values};
 
 /// The digest of some rows that have each time once. The seed is the reader's, so no stored data collides for good.
@@ -24,6 +27,48 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
         }
     };
     rows.columns.iter().map(of).fold(0, u64::wrapping_add)
+}
+
+/// Adds the values of each run of rows to the digest of its cell. At quorum this loop runs over all values of a dashboard, so it
+/// has a cheaper function than [`digest`], which older nodes fix.
+pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: &mut [u64]) {
+    for column in rows.columns {
+        let a = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));
+        let [b, c, d] = [1, 2, 3].map(|more| mix(a.wrapping_add(more)));
+        let hash = |(time, value): (&i64, u64)| {
+            let (low, high) = product(time.cast_unsigned() ^ a, value ^ b);
+            let (low, high) = product(low ^ c, high ^ d);
+            low ^ high
+        };
+        macro_rules! add {
+            ($slots:expr, $word:expr) => {
+                for (cell, run) in runs {
+                    let values =
+                        rows.times[run.clone()].iter().zip($slots[run.clone()].iter().map($word));
+                    let sum = if column.present.is_all() {
+                        values.map(hash).fold(0, u64::wrapping_add)
+                    } else {
+                        let present = values.zip(run.clone()).filter(|it| column.present.get(it.1));
+                        present.map(|it| hash(it.0)).fold(0, u64::wrapping_add)
+                    };
+                    digests[*cell] = digests[*cell].wrapping_add(sum);
+                }
+            };
+        }
+        match &column.values {
+            Values::Float(slots) => add!(slots, |it| it.to_bits()),
+            Values::Integer(slots) => add!(slots, |it| it.cast_unsigned()),
+            Values::Unsigned(slots) => add!(slots, |it| *it),
+            Values::Boolean(slots) => add!(slots, |it| u64::from(*it)),
+            Values::String(slots) => add!(slots, |it| xxh3_64_with_seed(it, a)),
+        }
+    }
+}
+
+/// The low and the high half of a product. Two such rounds with secret operands are the mixing step of wyhash.
+const fn product(one: u64, other: u64) -> (u64, u64) {
+    let product = one as u128 * other as u128;
+    (product as u64, (product >> 64) as u64)
 }
 
 fn sum(column: &Column, range: &Range<usize>, word: impl Fn(usize) -> u64) -> u64 {

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     Evaluator, Grouping, Selector,
     cells::{Cells, Run},
-    digest::digest,
+    digest::add_to_cells,
     group::Grouper,
     totals::Totals,
 };
@@ -83,9 +83,10 @@ impl Reducer {
     #[must_use]
     pub fn new(evaluator: &Evaluator) -> Option<Self> {
         let grouping = evaluator.selection().grouping.as_deref()?;
+        let only_digests = grouping.only_digests && evaluator.seed.is_some();
         Some(Self {
             evaluator: evaluator.clone(),
-            grouping: grouping.clone(),
+            grouping: Grouping { only_digests, ..grouping.clone() },
             grouper: Grouper::new(&grouping.tags),
             most_bytes: evaluator.most_bytes.min(grouping.bytes as usize),
             table: OpenTable::default(),
@@ -194,7 +195,8 @@ impl Reducer {
             return;
         }
         put_bytes(out, &last);
-        out.extend([0, u8::from(self.evaluator.seed.is_some())]);
+        let has_digests = u8::from(self.evaluator.seed.is_some());
+        out.extend([0, has_digests + u8::from(self.grouping.only_digests)]);
         put_varint(out, series);
         let groups = cells.into_sorted();
         put_varint(out, groups.len() as u64);
@@ -212,7 +214,7 @@ impl Reducer {
         let order = Vec::from_iter(cells.map(|cell| cell.at));
         let digests = order.iter().filter_map(|cell| digests.get(*cell));
         digests.for_each(|digest| out.extend_from_slice(&digest.to_le_bytes()));
-        for field in &mut fields {
+        for field in fields.iter_mut().filter(|_| !self.grouping.only_digests) {
             field.resize(len);
             field.encode(order.iter().copied(), out);
         }
@@ -235,14 +237,14 @@ impl Reducer {
             // Without the key, two series of a group could swap their values unnoticed.
             let (seed, sums) = (xxh3_64_with_seed(&series.key, seed), &mut self.table.digests);
             sums.resize(self.table.cells.len(), 0);
-            for (cell, run) in &self.runs {
-                sums[*cell] = sums[*cell].wrapping_add(digest(seed, rows, run));
-            }
+            add_to_cells(seed, rows, &self.runs, sums);
         }
         for column in rows.columns.iter().filter(|it| reduces && it.present.any()) {
             if self.evaluator.answers(&column.name) {
                 let Some(at) = self.field((column.field, column.kind())) else { return };
-                self.table.fields[at].add(rows.times, column, &self.runs);
+                if !self.grouping.only_digests {
+                    self.table.fields[at].add(rows.times, column, &self.runs);
+                }
                 self.series.iter_mut().for_each(|series| series.has_values = true);
             }
         }
@@ -290,7 +292,10 @@ impl Reducer {
         if self.has_declined {
             return None;
         }
-        self.table.fields[at].resize(self.table.cells.len());
+        // The width counts even without columns, so that all owners end their tables alike.
+        if !self.grouping.only_digests {
+            self.table.fields[at].resize(self.table.cells.len());
+        }
         Some(at)
     }
 }

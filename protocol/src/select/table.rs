@@ -20,6 +20,9 @@ use crate::{
 pub(super) const SELECTORS: [Selector; 4] =
     [Selector::Min, Selector::Max, Selector::First, Selector::Last];
 
+/// The first byte of a table that has digests and no fields.
+pub(super) const ONLY_DIGESTS: u8 = 2;
+
 /// The aggregates of some series. A *cell* is one window of one group, and a position in every column.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
@@ -30,6 +33,8 @@ pub struct Table {
     /// Empty if no digests were asked for.
     digests: Vec<u64>,
     fields: Vec<FieldCells>,
+    /// The length of the encoding, without the fields.
+    pub(super) head_len: usize,
 }
 
 /// The columns of one field in a [`Table`].
@@ -223,13 +228,13 @@ impl Table {
             start = start.wrapping_add(step);
             Ok(start)
         })?;
-        let digests = column(if flags == 1 { cells } else { 0 }, |_| word(&mut reader))?;
-        let mut fields = Vec::new();
+        let digests = column(if flags > 0 { cells } else { 0 }, |_| word(&mut reader))?;
+        let (mut fields, head_len) = (Vec::new(), bytes.len() - reader.remaining());
         while cells > 0 && reader.remaining() > 0 {
             fields.push(FieldCells::decode(&mut reader, cells)?);
         }
         let ascends = |cells: &Range<usize>| starts[cells.clone()].is_sorted_by(|a, b| a < b);
-        let is_valid = flags <= 1
+        let is_valid = (flags < ONLY_DIGESTS || flags == ONLY_DIGESTS && fields.is_empty())
             && cells > 0
             && groups.is_sorted_by(|one, next| one.0 < next.0)
             && groups.iter().all(|(_, cells)| ascends(cells))
@@ -239,6 +244,6 @@ impl Table {
                 "a table is empty, out of order, or has unknown flags",
             ));
         }
-        Ok(Self { series, groups, starts, digests, fields })
+        Ok(Self { series, groups, starts, digests, fields, head_len })
     }
 }

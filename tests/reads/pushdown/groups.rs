@@ -377,3 +377,18 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn more_shards_than_fit_into_a_read_are_reduced_by_series() {
+    super::in_world_of(6_316, HOUR, async |world| {
+        let points = (0..45 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
+        world.write_all(&points.collect::<Vec<_>>()).await;
+        let text = "SELECT sum(n), count(n) FROM cpu GROUP BY rack";
+        let ample = Asked::new(&world.client, Some(AMPLE));
+        let lines = ample.lines(text, Limits::default()).await.unwrap();
+        let least = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
+        assert_eq!((lines.len(), least.lines(text, Limits::default()).await), (4, Ok(lines)));
+        let [ample, least] = [ample, least].map(|it| it.sent.lock().unwrap().clone());
+        assert!(ample.series == 0 && least.tables == 0 && least.series > 0, "{ample:?} {least:?}");
+    });
+}

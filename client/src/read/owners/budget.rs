@@ -57,7 +57,7 @@ pub(crate) struct Budget {
     /// Whether this is the budget for further pieces of the series that is being delivered.
     is_for_front: bool,
     ahead: Arc<Semaphore>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 #[derive(Clone, Debug)]
@@ -112,8 +112,8 @@ impl Budget {
     }
 
     fn of(size: Size, ahead: usize) -> Self {
-        let [ahead, turns] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
-        Self { size, few: None, is_for_front: false, ahead, turns }
+        let [ahead, permits] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
+        Self { size, few: None, is_for_front: false, ahead, permits }
     }
 
     /// The budget of a selection or a list. All its memory stays within `bytes`, or else its pages within `query_bytes`.
@@ -231,9 +231,9 @@ impl Budget {
     }
 
     /// Waits until another page may be fetched.
-    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+    pub(super) async fn permit(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
-        self.turns.acquire().await.ok()
+        self.permits.acquire().await.ok()
     }
 }
 

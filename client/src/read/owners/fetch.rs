@@ -31,6 +31,8 @@ pub(in crate::read) struct Page {
     pub(in crate::read) bytes: u32,
     /// Whether the answer is compared with that of another owner.
     pub(in crate::read) is_compared: bool,
+    /// Whether another owner gives the result, so that digests are enough.
+    pub(in crate::read) only_confirms: bool,
     pub(super) node: NodeId,
     /// The epoch in which the node must be an owner; `None` accepts any epoch.
     pub(super) epoch: Option<Epoch>,

@@ -142,6 +142,7 @@ impl<R: Paged> Pages<R> {
             after: after.cloned(),
             bytes: shard.budget.first(),
             is_compared: shard.required() != 1,
+            only_confirms: false,
             node,
             epoch: shard.epoch,
             cut: shard.budget.cut(),
@@ -157,6 +158,12 @@ impl<R: Paged> Pages<R> {
             newest: None,
             last: None,
         }
+    }
+
+    /// Asks only for digests, if one of the other owners gives the result.
+    pub(super) fn beside(mut self, others: &[Self]) -> Self {
+        self.page.only_confirms = others.iter().any(|other| !other.page.only_confirms);
+        self
     }
 
     /// Takes the first page from a section, unless none comes.
@@ -250,7 +257,7 @@ impl<R: Paged> Pages<R> {
         let (request, page) = (Arc::clone(&self.request), self.page.clone());
         let (sender, parts) = mpsc::unbounded_channel();
         let task = self.core.tasks.spawn(async move {
-            let _turn = budget.turn().await;
+            let _permit = budget.permit().await;
             let last = fetch(&core, &*request, page, &sender).await;
             let _ = sender.send(last);
         });

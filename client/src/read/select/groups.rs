@@ -1,6 +1,6 @@
 //! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
 //!
-//! The cells in which owners differ are read again by series. So is the whole rest of the shard if too few owners know
+//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series. So is the whole rest of the shard if too few owners know
 //! tables, if an owner declines, or if the owners' tables do not cover the same series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
@@ -56,8 +56,8 @@ pub(in crate::read) fn reading(
     let by_series = Comparison::new(core, &shards, by_series.clone());
     // The cut of a budget grows during the read, but all owners must end their tables by the same size.
     let cut = shards.first().and_then(|shard| shard.budget.cut()).unwrap_or(u32::MAX);
-    let grouping =
-        Grouping { bytes: grouping.bytes.min(cut.saturating_mul(DECODED)), ..grouping.clone() };
+    let bytes = grouping.bytes.min(cut.saturating_mul(DECODED));
+    let grouping = Grouping { bytes, only_digests: false, ..grouping.clone() };
     let selection = query.selection(query.output()).grouped(grouping.clone());
     // The keys of very many tags may not fit into a request.
     let fits = encoded_bytes(&selection) <= MAX_QUERY_BYTES;
@@ -113,7 +113,7 @@ struct Correction {
     grouper: Grouper,
 }
 
-/// The first owner's table, and the start and the group of each cell in which some owner differs from it.
+/// One owner's table, and the start and the group of each cell in which some owner differs from it.
 type Compared = (Table, Vec<(i64, Bytes)>);
 
 impl Reader for Reducing {
@@ -238,11 +238,11 @@ fn compare(entries: &[Option<&EncodedAnswer>]) -> Result<Option<Compared>, (usiz
         return Ok(None);
     };
     let decode = |source: usize| entries[source].table().map_err(|error| (source, error.into()));
-    let Some(table) = decode(0)? else { return Ok(None) };
+    let Some(first) = entries.iter().position(|it| !it.has_only_digests()) else { return Ok(None) };
+    let Some(table) = decode(first)? else { return Ok(None) };
     let mut differences = Vec::new();
-    for source in 1..entries.len() {
-        // Equal copies nearly always give the same bytes.
-        if !table.has_digests() || !entries[source].has_content_of(entries[0]) {
+    for source in (0..entries.len()).filter(|source| *source != first) {
+        if !entries[source].confirms(&table, entries[first]) {
             let Some(other) = decode(source)? else { return Ok(None) };
             let found = table.differences(&other);
             differences.extend(found.into_iter().map(|(start, group)| (start, group.clone())));

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{AggregateFilter, AggregateItem, Aggregation, Class, ScanFilter, Turn},
+    shard::{AggregateFilter, AggregateItem, Aggregation, Class, ScanFilter, TimeSlice},
 };
 
 impl PageEntry for FieldWindows {
@@ -40,8 +40,8 @@ impl Reading for Aggregation {
     /// The entries of a series come in rounds, whose ends depend on how its rows are stored.
     const CAN_CONTINUE: bool = false;
 
-    fn next(&mut self, turn: Turn) -> Vec<AggregateItem> {
-        self.page(turn)
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<AggregateItem> {
+        self.page(time_slice)
     }
 
     fn is_over(&self) -> bool {

@@ -56,13 +56,13 @@ impl Asked {
     ) -> Result<Self, SelectionError> {
         let page_bytes = at_a_time(request.limit, 0).min(Gather::MAX_LIMIT as usize);
         let pages = |wanted, answer_bytes| {
-            let (encoded_condition, turns) = (encoded.bytes, 0.into());
+            let (encoded_condition, time_slices) = (encoded.bytes, 0.into());
             Form::Pages(Arc::new(FirstPages {
                 wanted,
                 encoded_condition,
                 page_bytes,
                 answer_bytes,
-                turns,
+                time_slices,
             }))
         };
         let (measurement, times, form) = match request.question {

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{Listing, ScanError, Turn},
+    shard::{Listing, ScanError, TimeSlice},
 };
 
 impl PageEntry for Bytes {
@@ -41,8 +41,8 @@ impl PageEntry for Bytes {
 impl Reading for Listing {
     type Entry = Bytes;
 
-    fn next(&mut self, turn: Turn) -> Vec<Result<Bytes, ScanError>> {
-        self.page(turn)
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Bytes, ScanError>> {
+        self.page(time_slice)
     }
 
     fn is_over(&self) -> bool {

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{self, ScanFilter, ScanItem, SeriesRows, Turn},
+    shard::{self, ScanFilter, ScanItem, SeriesRows, TimeSlice},
 };
 
 impl PageEntry for SeriesRows {
@@ -63,8 +63,8 @@ impl PageEntry for SeriesRows {
 impl Reading for shard::Scan {
     type Entry = SeriesRows;
 
-    fn next(&mut self, turn: Turn) -> Vec<ScanItem> {
-        self.page(turn)
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<ScanItem> {
+        self.page(time_slice)
     }
 
     fn is_over(&self) -> bool {

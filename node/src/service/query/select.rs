@@ -18,7 +18,7 @@ use super::{
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{ScanError, Selecting, Turn},
+    shard::{ScanError, Selecting, TimeSlice},
 };
 
 /// Decodes a request, with the epoch and the cut that may stand behind its fields.
@@ -60,8 +60,8 @@ impl PageEntry for Answer {
 impl Reading for Selecting {
     type Entry = Answer;
 
-    fn next(&mut self, turn: Turn) -> Vec<Result<Answer, ScanError>> {
-        self.page(turn).into_iter().map(|answer| answer.map(Answer)).collect()
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Answer, ScanError>> {
+        self.page(time_slice).into_iter().map(|answer| answer.map(Answer)).collect()
     }
 
     fn is_over(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Works on a read in turns, and sends its results as they come.
+//! Works on a read in time slices, and sends its results as they come.
 //!
 //! Invariants: a read holds memory only while it has a seat, apart from frames that a lease covers. A read that loses its
 //! seat continues after the last entry that it has sent, so its reader notices only a delay. A frame without a payload
@@ -15,7 +15,7 @@ use crate::{
     limits,
     service::Core,
     session::{Gone, ReplySink},
-    shard::{Class, Lease, ScanError, Seat, Turn},
+    shard::{Class, Lease, ScanError, Seat, TimeSlice},
 };
 
 /// How often a read that waits for its reader looks whether it may keep its seat.
@@ -31,7 +31,7 @@ pub(super) trait Reading: Send + 'static {
     const CAN_CONTINUE: bool = true;
 
     /// Reads the next entries. This call blocks.
-    fn next(&mut self, turn: Turn) -> Vec<Result<Self::Entry, ScanError>>;
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Self::Entry, ScanError>>;
 
     /// Whether the last entry was returned.
     fn is_over(&self) -> bool;
@@ -54,31 +54,31 @@ impl From<Gone> for Ended {
     }
 }
 
-/// Why a turn has failed.
+/// Why a time slice has failed.
 enum Failed {
     Invalid(String),
     Scan(ScanError),
 }
 
-/// What moves to the thread of each turn.
+/// What moves to the thread of each time slice.
 struct Work<R> {
-    /// `None` before the first turn in a seat.
+    /// `None` before the first time slice in a seat.
     reading: Option<R>,
     page: Page,
 }
 
 impl<R: Reading> Work<R> {
-    /// Adds the results of one turn to the page. If the page has ended, this returns whether the read has ended too.
+    /// Adds the results of one time slice to the page. If the page has ended, this returns whether the read has ended too.
     fn advance(
         &mut self,
         begin: &impl Fn(Option<Bytes>) -> Result<R, String>,
-        turn: Turn,
+        time_slice: TimeSlice,
     ) -> Result<Option<bool>, Failed> {
         let reading = match &mut self.reading {
             Some(reading) => reading,
             none => none.insert(begin(self.page.after()).map_err(Failed::Invalid)?),
         };
-        let entries = reading.next(turn);
+        let entries = reading.next(time_slice);
         self.page.add(entries, reading.is_over()).map_err(Failed::Scan)
     }
 
@@ -130,13 +130,13 @@ impl Core {
                     .map_err(|why| self.ended(Code::LimitExceeded, why.to_string()))?;
             }
             let begin = Arc::clone(&begin);
-            let turn = seat.run(move |turn| {
-                let end = work.advance(&*begin, turn);
+            let time_slice = seat.run(move |time_slice| {
+                let end = work.advance(&*begin, time_slice);
                 (work, end)
             });
             let end;
             (work, end) =
-                turn.await.map_err(|it| Ended::Failed(self.replicas.shard_failure(&it)))?;
+                time_slice.await.map_err(|it| Ended::Failed(self.replicas.shard_failure(&it)))?;
             let end = end.map_err(|failed| match failed {
                 Failed::Invalid(why) => self.ended(Code::Invalid, why),
                 Failed::Scan(error) => Ended::Failed(self.replicas.scan_failure(&error)),
@@ -194,7 +194,7 @@ async fn tell<E: PageEntry>(
         if *told < next && next <= class {
             *told = next;
             reply.more(&E::answer(0, false), Bytes::new()).await?;
-            reply.end_turn();
+            reply.release_permit();
         }
     }
     Ok(())

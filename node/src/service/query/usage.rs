@@ -1,6 +1,6 @@
 //! Answers what takes the space in some shards.
 //!
-//! Invariants: a shard that cannot be read does not fail the others. The node works for at most [`Turns::AT_ONCE`] such
+//! Invariants: a shard that cannot be read does not fail the others. The node works for at most [`Permits::AT_ONCE`] such
 //! requests, which bounds their memory and leaves processors to writes. The asker hears from the node while it waits.
 
 use std::{pin::pin, time::Duration};
@@ -20,14 +20,14 @@ use crate::{service::Core, session::ReplySink};
 /// The time after which a frame shows that the node is still working.
 const HEARTBEAT: Duration = Duration::from_millis(250);
 
-/// The turns of requests that measure shards.
-pub(crate) struct Turns(Semaphore);
+/// The permits of requests that measure shards.
+pub(crate) struct Permits(Semaphore);
 
-impl Turns {
+impl Permits {
     const AT_ONCE: usize = 2;
 }
 
-impl Default for Turns {
+impl Default for Permits {
     fn default() -> Self {
         Self(Semaphore::new(Self::AT_ONCE))
     }
@@ -60,7 +60,7 @@ impl Core {
         }
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         let mut measures = Measures::default();
-        let _turn = self.measuring.0.acquire().await;
+        let _permit = self.measuring.0.acquire().await;
         for shard in request.shards {
             match self.footprint(shard, request.meta_index).await {
                 Ok(footprint) => measures.footprint.add(footprint),

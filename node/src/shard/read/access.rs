@@ -12,7 +12,7 @@ use quorate_protocol::{
     point::key::unescape_measurement,
 };
 
-use super::{block_cache::Damaged, memory::ReadMemory, scope::Scope, turn::Turn};
+use super::{block_cache::Damaged, memory::ReadMemory, scope::Scope, time_slice::TimeSlice};
 use crate::shard::{
     Inner, ShardDeletions, ShardStore,
     damage::quarantine,
@@ -36,7 +36,7 @@ pub(super) struct Snapshot<'a> {
     pub(super) runs: &'a [Run],
     /// The deletions that may cover values of these runs.
     pub(super) pending: Option<Pending<'a>>,
-    pub(super) turn: &'a Turn,
+    pub(super) time_slice: &'a TimeSlice,
     pub(super) memory: &'a ReadMemory,
 }
 
@@ -78,8 +78,8 @@ pub(crate) struct Access {
     losses: u64,
     /// Whether the read has paid for the check of the shard's tables.
     is_checked: bool,
-    /// The turn in which the read works.
-    pub(super) turn: Turn,
+    /// The time slice in which the read works.
+    pub(super) time_slice: TimeSlice,
 }
 
 impl ShardStore {
@@ -97,8 +97,8 @@ impl Access {
         let deletions = store.deletions(id).map_err(|_| ShardError::Gone(id))?;
         let slot = store.slot(id);
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
-        let (store, turn) = (Arc::clone(store), Turn::default());
-        Ok(Self { store, id, slot, deletions, losses, is_checked: false, turn })
+        let (store, time_slice) = (Arc::clone(store), TimeSlice::default());
+        Ok(Self { store, id, slot, deletions, losses, is_checked: false, time_slice })
     }
 
     /// The deletions that may cover stored values now.
@@ -126,10 +126,11 @@ impl Access {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
             let (id, pending) = (self.id, self.pending());
-            let (turn, memory) = (&self.turn, self.store.reads());
+            let (time_slice, memory) = (&self.time_slice, self.store.reads());
             let read = shard.env.read(|txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
-                let read = body(Snapshot { id, shard, txn, tables, runs, pending, turn, memory });
+                let read =
+                    body(Snapshot { id, shard, txn, tables, runs, pending, time_slice, memory });
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);

@@ -18,14 +18,14 @@ use std::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{memory::Lease, turn::Turn};
+use super::{memory::Lease, time_slice::TimeSlice};
 use crate::shard::{Inner, ShardStore, error::ShardError};
 
 /// The work after which a read is no longer quick, and after which it is long.
 const QUICK: Duration = Duration::from_millis(25);
 const MEDIUM: Duration = Duration::from_millis(500);
-/// A read stays quick for this many turns in any case, because its first one may have to open the shard.
-const QUICK_TURNS: u32 = 3;
+/// A read stays quick for this many time slices in any case, because its first one may have to open the shard.
+const QUICK_TIME_SLICES: u32 = 3;
 /// How long a reader may leave a frame untaken while other reads wait for its seat.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Seats are counted in units of this many bytes.
@@ -102,8 +102,8 @@ pub(crate) struct Seat {
     /// The lowest class in which the read may sit.
     least: Class,
     work: Duration,
-    turns: u32,
-    /// How long the read has waited for its reader since its last turn.
+    time_slices: u32,
+    /// How long the read has waited for its reader since its last time slice.
     idle: Duration,
     taken: Option<Arc<Taken>>,
 }
@@ -116,7 +116,7 @@ impl ShardStore {
             need: (self.inner.reads().read_bytes(page_bytes).saturating_add(more_bytes), 0),
             least,
             work: Duration::ZERO,
-            turns: 0,
+            time_slices: 0,
             idle: Duration::ZERO,
             taken: None,
         }
@@ -127,7 +127,7 @@ impl Seat {
     /// The class that the read has reached by its work.
     pub(crate) fn worked(&self) -> Class {
         match self.work {
-            work if work < QUICK || self.turns < QUICK_TURNS => Class::Quick,
+            work if work < QUICK || self.time_slices < QUICK_TIME_SLICES => Class::Quick,
             work if work < MEDIUM => Class::Medium,
             _ => Class::Long,
         }
@@ -197,26 +197,26 @@ impl Seat {
     /// Counts time in which the read has kept its seat and waited for its reader.
     pub(crate) fn waited(&mut self, time: Duration) {
         (self.work, self.idle) = (self.work + time, self.idle + time);
-        self.turns = self.turns.max(QUICK_TURNS);
+        self.time_slices = self.time_slices.max(QUICK_TIME_SLICES);
     }
 
-    /// Works for one turn on a blocking thread. Dropping the future ends the turn.
+    /// Works for one time slice on a blocking thread. Dropping the future ends the time slice.
     pub(crate) async fn run<T: Send + 'static>(
         &mut self,
-        work: impl FnOnce(Turn) -> T + Send + 'static,
+        work: impl FnOnce(TimeSlice) -> T + Send + 'static,
     ) -> Result<T, ShardError> {
         let thread = match self.worked() {
             Class::Quick => None,
             _ => Arc::clone(&self.store.reads().seats.threads).acquire_owned().await.ok(),
         };
-        let ((caller, _guard), held) = (Turn::until_dropped(), (self.taken.clone(), thread));
-        let turn = move || {
-            let turn = caller.timed();
-            let result = work(turn.clone());
-            (result, turn.work(), turn.overdraft(), held)
+        let ((caller, _guard), held) = (TimeSlice::until_dropped(), (self.taken.clone(), thread));
+        let time_slice = move || {
+            let time_slice = caller.timed();
+            let result = work(time_slice.clone());
+            (result, time_slice.work(), time_slice.overdraft(), held)
         };
-        let (result, work, overdraft, _) = self.store.executor.run(turn).await?;
-        (self.work, self.turns) = (self.work + work, self.turns.saturating_add(1));
+        let (result, work, overdraft, _) = self.store.executor.run(time_slice).await?;
+        (self.work, self.time_slices) = (self.work + work, self.time_slices.saturating_add(1));
         self.idle = Duration::ZERO;
         if overdraft > self.need.1 {
             // The slack keeps a read that grows from beginning again and again.
@@ -285,12 +285,12 @@ mod tests {
         let store = small(dir.path());
         let mut seat = store.seat(Class::Long, 4096, 0);
         seat.take().await.unwrap();
-        seat.run(|turn| turn.overdraw(5 << 20)).await.unwrap();
+        seat.run(|time_slice| time_slice.overdraw(5 << 20)).await.unwrap();
         assert!(!seat.may_stay());
         seat.take().await.unwrap();
-        seat.run(|turn| turn.overdraw(6 << 20)).await.unwrap();
+        seat.run(|time_slice| time_slice.overdraw(6 << 20)).await.unwrap();
         assert!(seat.may_stay());
-        seat.run(|turn| turn.overdraw(9 << 20)).await.unwrap();
+        seat.run(|time_slice| time_slice.overdraw(9 << 20)).await.unwrap();
         assert!(!seat.may_stay());
         let error = seat.take().await.unwrap_err().to_string();
         assert!(error.contains("`limits.query_bytes` is 9 MiB"), "{error}");

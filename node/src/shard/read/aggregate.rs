@@ -20,7 +20,7 @@ use super::{
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
     select::Evaluating,
-    turn::Turn,
+    time_slice::TimeSlice,
 };
 use crate::shard::{
     ShardStore,
@@ -61,9 +61,9 @@ impl Aggregation {
         Self::seated(Start::with(access, filter.into()), windows)
     }
 
-    /// Reads about one page of items, or what one turn finds. This call blocks.
-    pub(crate) fn page(&mut self, turn: Turn) -> Vec<AggregateItem> {
-        self.0.page_in(turn)
+    /// Reads about one page of items, or what one time slice finds. This call blocks.
+    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<AggregateItem> {
+        self.0.page_in(time_slice)
     }
 
     /// Whether the last page was returned.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the work for each shard is bounded, and so are the bytes of all pages. A shard that needs more, or that fails,
 //! gets no page here, and is left to a read of its own. Once no caller waits, no further shard is read. The
-//! request takes a quick seat for each turn, so it lets other reads pass.
+//! request takes a quick seat for each time slice, so it lets other reads pass.
 
 use std::{
     sync::{
@@ -25,13 +25,13 @@ use super::{
     memory::Lease,
     paged::{Paged, Stepped},
     select::Selecting,
-    turn::Turn,
+    time_slice::TimeSlice,
 };
 use crate::shard::ShardStore;
 
 /// The steps that a shard gets for its first page.
 const STEPS: usize = 4;
-/// The turns that a request gets while other reads wait. Turns that end early do not count.
+/// The time slices that a request gets while other reads wait. Time slices that end early do not count.
 const TURNS: u32 = 10;
 /// The bytes of pages that need no lease.
 const FREE_BYTES: usize = 32 << 10;
@@ -51,8 +51,8 @@ pub(crate) struct FirstPages {
     pub(crate) page_bytes: usize,
     /// The most memory of the answer for one series.
     pub(crate) answer_bytes: usize,
-    /// The turns that the request has used up.
-    pub(crate) turns: AtomicU32,
+    /// The time slices that the request has used up.
+    pub(crate) time_slices: AtomicU32,
 }
 
 /// The first encoded answers or names of a shard.
@@ -76,13 +76,13 @@ impl ShardStore {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
             let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
             if seat.take().await.is_err()
-                || request.turns.load(Relaxed) >= TURNS && seat.is_awaited()
+                || request.time_slices.load(Relaxed) >= TURNS && seat.is_awaited()
             {
                 break;
             }
             let request = Arc::clone(request);
-            let turn = seat.run(move |turn| reading.advance(&request, &turn));
-            let Ok(rest) = turn.await else { return (Vec::new(), self.lease()) };
+            let time_slice = seat.run(move |time_slice| reading.advance(&request, &time_slice));
+            let Ok(rest) = time_slice.await else { return (Vec::new(), self.lease()) };
             reading = rest;
         }
         reading.pages.resize_with(shards.len(), || None);
@@ -101,13 +101,13 @@ struct Reading {
 }
 
 impl Reading {
-    /// Reads shards until the turn is over. This call blocks.
-    fn advance(mut self, request: &FirstPages, turn: &Turn) -> Self {
+    /// Reads shards until the time slice is over. This call blocks.
+    fn advance(mut self, request: &FirstPages, time_slice: &TimeSlice) -> Self {
         while self.bytes < self.headroom
             && let Some(access) = self.left.next()
         {
-            // Each shard gets the time of a whole turn.
-            let page = access.and_then(|access| request.read(access, turn.timed()));
+            // Each shard gets a whole time slice.
+            let page = access.and_then(|access| request.read(access, time_slice.timed()));
             let entries = page.iter().flat_map(|page| &page.entries);
             self.bytes += entries.map(Bytes::len).sum::<usize>();
             self.pages.push(page);
@@ -116,8 +116,8 @@ impl Reading {
                 self.lease.hold(leased);
                 self.headroom = 0;
             }
-            if turn.is_over_now() {
-                request.turns.fetch_add(1, Relaxed);
+            if time_slice.is_over_now() {
+                request.time_slices.fetch_add(1, Relaxed);
                 break;
             }
         }
@@ -126,23 +126,28 @@ impl Reading {
 }
 
 impl FirstPages {
-    fn read(&self, access: Access, turn: Turn) -> Option<FirstPage> {
+    fn read(&self, access: Access, time_slice: TimeSlice) -> Option<FirstPage> {
         let (encoded, bytes) = (Some(self.encoded_condition.clone()), self.page_bytes);
         match &self.wanted {
             Wanted::Answers(evaluator) => {
-                Selecting::begin(access, (evaluator.clone(), encoded), None, bytes).first_page(turn)
+                Selecting::begin(access, (evaluator.clone(), encoded), None, bytes)
+                    .first_page(time_slice)
             }
             Wanted::Names { measurement, condition, listed } => {
                 let series = (measurement.clone(), condition.clone(), encoded);
-                Listing::begin(access, series, listed.clone(), None, bytes).first_page(turn)
+                Listing::begin(access, series, listed.clone(), None, bytes).first_page(time_slice)
             }
         }
     }
 }
 
 /// Reads the first page. This call blocks.
-pub(super) fn of<S: Stepped<Item = Bytes>>(mut read: Paged<S>, turn: Turn) -> Option<FirstPage> {
-    let entries = read.page_within(turn, STEPS).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
+pub(super) fn of<S: Stepped<Item = Bytes>>(
+    mut read: Paged<S>,
+    time_slice: TimeSlice,
+) -> Option<FirstPage> {
+    let entries =
+        read.page_within(time_slice, STEPS).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
     let is_complete = read.is_over();
     (is_complete || !entries.is_empty()).then_some(FirstPage { entries, is_complete })
 }

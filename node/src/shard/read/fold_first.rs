@@ -112,8 +112,8 @@ pub(super) fn fold_overdue(access: &Access, times: &Range<i64>, last: Sequence) 
 /// Like [`fold_towards`], unless the shard's folds fail or hang. The fold runs on another thread, so that the read can stop
 /// waiting for it. A shard has at most one such thread.
 pub(super) fn fold_for_read(access: &Access, times: &Range<i64>, last: Sequence) -> bool {
-    let Access { store, slot: Some(slot), turn, .. } = access else { return false };
-    let may_wait = || !turn.is_abandoned() && !store.stalls.has(slot.id);
+    let Access { store, slot: Some(slot), time_slice, .. } = access else { return false };
+    let may_wait = || !time_slice.is_abandoned() && !store.stalls.has(slot.id);
     let only_thread = loop {
         match Arc::clone(&slot.read_fold).try_lock_owned() {
             _ if !may_wait() => return false,
@@ -157,7 +157,8 @@ mod tests {
 
     use super::*;
     use crate::shard::{
-        Config, Scan, ScanFilter, SeriesRows, fault::NoProbe, read::turn::Turn, tests::support::*,
+        Config, Scan, ScanFilter, SeriesRows, fault::NoProbe, read::time_slice::TimeSlice,
+        tests::support::*,
     };
 
     /// Returns a store, and a function that writes a row of each of 40 series, with a later time at each call.
@@ -242,8 +243,9 @@ mod tests {
         }
         let slot = store.inner.slot(SHARD).unwrap();
         let hanging = slot.lock_writes().unwrap();
-        let (mut access, (turn, caller)) = (store.access(SHARD).unwrap(), Turn::until_dropped());
-        access.turn = turn;
+        let (mut access, (time_slice, caller)) =
+            (store.access(SHARD).unwrap(), TimeSlice::until_dropped());
+        access.time_slice = time_slice;
         thread::scope(|threads| {
             let last = slot.fresh().last();
             let abandoned = threads.spawn(move || fold_for_read(&access, &(0..20), last));

@@ -1,7 +1,7 @@
 //! An index of a shard's fresh batches by measurement, tag and series, which all reads of the shard share.
 //!
 //! Writes never touch the index. The first read that needs a batch adds it, and the first read that needs a column
-//! decodes it. Each fold begins a new index.
+//! decodes it. A fold removes its batches. Reads of few series [search](super::fresh_search) large batches instead.
 //!
 //! Invariants: the index is a cache, so a read returns the same with and without it. Everything in it is charged to one
 //! budget of the node, for as long as the index or a read holds it. A read decodes for itself what the budget has no
@@ -14,8 +14,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_memory::{Counter, Purpose, Share, can_allocate};
 use quorate_protocol::{
-    batch::{Column, DecodedKeys, EncodedColumn, Outline, Values},
+    batch::{Column, EncodedMeasurement, Values},
     hash::series_hash,
     id::Sequence,
     point::key::{tags_of, unescaped_tag},
@@ -24,12 +25,12 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{access::Access, fresh_pieces::Pieces, scope::Scope};
-use crate::shard::write::fresh::{Admission, Budget, Entry};
+use crate::shard::write::fresh::Entry;
 
-/// An index remembers the lists of series that batches repeat in at most the budget divided by this.
-const LIST_SHARE: u64 = 32;
 /// The approximate memory of a series in the index, without its key.
 const SERIES_BYTES: usize = 360;
+/// The approximate memory of a part, apart from its pieces and its columns.
+const PART_BYTES: usize = 480;
 /// The series of a read's first round, and the fewest of any round.
 const FIRST_ROUND: usize = 2048;
 const LEAST_ROUND: usize = 64;
@@ -56,31 +57,37 @@ impl Round {
     }
 }
 
+/// Takes bytes of the budget. Its upper half is only used while the process has room.
+fn charge(budget: &Counter, bytes: usize) -> Option<Share> {
+    let has_room = |then| then <= budget.limit() / 2 || can_allocate(Purpose::Write, bytes as u64);
+    budget.take_if(bytes, |then| then <= budget.limit() && has_room(then))
+}
+
 /// A value that reads may share.
 #[derive(Debug)]
 pub(super) struct Shared<T> {
     value: T,
     pub(super) bytes: usize,
     /// `None` if the value is not charged to the budget, and so counts for the read that holds it.
-    charge: Option<Admission>,
+    charge: Option<Share>,
 }
 
 impl<T> Shared<T> {
-    fn new(value: T, bytes: usize, budget: Option<&Arc<Budget>>) -> Arc<Self> {
-        let charge = budget.and_then(|budget| budget.admit(bytes as u64, 100));
+    fn new(value: T, bytes: usize, budget: Option<&Counter>) -> Arc<Self> {
+        let charge = budget.and_then(|budget| charge(budget, bytes));
         Arc::new(Self { value, bytes, charge })
     }
 }
 
 impl Shared<Vec<i64>> {
-    pub(super) fn times(times: Vec<i64>, budget: Option<&Arc<Budget>>) -> Arc<Self> {
+    pub(super) fn times(times: Vec<i64>, budget: Option<&Counter>) -> Arc<Self> {
         let bytes = size_of_val(&times[..]);
         Self::new(times, bytes, budget)
     }
 }
 
 impl Shared<Column> {
-    pub(super) fn column(column: Column, budget: Option<&Arc<Budget>>) -> Arc<Self> {
+    pub(super) fn column(column: Column, budget: Option<&Counter>) -> Arc<Self> {
         // Strings point into their batch, so only their slots take memory.
         let slot = if matches!(column.values, Values::String(_)) { size_of::<Bytes>() } else { 8 };
         let bytes = slot * column.values.len();
@@ -99,11 +106,13 @@ impl<T> Deref for Shared<T> {
 /// The rows of one measurement of one batch.
 #[derive(Debug)]
 pub(super) struct Part {
-    /// The number by which pieces name the part. The parts of a measurement are counted from 0.
-    pub(super) number: u32,
     pub(super) entry: Arc<Entry>,
     pub(super) times: Arc<Shared<Vec<i64>>>,
-    columns: Vec<(EncodedColumn, OnceLock<Arc<Shared<Column>>>)>,
+    measurement: Arc<EncodedMeasurement>,
+    columns: Box<[OnceLock<Arc<Shared<Column>>>]>,
+    /// The numbers of its series.
+    _list: Arc<Shared<Vec<u32>>>,
+    _charge: Share,
 }
 
 impl Part {
@@ -111,10 +120,11 @@ impl Part {
     pub(super) fn columns(
         &self,
         scope: &Scope,
-        budget: &Arc<Budget>,
+        budget: &Counter,
     ) -> Option<Vec<Arc<Shared<Column>>>> {
-        let wanted = self.columns.iter().filter(|(encoded, _)| scope.has_field(encoded.name()));
-        let decoded = wanted.map(|(encoded, known)| {
+        let wanted = self.measurement.columns(|name| scope.has_field(name));
+        let decoded = wanted.map(|(at, encoded)| {
+            let known = &self.columns[at];
             if let Some(column) = known.get() {
                 return Some(Arc::clone(column));
             }
@@ -140,9 +150,8 @@ pub(super) struct Series {
 pub(super) struct Found {
     /// The wanted series, ascending by key. They may have pieces in other parts than those of the read.
     pub(super) series: Vec<Series>,
-    pub(super) parts: Vec<Arc<Part>>,
-    /// The number of all parts of the measurement.
-    pub(super) numbers: usize,
+    /// The parts of the read, at the numbers by which pieces name them.
+    pub(super) parts: Vec<Option<Arc<Part>>>,
     /// The batches for which the index has no room.
     pub(super) others: Vec<Arc<Entry>>,
     /// The round that has the series which were left out.
@@ -157,40 +166,18 @@ pub(crate) struct FreshIndex(Mutex<Indexed>);
 struct Indexed {
     /// By escaped name.
     measurements: BTreeMap<Vec<u8>, Measurement>,
-    lists: Lists,
-}
-
-/// The lists of series that later batches may repeat.
-#[derive(Debug, Default)]
-struct Lists {
-    keys: DecodedKeys,
-    /// The charge for each list in `keys`, by its number.
-    charges: HashMap<usize, Admission>,
-}
-
-impl Lists {
-    /// Outlines the escaped measurement `name` of a batch. Forgets all lists if the budget has no room for a new one.
-    fn outline(&mut self, entry: &Entry, name: &[u8], budget: &Arc<Budget>) -> Option<Outline> {
-        if self.charges.is_empty() {
-            self.keys = DecodedKeys::new((budget.limit() / LIST_SHARE) as usize);
-        }
-        // An invalid batch is skipped. The fold will put it into quarantine.
-        let outline = entry.batch.outline(name, &mut self.keys).ok()??;
-        if let Some(number) = outline.series.number.filter(|it| !self.charges.contains_key(it)) {
-            // A list is kept both encoded and decoded.
-            let keys = &outline.series.keys[..];
-            let bytes =
-                size_of_val(keys) + keys.iter().map(|(key, _)| 2 * key.len()).sum::<usize>();
-            match budget.admit(bytes as u64, 100) {
-                Some(charge) => drop(self.charges.insert(number, charge)),
-                None => *self = Self::default(),
-            }
-        }
-        Some(outline)
-    }
+    /// The last record that is folded. A read that began earlier may still have such batches.
+    folded: Sequence,
 }
 
 impl FreshIndex {
+    /// Removes the batches up to a record, which a fold has stored.
+    pub(crate) fn forget(&self, through: Sequence) {
+        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        index.folded = index.folded.max(through);
+        index.measurements.retain(|_, measurement| measurement.forget(through));
+    }
+
     /// Adds the batches that the index lacks, and finds the wanted series of the escaped measurement `name`.
     pub(super) fn find(
         &self,
@@ -202,22 +189,24 @@ impl FreshIndex {
         let budget = &access.store.reads().indexed;
         let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut measurement = index.measurements.remove(name).unwrap_or_default();
-        let mut found = Found::default();
+        let mut found = Found { parts: vec![None; measurement.parts.len()], ..Found::default() };
+        let large = Entry::large(&access.store.config);
         for entry in entries {
-            if let Some(part) = measurement.parts.get(&entry.sequence) {
-                found.parts.push(Arc::clone(part));
-            } else if !found.others.is_empty() || access.turn.is_abandoned() {
+            if let Some((number, part)) = measurement.parts.get(&entry.sequence) {
+                found.parts[*number as usize] = Some(Arc::clone(part));
+            } else if !found.others.is_empty() || access.time_slice.is_abandoned() {
                 found.others.push(entry);
-            } else if let Some(outline) = index.lists.outline(&entry, name, budget) {
-                match measurement.add(&entry, outline, budget) {
-                    Some(part) => found.parts.push(part),
+            } else if let Some(block) = entry.block(name) {
+                let encoded =
+                    entry.measurement(block, large).filter(|_| entry.sequence > index.folded);
+                match encoded.and_then(|encoded| measurement.add(&entry, encoded, budget)) {
+                    Some(part) => found.parts.push(Some(part)),
                     None => found.others.push(entry),
                 }
             }
         }
         let mut candidates = measurement.select(scope, round);
-        found.numbers = measurement.parts.len();
-        if !measurement.charges.is_empty() {
+        if !measurement.parts.is_empty() {
             index.measurements.insert(name.to_vec(), measurement);
         }
         // A condition may be slow to test, and must not delay other reads.
@@ -226,12 +215,13 @@ impl FreshIndex {
         candidates.truncate(round.most);
         for series in candidates {
             tested += 1;
-            let is_last = tested == round.most || tested >= LEAST_ROUND && access.turn.is_over();
+            let is_last =
+                tested == round.most || tested >= LEAST_ROUND && access.time_slice.is_over();
             if is_last && tested < count {
                 let most = tested.saturating_mul(GROWTH);
                 found.next = Some(Round { after: Some(series.key.clone()), most });
             }
-            if scope.wants_hashed(&series.key, || series.hash) {
+            if !series.pieces.is_empty() && scope.wants_hashed(&series.key, || series.hash) {
                 found.series.push(series);
             }
             if is_last {
@@ -253,34 +243,75 @@ struct Measurement {
     order: BTreeMap<Bytes, u32>,
     /// The ascending numbers of the series that have a tag value, by [`posting`].
     postings: HashMap<u64, Vec<u32>>,
-    parts: BTreeMap<Sequence, Arc<Part>>,
-    charges: Vec<Admission>,
+    /// The numbers of the series of each distinct list. Most batches repeat a list, and then need no key.
+    lists: HashMap<u128, Arc<Shared<Vec<u32>>>>,
+    /// Each part has a number, by which pieces name it. The numbers count from 0.
+    parts: BTreeMap<Sequence, (u32, Arc<Part>)>,
+    /// The memory of the series.
+    charges: Vec<Share>,
 }
 
 impl Measurement {
-    /// Adds the rows of a batch. Returns `None` if the budget has no room, or if two keys have the same hash.
+    /// Adds the rows of a batch. Returns `None` if the budget has no room, two keys have the same hash, or the batch is invalid.
     fn add(
         &mut self,
         entry: &Arc<Entry>,
-        outline: Outline,
-        budget: &Arc<Budget>,
+        measurement: Arc<EncodedMeasurement>,
+        budget: &Counter,
     ) -> Option<Arc<Part>> {
-        let Outline { series, counts, times, columns } = outline;
-        let new = series.keys.iter().filter(|(_, hash)| !self.numbers.contains_key(hash));
-        let keys: usize = new.map(|(key, _)| key.len() + SERIES_BYTES).sum();
+        let (counts, times) = measurement.times().ok()?;
         let times = Shared::times(times, Some(budget));
         times.charge.as_ref()?;
-        self.charges.push(budget.admit((keys + counts.len() * Pieces::BYTES) as u64, 100)?);
-        let numbers = series.keys.iter().map(|(key, hash)| self.number(key, *hash));
-        let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
+        let columns: Box<[_]> = (0..measurement.width()).map(|_| OnceLock::new()).collect();
+        let bytes = PART_BYTES + size_of_val(&*columns) + counts.len() * Pieces::BYTES;
+        let (_charge, _list) = (charge(budget, bytes)?, self.list(&measurement, budget)?);
         let number = u32::try_from(self.parts.len()).ok()?;
-        for (series, rows) in numbers.into_iter().zip(rows_of(&counts)) {
-            Arc::make_mut(&mut self.series[series as usize].pieces).add(number, &times, rows);
+        for (series, rows) in _list.iter().zip(rows_of(&counts)) {
+            Arc::make_mut(&mut self.series[*series as usize].pieces).add(number, &times, rows);
         }
-        let columns = columns.into_iter().map(|column| (column, OnceLock::new())).collect();
-        let part = Arc::new(Part { number, entry: Arc::clone(entry), times, columns });
-        self.parts.insert(entry.sequence, Arc::clone(&part));
+        let part = Part { entry: Arc::clone(entry), times, measurement, columns, _list, _charge };
+        let part = Arc::new(part);
+        self.parts.insert(entry.sequence, (number, Arc::clone(&part)));
         Some(part)
+    }
+
+    /// The numbers of the series of a batch.
+    fn list(
+        &mut self,
+        measurement: &EncodedMeasurement,
+        budget: &Counter,
+    ) -> Option<Arc<Shared<Vec<u32>>>> {
+        if let Some(known) = self.lists.get(&measurement.list()) {
+            return Some(Arc::clone(known));
+        }
+        let keys = measurement.series().decode().ok()?.keys();
+        let new = keys.iter().filter(|(_, hash)| !self.numbers.contains_key(hash));
+        let bytes = new.map(|(key, _)| key.len() + SERIES_BYTES).sum();
+        if bytes > 0 {
+            self.charges.push(charge(budget, bytes)?);
+        }
+        let numbers = keys.iter().map(|(key, hash)| self.number(key, *hash));
+        let list = Shared::new(numbers.collect::<Option<_>>()?, 4 * keys.len() + 128, Some(budget));
+        list.charge.as_ref()?;
+        self.lists.insert(measurement.list(), Arc::clone(&list));
+        Some(list)
+    }
+
+    /// Removes the parts up to a record. Returns whether most series still have rows, so that the rest is worth keeping.
+    fn forget(&mut self, through: Sequence) -> bool {
+        let mut numbers = vec![None; self.parts.len()];
+        self.parts.retain(|sequence, _| *sequence > through);
+        if self.parts.len() == numbers.len() || self.parts.is_empty() {
+            return !self.parts.is_empty();
+        }
+        for (new, (number, _)) in (0..).zip(self.parts.values_mut()) {
+            numbers[std::mem::replace(number, new) as usize] = Some(new);
+        }
+        self.lists.retain(|_, list| Arc::strong_count(list) > 1);
+        for series in &mut self.series {
+            Arc::make_mut(&mut series.pieces).renumber(&numbers);
+        }
+        2 * self.series.iter().filter(|it| it.pieces.is_empty()).count() <= self.series.len()
     }
 
     /// The number of a series, which is added if it is new. Returns `None` if another key has its hash.
@@ -357,7 +388,7 @@ fn posting(tag: &[u8], value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, xxh3_64(tag))
 }
 
-/// The rows of each series of an outline, given their numbers of rows.
+/// The rows of each series of a measurement, given their numbers of rows.
 pub(super) fn rows_of(counts: &[usize]) -> impl Iterator<Item = Range<u32>> {
     counts.iter().scan(0, |end, count| {
         // A batch has at most 2^20 rows, so the positions fit into u32.

@@ -47,7 +47,7 @@ impl FreshKeys {
         Ok(Self { index, indexed, others, lists, visited, only_measurements })
     }
 
-    /// Calls `each` with the key of every wanted series, perhaps several times, until the turn is over. `each` returns
+    /// Calls `each` with the key of every wanted series, perhaps several times, until the time slice is over. `each` returns
     /// whether keys that sort later are of interest. Returns whether the pass is complete.
     pub(super) fn advance(
         &mut self,
@@ -65,7 +65,7 @@ impl FreshKeys {
             let wants_more = found.series.iter().all(|series| each(&series.key));
             let next = found.next.filter(|_| wants_more).map(Round::small);
             self.indexed = next.map(|round| (entries, round));
-            if self.indexed.is_some() && access.turn.is_over_now() {
+            if self.indexed.is_some() && access.time_slice.is_over_now() {
                 return false;
             }
         }
@@ -74,7 +74,7 @@ impl FreshKeys {
         }
         while let Some(entry) = self.others.pop() {
             self.visit(&entry, access, scope, &mut each);
-            if access.turn.is_over_now() {
+            if access.time_slice.is_over_now() {
                 break;
             }
         }
@@ -90,7 +90,7 @@ impl FreshKeys {
         each: &mut impl FnMut(&[u8]) -> bool,
     ) {
         let mut offer = |key: &[u8]| {
-            if !access.turn.is_abandoned() && scope.wants(key) {
+            if !access.time_slice.is_abandoned() && scope.wants(key) {
                 each(key);
             }
         };
@@ -98,11 +98,13 @@ impl FreshKeys {
             return batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
         }
         let (lists, _) = self.lists.get_or_insert_with(|| key_lists(access));
-        let outlines = match &scope.measurement {
-            Some(name) => batch.outline(name, lists).map(Vec::from_iter),
-            None => batch.outlines(lists),
+        let measurements = match &scope.measurement {
+            Some(name) => batch.decode_one_lazily(name, lists).map(Vec::from_iter),
+            None => batch.decode_lazily(lists),
         };
-        for series in outlines.unwrap_or_default().into_iter().map(|outline| outline.series) {
+        for series in
+            measurements.unwrap_or_default().into_iter().map(|measurement| measurement.series)
+        {
             if series.number.is_none_or(|number| self.visited.insert(number)) {
                 series.keys.iter().map(|(key, _)| key).for_each(|key: &Bytes| offer(key));
             }

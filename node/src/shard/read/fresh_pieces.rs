@@ -50,6 +50,21 @@ impl Pieces {
         (self.first, self.last) = (self.first.min(first), self.last.max(last));
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
+    /// Gives the batches new numbers, and removes the pieces of those that get none.
+    pub(super) fn renumber(&mut self, numbers: &[Option<u32>]) {
+        self.list.retain_mut(|it| numbers[it.source as usize].map(|new| it.source = new).is_some());
+        self.list.shrink_to(self.list.len() * 3 / 2);
+        let Some((first, last)) = self.list.first().zip(self.list.last()) else {
+            return *self = Self::default();
+        };
+        self.first = first.first;
+        self.last = self.last.min(last.first.saturating_add_unsigned(self.longest));
+    }
+
     /// The pieces that may have rows within some times.
     pub(super) fn near(&self, times: &Range<i64>) -> &[Piece] {
         if self.last < times.start {
@@ -112,11 +127,14 @@ mod tests {
         #[test]
         fn no_piece_with_wanted_rows_is_missed(
             spans in vec((0_i64..200, 0_i64..5), 0..3 * RECENT), from in -9_i64..210, length in 1_i64..230,
+            folded in 0..RECENT,
         ) {
             let (mut pieces, times) = (Pieces::default(), from..from + length);
             let batches = Vec::from_iter(spans.iter().map(|(first, more)| [*first, first + more]));
             (0..).zip(&batches).for_each(|(source, batch)| pieces.add(source, batch, 0..2));
-            for (source, batch) in (0..).zip(&batches) {
+            let numbers = (0..batches.len()).map(|it| it.checked_sub(folded).map(|it| it as u32));
+            pieces.renumber(&Vec::from_iter(numbers));
+            for (source, batch) in (0..).zip(batches.iter().skip(folded)) {
                 for time in batch.iter().filter(|time| times.contains(time)) {
                     prop_assert!(pieces.near(&times).iter().any(|piece| piece.source == source));
                     prop_assert!(pieces.bounds(&times).is_some_and(|(first, last)| (first..=last).contains(time)));

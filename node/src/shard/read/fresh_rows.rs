@@ -9,14 +9,15 @@
 //! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
     sync::Arc,
 };
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{DecodedKeys, Outline},
+    batch::{DecodedKeys, Excerpt, LazyMeasurement},
+    hash::series_hash,
     id::{Sequence, Version},
     rows::Rows,
 };
@@ -27,6 +28,7 @@ use super::{
     fresh_index::{Found, FreshIndex, Round, Series, rows_of},
     fresh_join::{Source, join},
     fresh_pieces::{Piece, Pieces, time_range, within},
+    fresh_search::{Hit, search},
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
@@ -162,7 +164,7 @@ impl Collector {
         Self { round, last, ceiling: None, most, is_folding: false, attempt: None }
     }
 
-    /// Collects the wanted rows. Returns `None` if the turn is over first.
+    /// Collects the wanted rows. Returns `None` if the time slice is over first.
     pub(super) fn advance(
         &mut self,
         access: &Access,
@@ -174,7 +176,7 @@ impl Collector {
         loop {
             if self.is_folding {
                 self.is_folding = fold();
-                if access.turn.is_over_now() {
+                if access.time_slice.is_over_now() {
                     return Ok(None);
                 }
                 continue;
@@ -199,14 +201,15 @@ impl Collector {
                 while fold_for_read(access, &scope.times, last) {}
                 (self.most, self.ceiling) = (None, None);
             }
-            if access.turn.is_over_now() {
+            if access.time_slice.is_over_now() {
                 return Ok(None);
             }
         }
     }
 
     fn begin(&self, access: &Access, slot: &Slot, scope: &Scope) -> Result<Attempt, ShardError> {
-        let (entries, index) = entries(slot, &scope.times, self.last)?;
+        let (mut entries, index) = entries(slot, &scope.times, self.last)?;
+        let hits = search(access, scope, &mut entries);
         let mut lease = access.store.reads().lease();
         let bytes = self.round.most.saturating_mul(SERIES_BYTES).saturating_sub(CACHE_BYTES);
         let round =
@@ -222,7 +225,7 @@ impl Collector {
         {
             found.next = Some(Round { after: Some(ceiling.clone()), ..round });
         }
-        let attempt = Attempt::new(access, scope, found, lease);
+        let attempt = Attempt::new(access, scope, (found, hits), lease);
         if scope.after.is_some() || !scope.series.is_empty() {
             want_fold(access, &attempt.others);
         }
@@ -236,6 +239,10 @@ struct Attempt {
     next: Option<Round>,
     /// The batches outside the index that are still to be added, with the next one last.
     others: Vec<Arc<Entry>>,
+    /// Likewise the hits of the search.
+    hits: Vec<Hit>,
+    /// For each list of series that has a hit, the positions in `series` of those that are wanted.
+    searched: HashMap<u128, Vec<Option<usize>>>,
     lists: Option<(DecodedKeys, Lease)>,
     lease: Lease,
     sources: Vec<Option<Source>>,
@@ -249,45 +256,60 @@ struct Attempt {
 
 impl Attempt {
     /// Takes what the index has.
-    fn new(access: &Access, scope: &Scope, found: Found, lease: Lease) -> Self {
-        let Found { mut series, parts, numbers, mut others, next } = found;
+    fn new(
+        access: &Access,
+        scope: &Scope,
+        (found, mut hits): (Found, Vec<Hit>),
+        lease: Lease,
+    ) -> Self {
+        let Found { mut series, mut parts, mut others, next } = found;
         series.retain(|series| is_before(next.as_ref(), &series.key));
-        let mut unseen = vec![None; numbers];
-        parts.iter().for_each(|part| unseen[part.number as usize] = Some(part));
-        let mut sources: Vec<_> = unseen.iter().map(|_| None).collect();
+        let mut sources: Vec<_> = parts.iter().map(|_| None).collect();
+        let count = parts.iter().flatten().count();
         let pieces = series.iter().flat_map(|series| series.pieces.near(&scope.times));
-        for part in
-            pieces.filter_map(|it| unseen.get_mut(it.source as usize)?.take()).take(parts.len())
-        {
+        let unseen =
+            |it: &Piece| Some((it.source as usize, parts.get_mut(it.source as usize)?.take()?));
+        for (number, part) in pieces.filter_map(unseen).take(count) {
             let (version, times) =
                 (part.entry.batch.header().part.version, Arc::clone(&part.times));
             match part.columns(scope, &access.store.reads().indexed) {
-                Some(columns) => {
-                    sources[part.number as usize] = Some(Source { version, times, columns })
-                }
+                Some(columns) => sources[number] = Some(Source { version, times, columns }),
                 None => others.push(Arc::clone(&part.entry)),
             }
         }
         others.reverse();
-        let (positions, own, lists) = Default::default();
-        Self { next, others, lists, lease, sources, series, positions, own, bytes: 0 }
+        hits.reverse();
+        let (positions, own, lists, searched) = Default::default();
+        Self {
+            next,
+            others,
+            hits,
+            searched,
+            lists,
+            lease,
+            sources,
+            series,
+            positions,
+            own,
+            bytes: 0,
+        }
     }
 
     /// Adds the next batch outside the index, and returns whether there was one.
     fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
-        let Some(entry) = self.others.pop() else { return false };
-        if self.lists.is_none() {
-            self.positions =
-                self.series.iter().map(|it| (it.hash, it.key.clone())).zip(0..).collect();
+        if let Some(hit) = self.hits.pop() {
+            self.add_hit(scope, &hit);
+            return true;
         }
+        let Some(entry) = self.others.pop() else { return false };
         let (keys, _) = self.lists.get_or_insert_with(|| key_lists(access));
-        let outlines = match &scope.measurement {
-            Some(name) => entry.batch.outline(name, keys).map(Vec::from_iter),
-            None => entry.batch.outlines(keys),
+        let measurements = match &scope.measurement {
+            Some(name) => entry.batch.decode_one_lazily(name, keys).map(Vec::from_iter),
+            None => entry.batch.decode_lazily(keys),
         };
         // An invalid batch is skipped. The fold will put it into quarantine.
-        for outline in outlines.unwrap_or_default() {
-            self.add_outline((access, scope), entry.batch.header().part.version, outline);
+        for measurement in measurements.unwrap_or_default() {
+            self.add_measurement((access, scope), entry.batch.header().part.version, measurement);
         }
         true
     }
@@ -323,18 +345,19 @@ impl Attempt {
     }
 
     /// Adds the wanted rows of a batch that the index does not have.
-    fn add_outline(
+    fn add_measurement(
         &mut self,
         (access, scope): (&Access, &Scope),
         version: Version,
-        outline: Outline,
+        measurement: LazyMeasurement,
     ) {
         let mut wanted = Vec::new();
-        for ((key, hash), rows) in outline.series.keys.iter().zip(rows_of(&outline.counts)) {
-            if !is_before(self.next.as_ref(), key) || access.turn.is_abandoned() {
+        for ((key, hash), rows) in measurement.series.keys.iter().zip(rows_of(&measurement.counts))
+        {
+            if !is_before(self.next.as_ref(), key) || access.time_slice.is_abandoned() {
                 continue;
             }
-            let rows = within(&outline.times, rows, &scope.times);
+            let rows = within(&measurement.times, rows, &scope.times);
             if !rows.is_empty() && scope.wants_hashed(key, || *hash) {
                 wanted.push((self.position(*hash, key), rows));
             }
@@ -342,13 +365,45 @@ impl Attempt {
         if wanted.is_empty() {
             return;
         }
-        let columns = outline.columns.iter().filter(|column| scope.has_field(column.name()));
-        // The outline has checked the columns.
+        let columns = measurement.columns.iter().filter(|column| scope.has_field(column.name()));
+        // The columns were checked.
         let columns = columns.filter_map(|column| column.decode().ok());
-        self.add(Source::new(version, outline.times, columns), wanted);
+        self.add(Source::new(version, measurement.times, columns), wanted);
+    }
+
+    /// Adds the wanted rows of a hit. Returns `None` if there are none, or if the batch is invalid.
+    fn add_hit(
+        &mut self,
+        scope: &Scope,
+        Hit { version, measurement, positions }: &Hit,
+    ) -> Option<()> {
+        if !self.searched.contains_key(&measurement.list()) {
+            let keys = measurement.keys(positions).ok()?.into_iter().map(Bytes::from);
+            let series = Vec::from_iter(keys.map(|key| {
+                let is_wanted = is_before(self.next.as_ref(), &key) && scope.wants(&key);
+                is_wanted.then(|| self.position(series_hash(&key), &key))
+            }));
+            self.searched.insert(measurement.list(), series);
+        }
+        let both = positions.iter().zip(self.searched.get(&measurement.list())?);
+        let (positions, series): (Vec<_>, Vec<_>) =
+            both.filter_map(|(at, series)| Some((*at, (*series)?))).unzip();
+        let Excerpt { rows, times } = measurement.excerpt(&positions).ok()?;
+        let counts = Vec::from_iter(rows.iter().map(Range::len));
+        let narrowed = rows_of(&counts).map(|rows| within(&times, rows, &scope.times));
+        let wanted = Vec::from_iter(series.into_iter().zip(narrowed).filter(|it| !it.1.is_empty()));
+        wanted.first()?;
+        let columns = measurement.columns(|name| scope.has_field(name));
+        let columns = columns.filter_map(|(_, column)| column.decode_rows(&rows).ok());
+        self.add(Source::new(*version, times, columns), wanted);
+        Some(())
     }
 
     fn position(&mut self, hash: u64, key: &Bytes) -> usize {
+        if self.positions.is_empty() {
+            self.positions =
+                self.series.iter().map(|it| (it.hash, it.key.clone())).zip(0..).collect();
+        }
         if let Some(position) = self.positions.get(&(hash, key.clone())) {
             return *position;
         }

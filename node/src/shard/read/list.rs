@@ -24,7 +24,7 @@ use super::{
     paged::{Page, Paged, Ready, Stepped},
     scanner::Scanner,
     scope::Scope,
-    turn::Turn,
+    time_slice::TimeSlice,
     walk::{Position, Visit, Walk},
 };
 use crate::shard::{error::ShardError, format::index::browse::Browser};
@@ -69,14 +69,14 @@ impl Listing {
         Self(Paged::new(access, lister, page_bytes))
     }
 
-    /// Reads about one page of names, or what one turn finds. This call blocks.
-    pub(crate) fn page(&mut self, turn: Turn) -> Page<Bytes> {
-        self.0.page_in(turn)
+    /// Reads about one page of names, or what one time slice finds. This call blocks.
+    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+        self.0.page_in(time_slice)
     }
 
     /// Reads the first page, if that is quickly done. This call blocks.
-    pub(super) fn first_page(self, turn: Turn) -> Option<FirstPage> {
-        first_pages::of(self.0, turn)
+    pub(super) fn first_page(self, time_slice: TimeSlice) -> Option<FirstPage> {
+        first_pages::of(self.0, time_slice)
     }
 
     /// Whether the last page was returned.
@@ -214,7 +214,7 @@ impl Lister {
     ) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let [.., index, _] = at.tables;
-        let should_pause = || at.turn.is_over();
+        let should_pause = || at.time_slice.is_over();
         browser.advance(at.txn, index, should_pause, |chunk| {
             postings::visit(chunk, (at, walk), scope, listed, names)
         })

@@ -2,23 +2,18 @@
 //!
 //! | share | use |
 //! |---|---|
-//! | 45 % | [seats](super::seat): what a read cannot do without |
+//! | 45 % | [seats](super::admission): what a read cannot do without |
 //! | 30 % | the [index of fresh batches](super::fresh_index) |
 //! | 25 % | spare memory, which reads lease for caches while there is some |
 //!
 //! Invariants: a read waits for memory only while it holds none, so reads cannot deadlock. A read that gets no spare memory
 //! gives the same answer, more slowly.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
-};
-
-use quorate_memory::{Purpose, can_allocate};
+use quorate_memory::{Counter, Purpose, Share, can_allocate};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
 use super::{admission::Seats, selections::Selections};
-use crate::shard::{Config, Inner, ShardStore, write::fresh::Budget};
+use crate::shard::{Config, Inner, ShardStore};
 
 /// The memory of a store that is used without a node.
 const DEFAULT_BYTES: usize = 1 << 30;
@@ -35,10 +30,10 @@ pub(in crate::shard) struct ReadMemory {
     /// The most bytes of results that one step of a read makes.
     pub(super) step_bytes: usize,
     /// The memory for the indexes of fresh batches.
-    pub(in crate::shard) indexed: Arc<Budget>,
+    pub(in crate::shard) indexed: Counter,
     pub(super) seats: Seats,
     pub(super) selections: Selections,
-    spare: Arc<Spare>,
+    spare: Counter,
 }
 
 impl ReadMemory {
@@ -48,16 +43,16 @@ impl ReadMemory {
         Self {
             total,
             step_bytes: (total / 128).clamp(64 << 10, 1 << 20),
-            indexed: Budget::new((config.fresh_bytes / 2).min(share(30) as u64)),
+            indexed: Counter::new((config.fresh_bytes / 2).min(share(30) as u64) as usize),
             seats: Seats::new(share(15)),
             selections: Selections::new(share(8)),
-            spare: Arc::new(Spare { used: AtomicUsize::new(0), limit: share(25) }),
+            spare: Counter::new(share(25)),
         }
     }
 
     /// A lease that is still empty.
     pub(super) fn lease(&self) -> Lease {
-        Lease { spare: Arc::clone(&self.spare), bytes: 0, is_overdrawn: false }
+        Lease { share: self.spare.share(), is_overdrawn: false }
     }
 
     /// The memory that a read with pages of this size cannot do without, apart from its condition and its answers.
@@ -108,36 +103,25 @@ pub(crate) fn condition_bytes(condition: &Condition) -> usize {
     }
 }
 
-#[derive(Debug)]
-struct Spare {
-    used: AtomicUsize,
-    limit: usize,
-}
-
 /// Some spare memory, which is given back when the lease is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    spare: Arc<Spare>,
-    bytes: usize,
+    share: Share,
     is_overdrawn: bool,
 }
 
 impl Lease {
     /// Changes the size of the lease, unless there is no room for it to grow. Returns whether it has this size now.
     pub(crate) fn cover(&mut self, bytes: usize) -> bool {
-        let Spare { used, limit } = &*self.spare;
-        if bytes < self.bytes {
-            self.is_overdrawn &= used.fetch_sub(self.bytes - bytes, Relaxed) > *limit && bytes > 0;
-        } else if bytes > self.bytes {
-            let more = bytes - self.bytes;
-            let fits = |used: usize| used.checked_add(more).filter(|used| used <= limit);
-            if !can_allocate(Purpose::Query, more as u64)
-                || used.fetch_update(Relaxed, Relaxed, fits).is_err()
-            {
-                return false;
-            }
+        let (spare, held) = (self.share.counter(), self.share.bytes());
+        if bytes > held {
+            return can_allocate(Purpose::Query, (bytes - held) as u64)
+                && self.share.grow(bytes - held);
         }
-        self.bytes = bytes;
+        if bytes < held {
+            self.is_overdrawn &= spare.used() > spare.limit() && bytes > 0;
+            self.share.resize(bytes);
+        }
         true
     }
 
@@ -145,27 +129,22 @@ impl Lease {
     /// do not grow until it is given back.
     pub(crate) fn hold(&mut self, bytes: usize) {
         if !self.cover(bytes) {
-            self.spare.used.fetch_add(bytes - self.bytes, Relaxed);
-            (self.bytes, self.is_overdrawn) = (bytes, true);
+            self.share.resize(bytes);
+            self.is_overdrawn = true;
         }
     }
 
     /// Grows towards `bytes` by at most half of the free memory, and returns the size.
     pub(super) fn approach(&mut self, bytes: usize) -> usize {
-        let free = self.spare.limit.saturating_sub(self.spare.used.load(Relaxed));
-        self.cover(bytes.min(self.bytes + free / 2).max(self.bytes));
-        self.bytes
+        let (spare, held) = (self.share.counter(), self.share.bytes());
+        let free = spare.limit().saturating_sub(spare.used());
+        self.cover(bytes.min(held + free / 2).max(held));
+        self.share.bytes()
     }
 
     /// The size of the lease if there was no room for it, or else 0.
     pub(super) const fn overdraft(&self) -> usize {
-        if self.is_overdrawn { self.bytes } else { 0 }
-    }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.cover(0);
+        if self.is_overdrawn { self.share.bytes() } else { 0 }
     }
 }
 
@@ -176,7 +155,7 @@ mod tests {
     #[test]
     fn leases_share_the_spare_memory_and_give_it_back() {
         let memory = ReadMemory::new(8 << 20, &Config::default());
-        let (mut one, mut other, limit) = (memory.lease(), memory.lease(), memory.spare.limit);
+        let (mut one, mut other, limit) = (memory.lease(), memory.lease(), memory.spare.limit());
         assert!(one.cover(limit - 1000) && !other.cover(1001));
         assert_eq!(other.approach(usize::MAX), 500);
         other.hold(5000);
@@ -185,6 +164,6 @@ mod tests {
         drop(other);
         assert!(one.cover(limit));
         drop(one);
-        assert_eq!(memory.spare.used.load(Relaxed), 0);
+        assert_eq!(memory.spare.used(), 0);
     }
 }

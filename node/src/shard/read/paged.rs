@@ -1,15 +1,15 @@
 //! Runs a read in bounded steps, and hands out its results in pages.
 //!
 //! Invariants: a step is at most one read transaction, and ends when it has read or produced about its allowance of
-//! bytes, or when its turn is over. So a read keeps only the results of one step and one page. A step that fails returns none of its results, and
+//! bytes, or when its time slice is over. So a read keeps only the results of one step and one page. A step that fails returns none of its results, and
 //! ends the read. Once no caller waits for the page, the step ends early and no other follows.
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::{access::Access, memory::Lease, stored::EXPANSION, turn::Turn};
+use super::{access::Access, memory::Lease, stored::EXPANSION, time_slice::TimeSlice};
 use crate::shard::error::{ScanError, ShardError};
 
-/// The steps after which the turn of a query ends, even without results and under a paused clock.
+/// The steps after which the time slice of a query ends, even without results and under a paused clock.
 const STEPS: usize = 32;
 
 /// A read that advances in steps.
@@ -32,7 +32,7 @@ pub(super) struct Ready<T> {
     allowance: usize,
     /// The bytes of results that the step may still make.
     headroom: usize,
-    pub(super) turn: Turn,
+    pub(super) time_slice: TimeSlice,
 }
 
 impl<T> Ready<T> {
@@ -51,7 +51,7 @@ impl<T> Ready<T> {
 
     /// Whether the step should end.
     pub(super) fn is_full(&self) -> bool {
-        self.allowance == 0 || self.headroom == 0 || self.turn.is_over()
+        self.allowance == 0 || self.headroom == 0 || self.time_slice.is_over()
     }
 }
 
@@ -75,8 +75,12 @@ impl<S: Stepped> Paged<S> {
     pub(super) fn new(access: Access, read: S, page_bytes: usize) -> Self {
         let step_bytes = access.store.config.scan_bytes.max(1);
         let page_bytes = page_bytes.clamp(1, step_bytes.min(access.store.reads().step_bytes));
-        let ready =
-            Ready { items: VecDeque::new(), allowance: 0, headroom: 0, turn: Turn::default() };
+        let ready = Ready {
+            items: VecDeque::new(),
+            allowance: 0,
+            headroom: 0,
+            time_slice: TimeSlice::default(),
+        };
         Self { access, read, ready, page_bytes, step_bytes, has_ended: false, _unseated: None }
     }
 
@@ -95,29 +99,29 @@ impl<S: Stepped> Paged<S> {
 
     /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read stops with an error.
     pub(super) fn awaited(&mut self) -> Arc<()> {
-        let (turn, guard) = Turn::until_dropped();
-        self.enter(turn);
+        let (time_slice, guard) = TimeSlice::until_dropped();
+        self.enter(time_slice);
         guard
     }
 
-    fn enter(&mut self, turn: Turn) {
-        (self.access.turn, self.ready.turn) = (turn.clone(), turn);
+    fn enter(&mut self, time_slice: TimeSlice) {
+        (self.access.time_slice, self.ready.time_slice) = (time_slice.clone(), time_slice);
     }
 
     fn step(&mut self) {
         self.ready.allowance = self.step_bytes;
         let most = self.access.store.reads().step_bytes;
         self.ready.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
-        self.access.turn.count_step();
+        self.access.time_slice.count_step();
         // Steps grow, because a read with a small page may have to go far before it finds a row.
         let most = self.access.store.config.scan_bytes.max(1);
         self.step_bytes = self.step_bytes.saturating_mul(2).min(most);
         let mut is_last = Err(ShardError::Closed);
-        if !self.access.turn.is_abandoned() {
+        if !self.access.time_slice.is_abandoned() {
             is_last = self.read.step(&mut self.access, &mut self.ready);
         }
         // Loops skip their remaining work once the caller has gone, so the results may be incomplete.
-        if self.access.turn.is_abandoned() {
+        if self.access.time_slice.is_abandoned() {
             is_last = is_last.and(Err(ShardError::Closed));
         }
         self.has_ended = is_last.unwrap_or_else(|error| {
@@ -138,20 +142,20 @@ impl<S: Stepped> Paged<S> {
                 break;
             } else {
                 self.step();
-                steps = if self.access.turn.is_over_now() { 0 } else { steps - 1 };
+                steps = if self.access.time_slice.is_over_now() { 0 } else { steps - 1 };
             }
         }
         page
     }
 
-    /// Reads about one page of results, or what one turn finds. This call blocks.
-    pub(super) fn page_in(&mut self, turn: Turn) -> Page<S::Item> {
-        self.page_within(turn, STEPS)
+    /// Reads about one page of results, or what one time slice finds. This call blocks.
+    pub(super) fn page_in(&mut self, time_slice: TimeSlice) -> Page<S::Item> {
+        self.page_within(time_slice, STEPS)
     }
 
     /// Like [`Self::page_in`], in at most `steps` steps.
-    pub(super) fn page_within(&mut self, turn: Turn, steps: usize) -> Page<S::Item> {
-        self.enter(turn);
+    pub(super) fn page_within(&mut self, time_slice: TimeSlice, steps: usize) -> Page<S::Item> {
+        self.enter(time_slice);
         self.next_page(steps)
     }
 

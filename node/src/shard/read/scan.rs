@@ -13,7 +13,7 @@ use super::{
     paged::{Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
-    turn::Turn,
+    time_slice::TimeSlice,
 };
 use crate::shard::{
     ShardStore,
@@ -62,9 +62,9 @@ impl Scan {
         Self::seated(Start::with(access, scope))
     }
 
-    /// Reads about one page of items, or what one turn finds. This call blocks.
-    pub(crate) fn page(&mut self, turn: Turn) -> Vec<ScanItem> {
-        self.0.page_in(turn)
+    /// Reads about one page of items, or what one time slice finds. This call blocks.
+    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<ScanItem> {
+        self.0.page_in(time_slice)
     }
 
     /// Whether the last page was returned.

@@ -74,12 +74,12 @@ pub(super) trait Consumer {
         false
     }
 
-    /// Whether the consumer has put off some of its work, because the turn was over.
+    /// Whether the consumer has put off some of its work, because the time slice was over.
     fn is_behind(&self) -> bool {
         false
     }
 
-    /// Continues that work, for as long as the turn lasts.
+    /// Continues that work, for as long as the time slice lasts.
     fn catch_up(&mut self, _ready: &mut Ready<Self::Item>) {}
 }
 
@@ -135,7 +135,7 @@ impl Start {
     }
 }
 
-/// Collects the fresh rows of a round. Returns `None` if the turn is over first.
+/// Collects the fresh rows of a round. Returns `None` if the time slice is over first.
 fn collect(
     collector: &mut Collector,
     access: &Access,
@@ -245,7 +245,7 @@ impl<C: Consumer> Scanner<C> {
             merger.visit((key, id), &mut reader, (scope, pending), ready)
         })?;
         metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.finish());
-        at.turn.overdraw(blocks.overdraft());
+        at.time_slice.overdraw(blocks.overdraft());
         Ok(())
     }
 }

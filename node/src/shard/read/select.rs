@@ -20,7 +20,7 @@ use super::{
     paged::{Page, Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
-    turn::Turn,
+    time_slice::TimeSlice,
 };
 
 /// The size of a page. Small pages let the reader work on the first answers while the node computes the next.
@@ -90,14 +90,14 @@ impl Selecting {
         usize::try_from(items).unwrap_or(usize::MAX).saturating_mul(fields * item_bytes).min(most)
     }
 
-    /// Reads about one page of encoded answers, or what one turn finds. This call blocks.
-    pub(crate) fn page(&mut self, turn: Turn) -> Page<Bytes> {
-        self.0.page_in(turn)
+    /// Reads about one page of encoded answers, or what one time slice finds. This call blocks.
+    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+        self.0.page_in(time_slice)
     }
 
     /// Reads the first page, if that is quickly done. This call blocks.
-    pub(super) fn first_page(self, turn: Turn) -> Option<FirstPage> {
-        first_pages::of(self.0, turn)
+    pub(super) fn first_page(self, time_slice: TimeSlice) -> Option<FirstPage> {
+        first_pages::of(self.0, time_slice)
     }
 
     /// Whether the last page was returned.
@@ -190,7 +190,7 @@ impl Evaluating {
     }
 }
 
-/// What the scanner has delivered, and the turn had no time to evaluate.
+/// What the scanner has delivered, and the time slice had no time to evaluate.
 enum Deferred {
     Begin(Bytes),
     Portions(Peekable<Box<dyn Iterator<Item = Rows> + Send>>),
@@ -204,7 +204,7 @@ struct Encoding {
     scratch: Vec<u8>,
     /// The memory that the next answers share.
     answers: BytesMut,
-    /// A large condition may need several turns for one block. The scanner pauses soon after a turn is over, so this holds
+    /// A large condition may need several time slices for one block. The scanner pauses soon after a time slice is over, so this holds
     /// at most one window.
     backlog: VecDeque<Deferred>,
 }
@@ -222,7 +222,7 @@ impl Consumer for Encoding {
 
     fn take(&mut self, piece: Piece, ready: &mut Ready<Bytes>) -> bool {
         if self.backlog.is_empty() {
-            return self.evaluate(piece, &ready.turn);
+            return self.evaluate(piece, &ready.time_slice);
         }
         self.backlog.push_back(Deferred::Piece(piece));
         true
@@ -273,10 +273,10 @@ impl Consumer for Encoding {
                         self.backlog.push_front(Deferred::Portions(portions));
                     }
                 }
-                Deferred::Piece(piece) => _ = self.evaluate(piece, &ready.turn),
+                Deferred::Piece(piece) => _ = self.evaluate(piece, &ready.time_slice),
                 Deferred::End => self.encode(ready),
             }
-            if ready.turn.is_over_now() {
+            if ready.time_slice.is_over_now() {
                 return;
             }
         }
@@ -284,8 +284,8 @@ impl Consumer for Encoding {
 }
 
 impl Encoding {
-    /// Evaluates a piece for as long as the turn lasts, and returns whether more pieces may be wanted.
-    fn evaluate(&mut self, piece: Piece, turn: &Turn) -> bool {
+    /// Evaluates a piece for as long as the time slice lasts, and returns whether more pieces may be wanted.
+    fn evaluate(&mut self, piece: Piece, time_slice: &TimeSlice) -> bool {
         let Piece::Rows(rows) = piece else { return self.evaluating.push(piece) };
         let mut left = rows.len();
         let mut portions = self.evaluating.evaluator.portions(rows);
@@ -294,7 +294,7 @@ impl Encoding {
             if !self.evaluating.push(Piece::Rows(portion)) {
                 return false;
             }
-            if left > 0 && turn.is_over_now() {
+            if left > 0 && time_slice.is_over_now() {
                 let portions: Box<dyn Iterator<Item = Rows> + Send> = Box::new(portions);
                 self.backlog.push_front(Deferred::Portions(portions.peekable()));
                 break;

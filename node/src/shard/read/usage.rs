@@ -12,7 +12,7 @@ mod tally;
 use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::{
-    batch::{DecodedKeys, EncodedBatch, Outline},
+    batch::{DecodedKeys, EncodedBatch, LazyMeasurement},
     id::{Sequence, ShardId},
     point::key::measurement_of,
     usage::{Footprint, scale},
@@ -151,10 +151,10 @@ impl Measuring {
     fn count_batch(&mut self, batch: &EncodedBatch) {
         let ((keys, _), counted) = &mut self.lists;
         // An invalid batch is skipped. The fold will put it into quarantine.
-        let outlines = batch.outlines(keys).unwrap_or_default();
-        let values: Vec<u64> = outlines.iter().map(values_of).collect();
+        let measurements = batch.decode_lazily(keys).unwrap_or_default();
+        let values: Vec<u64> = measurements.iter().map(values_of).collect();
         let total = values.iter().sum();
-        for (Outline { series, .. }, values) in outlines.into_iter().zip(values) {
+        for (LazyMeasurement { series, .. }, values) in measurements.into_iter().zip(values) {
             let Some((first, _)) = series.keys.first() else { continue };
             let bytes = scale(batch.bytes().len() as u64, values, total);
             self.tally.add_fresh(measurement_of(first), values, bytes);
@@ -178,8 +178,8 @@ impl Measuring {
     }
 }
 
-fn values_of(outline: &Outline) -> u64 {
-    let columns = outline.columns.iter().filter_map(|column| column.decode().ok());
+fn values_of(measurement: &LazyMeasurement) -> u64 {
+    let columns = measurement.columns.iter().filter_map(|column| column.decode().ok());
     columns.map(|column| column.present.count() as u64).sum()
 }
 

@@ -94,7 +94,7 @@ impl Walk {
         }
     }
 
-    /// Visits the series of one page, until `visit` says that the page is full, or the turn is over.
+    /// Visits the series of one page, until `visit` says that the page is full, or the time slice is over.
     pub(super) fn page(
         &mut self,
         at: Snapshot<'_>,
@@ -104,7 +104,7 @@ impl Walk {
         if !self.select(at, scope)? {
             return Ok(());
         }
-        let Snapshot { txn, tables, turn, .. } = at;
+        let Snapshot { txn, tables, time_slice, .. } = at;
         let at = std::mem::replace(&mut self.at, Position::End);
         let first = scope.measurement.as_deref().unwrap_or_default();
         let bound = match &at {
@@ -148,7 +148,7 @@ impl Walk {
                     Visit::End => return Ok(()),
                 }
             }
-            if visits >= VISITS || may_want && turn.is_over() {
+            if visits >= VISITS || may_want && time_slice.is_over() {
                 self.at = Position::After(key.into_owned());
                 return Ok(());
             }
@@ -170,7 +170,7 @@ impl Walk {
     /// Continues to select series through the tag index or the table of hashes. Returns whether the selection is
     /// complete.
     pub(super) fn select(&mut self, at: Snapshot<'_>, scope: &Scope) -> heed::Result<bool> {
-        let Snapshot { txn, tables, turn, memory, .. } = at;
+        let Snapshot { txn, tables, time_slice, memory, .. } = at;
         if self.environment.replace(at.shard.opening()) != Some(at.shard.opening()) {
             (self.source, self.question) = Source::new(at, scope)?;
         }
@@ -186,7 +186,7 @@ impl Walk {
             }
             self.was_costly = true;
             let is_slicing = matches!(self.source, Source::Slicing(_));
-            if is_slicing || advances == ADVANCES || turn.is_over_now() {
+            if is_slicing || advances == ADVANCES || time_slice.is_over_now() {
                 return Ok(false);
             }
         }
@@ -202,7 +202,7 @@ impl Walk {
             if scope.wants(key) {
                 list.push((Bytes::copy_from_slice(key), *id));
             }
-            if turn.is_over() {
+            if time_slice.is_over() {
                 break;
             }
         }

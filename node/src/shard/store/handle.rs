@@ -29,7 +29,7 @@ use crate::{
             state::{self, Run, StateRecord},
             summary::{self, FileStamp, Mark, Summary},
         },
-        write::series_cache::{CacheBudget, Caches, SeriesCache},
+        write::series_cache::{Caches, SeriesCache},
     },
 };
 
@@ -184,7 +184,7 @@ impl OpenShard {
             versions: Mutex::default(),
             version_cache: VersionCache::new(0),
             series_count: AtomicU64::new(0),
-            series: Mutex::new(SeriesCache::new(0, CacheBudget::new(0), false)),
+            series: Mutex::new(SeriesCache::new(0, &quorate_memory::Counter::new(0), false)),
             folded: AtomicU64::new(0),
             opening,
             stamp: None,

@@ -13,7 +13,7 @@ use crate::{
     lmdb::{EnvLimits, Environment},
     shard::{
         Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter,
-        TagTest, Turn,
+        TagTest, TimeSlice,
         format::{checksum, run::BlockKey},
         store::handle::{NAMES, Tables},
         verify_dir,
@@ -360,7 +360,7 @@ fn scans_confirm_keys_and_state_without_the_help_of_the_checksum() {
 fn selection_finds_damage(store: &ShardStore, selection: Selection) -> bool {
     let evaluator = Evaluator::new(selection).unwrap();
     let page = Selecting::begin(store.access(SHARD).unwrap(), (evaluator, None), None, 1 << 20)
-        .page(Turn::default());
+        .page(TimeSlice::default());
     !page.iter().all(Result::is_ok) && store.damaged() == [SHARD]
 }
 
@@ -436,7 +436,7 @@ fn a_flipped_bit_in_the_index_does_not_invent_a_name() {
         replace(dir.path(), text, at, text[at] ^ 1);
         let (access, series) =
             (store.access(SHARD).unwrap(), (None, Matcher::All(Vec::new()), None));
-        let page = Listing::begin(access, series, listed, None, 1 << 20).page(Turn::default());
+        let page = Listing::begin(access, series, listed, None, 1 << 20).page(TimeSlice::default());
         let is_whole = page.iter().all(Result::is_ok);
         assert!(!is_whole && store.damaged() == [SHARD], "byte {at} of {text:?}");
     }

@@ -16,7 +16,7 @@ use super::{
     select::config,
     support::{Journal, SHARD, fold, now, open, scratch},
 };
-use crate::shard::{Config, Listing, ShardStore, Turn};
+use crate::shard::{Config, Listing, ShardStore, TimeSlice};
 
 /// The names of a list, and the number of its pages.
 pub(super) fn list(
@@ -26,11 +26,11 @@ pub(super) fn list(
     after: Option<Bytes>,
     page_bytes: usize,
 ) -> (Vec<Bytes>, usize) {
-    list_in(Turn::default, store, series, listed, (after, page_bytes))
+    list_in(TimeSlice::default, store, series, listed, (after, page_bytes))
 }
 
 fn list_in(
-    turn: fn() -> Turn,
+    time_slice: fn() -> TimeSlice,
     store: &ShardStore,
     series: (Option<Bytes>, Matcher),
     listed: &Listed,
@@ -45,7 +45,7 @@ fn list_in(
     );
     let (mut names, mut pages) = (Vec::new(), 0);
     while !listing.is_over() {
-        let page = listing.page(turn());
+        let page = listing.page(time_slice());
         names.extend(page.into_iter().map(Result::unwrap));
         pages += 1;
     }
@@ -149,7 +149,7 @@ proptest! {
             let series = || (measurement.clone(), matcher.clone());
             let what = format!("{listed:?} of {measurement:?} where {condition:?}");
             prop_assert_eq!(&list(&store, series(), &listed, None, page_bytes).0, &expected, "{}", what);
-            let rest = list_in(Turn::spent, &store, series(), &listed, (after, usize::MAX)).0;
+            let rest = list_in(TimeSlice::spent, &store, series(), &listed, (after, usize::MAX)).0;
             prop_assert_eq!(&rest[..], &expected[skipped..], "{}", what);
         }
     }
@@ -169,10 +169,10 @@ fn later_pages_of_tag_values_do_not_walk_over_all_keys_again() {
     let series = (Some("m".into()), Matcher::new(&Condition::tag("dc", "d1")).unwrap());
     let listed = Listed::TagValues(vec!["host".into()]);
     // Each of these turns visits one wanted key or one list of the index. The list takes 17 rounds.
-    let (names, turns) = list_in(Turn::spent, &store, series, &listed, (None, 1_200));
+    let (names, time_slices) = list_in(TimeSlice::spent, &store, series, &listed, (None, 1_200));
     let expected = (1..HOSTS).step_by(2).map(|host| format!("m,host=h{host:05}"));
     assert!(names.into_iter().eq(expected));
-    assert!(turns < 3 * HOSTS, "{turns} turns");
+    assert!(time_slices < 3 * HOSTS, "{time_slices} time slices");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use super::{
     naive::{self, cells, event, once, small_blocks},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
-use crate::shard::{Config, ScanError, Selecting, ShardStore, Turn};
+use crate::shard::{Config, ScanError, Selecting, ShardStore, TimeSlice};
 
 type Model = BTreeMap<Bytes, Rows>;
 
@@ -31,11 +31,11 @@ fn model(batches: impl Iterator<Item = EncodedBatch>) -> Model {
     parts.into_iter().map(|(key, parts)| (key, Rows::merge(parts))).collect()
 }
 
-fn model_of(journal: &Journal) -> Model {
+pub(super) fn model_of(journal: &Journal) -> Model {
     model(journal.records.iter().map(|(_, batch)| batch.clone()))
 }
 
-fn expected(model: &Model, evaluator: &Evaluator) -> Vec<SeriesAnswer> {
+pub(super) fn expected(model: &Model, evaluator: &Evaluator) -> Vec<SeriesAnswer> {
     let answer = |(key, rows): (&Bytes, &Rows)| {
         let mut series = evaluator.begin(key.clone())?;
         series.push(rows.clone());
@@ -54,37 +54,41 @@ fn pages(
         Selecting::begin(store.access(SHARD).unwrap(), (evaluator.clone(), None), after, 4096);
     let mut pages = Vec::new();
     while !selecting.is_over() {
-        let page = selecting.page(Turn::default());
+        let page = selecting.page(TimeSlice::default());
         let decoded = |answer: Bytes| SeriesAnswer::decode(&answer).unwrap();
         pages.push(page.into_iter().map(|answer| answer.map(decoded)).collect());
     }
     pages
 }
 
-fn answers(store: &ShardStore, evaluator: &Evaluator, after: Option<Bytes>) -> Vec<SeriesAnswer> {
+pub(super) fn answers(
+    store: &ShardStore,
+    evaluator: &Evaluator,
+    after: Option<Bytes>,
+) -> Vec<SeriesAnswer> {
     pages(store, evaluator, after).into_iter().flatten().map(Result::unwrap).collect()
 }
 
-/// The answers of a selection that pauses wherever it can, and the number of its turns.
-fn in_spent_turns(store: &ShardStore, evaluator: &Evaluator) -> (Vec<SeriesAnswer>, usize) {
+/// The answers of a selection that pauses wherever it can, and the number of its time slices.
+fn in_spent_time_slices(store: &ShardStore, evaluator: &Evaluator) -> (Vec<SeriesAnswer>, usize) {
     let access = store.access(SHARD).unwrap();
     let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
-    let (mut answers, mut turns) = (Vec::new(), 0);
+    let (mut answers, mut time_slices) = (Vec::new(), 0);
     while !selecting.is_over() {
-        let page = selecting.page(Turn::spent()).into_iter();
+        let page = selecting.page(TimeSlice::spent()).into_iter();
         answers.extend(page.map(|answer| SeriesAnswer::decode(&answer.unwrap()).unwrap()));
-        turns += 1;
+        time_slices += 1;
     }
-    (answers, turns)
+    (answers, time_slices)
 }
 
 /// The entries of a selection by group, as the store gives them in such turns.
-fn tables(store: &ShardStore, evaluator: &Evaluator, turn: fn() -> Turn) -> Vec<Bytes> {
+fn tables(store: &ShardStore, evaluator: &Evaluator, time_slice: fn() -> TimeSlice) -> Vec<Bytes> {
     let access = store.access(SHARD).unwrap();
     let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
     let mut entries = Vec::new();
     while !selecting.is_over() {
-        entries.extend(selecting.page(turn()).into_iter().map(Result::unwrap));
+        entries.extend(selecting.page(time_slice()).into_iter().map(Result::unwrap));
     }
     entries
 }
@@ -110,7 +114,7 @@ fn above(value: i64) -> Condition {
     Condition::Field { name: "f0".into(), comparison, value }
 }
 
-fn end(selector: Selector) -> Output {
+pub(super) fn end(selector: Selector) -> Output {
     Output::Picked(Pick { selector, fields: vec!["f0".into()], grid: Grid::WHOLE })
 }
 
@@ -214,12 +218,12 @@ proptest! {
             };
             if let Some((grid, selectors)) = grouping {
                 let (tags, bytes) = (["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it)), 30 * cut as u32);
-                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes };
+                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0 };
                 let by_group = selection.clone().grouped(grouping);
                 let evaluator = Evaluator::new(by_group).unwrap().with_digest(seed);
                 let expected = expected_tables(&model, &evaluator);
-                for turn in [Turn::default, Turn::spent] {
-                    prop_assert_eq!(&tables(&store, &evaluator, turn).concat(), &expected, "{:?}", evaluator);
+                for time_slice in [TimeSlice::default, TimeSlice::spent] {
+                    prop_assert_eq!(&tables(&store, &evaluator, time_slice).concat(), &expected, "{:?}", evaluator);
                 }
             }
             // Statistics cut an answer at the start of a window, and rows at its first time.
@@ -228,7 +232,7 @@ proptest! {
             let evaluator = evaluator.cut_after(if is_summed { usize::MAX } else { cut });
             let mut expected = expected(&model, &evaluator);
             prop_assert_eq!(&answers(&store, &evaluator, None), &expected, "{:?}", evaluator);
-            prop_assert_eq!(&in_spent_turns(&store, &evaluator).0, &expected, "{:?}", evaluator);
+            prop_assert_eq!(&in_spent_time_slices(&store, &evaluator).0, &expected, "{:?}", evaluator);
             if !expected.is_empty() {
                 let after = expected.drain(..=cut % expected.len()).next_back().map(|it| it.key);
                 prop_assert_eq!(answers(&store, &evaluator, after), expected);
@@ -260,7 +264,7 @@ pub(super) fn assert_right_or_reported(store: &ShardStore, journal: &Journal) {
 }
 
 /// Writes rows of the hosts 2 and 4, whose values are their times.
-fn write(store: &ShardStore, journal: &mut Journal, times: Range<i64>) {
+pub(super) fn write(store: &ShardStore, journal: &mut Journal, times: Range<i64>) {
     let rows = |series| times.clone().map(move |time| cell(series, time, 0, time));
     let cells: Vec<_> = rows(2).chain(rows(4)).collect();
     journal.append(store, SHARD, batch(SHARD, 1, &cells));
@@ -277,7 +281,7 @@ fn long(dir: &std::path::Path) -> (ShardStore, Journal) {
     (store, journal)
 }
 
-fn of_cpu(condition: Condition, output: Output) -> Evaluator {
+pub(super) fn of_cpu(condition: Condition, output: Output) -> Evaluator {
     let measurement = Some("cpu".into());
     Evaluator::new(Selection { measurement, condition, output, ..Selection::default() }).unwrap()
 }
@@ -331,9 +335,9 @@ fn a_large_condition_pauses_within_a_block() {
         }
         let output = Output::Rows { newest_first, limit: 0 };
         let simple = of_cpu(above(500), output.clone());
-        let (found, turns) = in_spent_turns(&store, &of_cpu(condition.clone(), output));
+        let (found, time_slices) = in_spent_time_slices(&store, &of_cpu(condition.clone(), output));
         assert!(found.len() == 2 && found == expected(&model_of(&journal), &simple));
-        assert!(turns > in_spent_turns(&store, &simple).1, "{turns} turns");
+        assert!(time_slices > in_spent_time_slices(&store, &simple).1, "{time_slices} time slices");
     }
 }
 
@@ -355,8 +359,8 @@ fn a_search_that_finds_nothing_pauses_between_series() {
         if is_folded {
             fold(&store, SHARD).unwrap();
         }
-        let (found, turns) = in_spent_turns(&store, &none);
-        assert!(found.is_empty() && turns > 40, "{turns} turns");
+        let (found, time_slices) = in_spent_time_slices(&store, &none);
+        assert!(found.is_empty() && time_slices > 40, "{time_slices} time slices");
         assert!(answers(&store, &all, None) == expected(&model_of(&journal), &all));
     }
 }
@@ -377,7 +381,8 @@ fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
                 (store.access(SHARD).unwrap(), found.last().map(|it| it.key.clone()));
             let mut selecting =
                 Selecting::begin(access, (evaluator.clone(), Some("c".into())), after, 1000);
-            let page = metrics::with_local_recorder(&recorder, || selecting.page(Turn::default()));
+            let page =
+                metrics::with_local_recorder(&recorder, || selecting.page(TimeSlice::default()));
             found.extend(page.into_iter().map(|it| SeriesAnswer::decode(&it.unwrap()).unwrap()));
             pages += 1;
             if selecting.is_over() {
@@ -388,31 +393,4 @@ fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
         let count = format!("quorate_shard_index_selections_total {folds}\n");
         assert!(recorder.handle().render().contains(&count), "{}", recorder.handle().render());
     }
-}
-
-#[test]
-fn reads_share_the_index_of_fresh_batches_instead_of_folding_them() {
-    let dir = scratch();
-    let store = open(Config { scan_fresh_bytes: 1_000, fold_bytes: 8, ..tiny() }, dir.path());
-    let mut journal = Journal::default();
-    write(&store, &mut journal, 0..1000);
-    assert_eq!(store.inner.reads().indexed.used(), 0, "a write adds nothing to the index");
-    let last = of_cpu(Condition::default(), end(Selector::Last));
-    let read = |after: Option<&'static str>| {
-        let found = answers(&store, &last, after.map(Bytes::from));
-        let time = |answer: &SeriesAnswer| match &answer.content {
-            Content::Rows(rows) => rows.times[0],
-            Content::Windows(_) => panic!("{answer:?}"),
-        };
-        (found.iter().map(time).collect::<Vec<_>>(), store.inner.reads().indexed.used())
-    };
-    let (times, used) = read(None);
-    assert!(times == [999, 999] && used > 0);
-    assert!(used < 100_000, "{used} bytes are charged for 2,000 rows");
-    assert_eq!(read(Some("cpu,host=2")), (vec![999], used));
-    write(&store, &mut journal, 1000..1001);
-    assert_eq!(read(None).0, [1000, 1000]);
-    assert_ne!(store.stats().fresh_bytes, 0);
-    fold(&store, SHARD).unwrap();
-    assert_eq!(read(None), (vec![1000, 1000], 0));
 }

@@ -49,6 +49,7 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     let folded = if last > state.applied { write(work, &entries, &state)? } else { last };
     drop(entries);
     let index = slot.fresh().folded(folded);
+    index.forget(folded);
     drop(index);
     slot.forget_fresh_hashes();
     metrics::counter!("quorate_shard_folds_total").increment(1);
@@ -89,15 +90,16 @@ fn write_fragments(
 ) -> Result<(), ShardError> {
     let (header, stripped) = (entry.batch.header(), OnceLock::new());
     let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
-    let outlines = sort_by_series::outlines(&entry.batch, (deletions.as_deref(), &stripped));
-    let mut fragments = match outlines.and_then(|all| Ok(Fragments::new(all, header.part.version)?))
-    {
-        Ok(fragments) => fragments,
-        Err(error) => {
-            quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
-            return make_live(work, Default::default(), series, 1, Some(entry.sequence));
-        }
-    };
+    let measurements =
+        sort_by_series::measurements(&entry.batch, (deletions.as_deref(), &stripped));
+    let mut fragments =
+        match measurements.and_then(|all| Ok(Fragments::new(all, header.part.version)?)) {
+            Ok(fragments) => fragments,
+            Err(error) => {
+                quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
+                return make_live(work, Default::default(), series, 1, Some(entry.sequence));
+            }
+        };
     loop {
         work.check_cancelled()?;
         let (mut gathered, identifier) = (Gathered::default(), Identifier::new(series, bytes));

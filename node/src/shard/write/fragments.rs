@@ -4,7 +4,7 @@
 //! tags of the batch, and one of its columns at a time.
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedSeries, Outline, SeriesTags},
+    batch::{DecodeError, EncodedSeries, LazyMeasurement, SeriesTags},
     id::Version,
 };
 
@@ -17,7 +17,7 @@ use super::{
 pub(super) struct Fragments<'a> {
     version: Version,
     /// The measurements that remain, with the current one last.
-    outlines: Vec<Outline<SeriesTags<'a>>>,
+    measurements: Vec<LazyMeasurement<SeriesTags<'a>>>,
     /// The next series and the next row of the current measurement.
     series: usize,
     row: usize,
@@ -26,31 +26,34 @@ pub(super) struct Fragments<'a> {
 impl<'a> Fragments<'a> {
     /// Checks all series, so that no fragment of an invalid batch is stored.
     pub(super) fn new(
-        outlines: Vec<Outline<EncodedSeries<'a>>>,
+        measurements: Vec<LazyMeasurement<EncodedSeries<'a>>>,
         version: Version,
     ) -> Result<Self, DecodeError> {
-        let check = |Outline { series, counts, times, columns }: Outline<EncodedSeries<'a>>| {
-            Ok(Outline { series: series.decode()?, counts, times, columns })
+        let check = |LazyMeasurement { series, counts, times, columns }: LazyMeasurement<
+            EncodedSeries<'a>,
+        >| {
+            Ok(LazyMeasurement { series: series.decode()?, counts, times, columns })
         };
-        let outlines = outlines.into_iter().map(check).collect::<Result<_, DecodeError>>()?;
-        Ok(Self { version, outlines, series: 0, row: 0 })
+        let measurements =
+            measurements.into_iter().map(check).collect::<Result<_, DecodeError>>()?;
+        Ok(Self { version, measurements, series: 0, row: 0 })
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.outlines.is_empty()
+        self.measurements.is_empty()
     }
 
     /// Takes the next rows, until the identifier has no memory left.
     pub(super) fn take(&mut self, identifier: &Identifier<'_>) -> Vec<Part> {
         let (mut parts, mut key) = (Vec::new(), Vec::new());
         while identifier.left() > 0
-            && let Some(outline) = self.outlines.last_mut()
+            && let Some(measurement) = self.measurements.last_mut()
         {
-            let row_bytes = ROW_BYTES + column_bytes(outline) / outline.times.len().max(1);
+            let row_bytes = ROW_BYTES + column_bytes(measurement) / measurement.times.len().max(1);
             let (first, mut names, mut counts) = (self.row, Vec::new(), Vec::new());
-            while let Some(rest) = outline.counts.get_mut(self.series) {
+            while let Some(rest) = measurement.counts.get_mut(self.series) {
                 key.clear();
-                outline.series.append_key(self.series, &mut key);
+                measurement.series.append_key(self.series, &mut key);
                 names.push(identifier.key(&key));
                 let rows = (identifier.left() / row_bytes).max(1).min(*rest);
                 counts.push(rows);
@@ -63,12 +66,12 @@ impl<'a> Fragments<'a> {
                 }
             }
             let (times, columns) =
-                (outline.times[first..self.row].to_vec(), outline.columns.clone());
-            if self.series == outline.counts.len() {
-                self.outlines.pop();
+                (measurement.times[first..self.row].to_vec(), measurement.columns.clone());
+            if self.series == measurement.counts.len() {
+                self.measurements.pop();
                 (self.series, self.row) = (0, 0);
             }
-            let fragment = Outline { series: names.into(), counts, times, columns };
+            let fragment = LazyMeasurement { series: names.into(), counts, times, columns };
             parts.push(Part::new(fragment, self.version, first));
         }
         parts

@@ -7,17 +7,21 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use quorate_memory::Purpose;
-use quorate_protocol::{batch::EncodedBatch, id::Sequence};
+use bytes::Bytes;
+use quorate_memory::{Counter, Purpose, Share};
+use quorate_protocol::{
+    batch::{EncodedBatch, EncodedMeasurement},
+    id::Sequence,
+};
 use tokio::time::Instant;
 
 use super::throttle::Throttle;
-use crate::shard::read::fresh_index::FreshIndex;
+use crate::shard::{Config, read::fresh_index::FreshIndex};
 
 /// The memory of an entry besides the bytes of its batch.
 pub(crate) const ENTRY_BYTES: u64 = 192;
@@ -25,11 +29,10 @@ pub(crate) const ENTRY_BYTES: u64 = 192;
 /// The memory budget for the fresh batches of all shards.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    used: AtomicU64,
+    counter: Counter,
     /// The bytes of accepted batches that were folded or dropped since the start.
     folded: AtomicU64,
-    limit: u64,
-    /// The level to which `used` must fall before a refused batch fits, or `u64::MAX`.
+    /// The level to which the count must fall before a refused batch fits, or `u64::MAX`.
     wanted: AtomicU64,
     throttle: Throttle,
 }
@@ -42,58 +45,45 @@ pub(crate) const fn share(limit: u64, percent: u64) -> u64 {
 
 impl Budget {
     pub(crate) fn new(limit: u64) -> Arc<Self> {
-        let (used, folded) = (AtomicU64::new(0), AtomicU64::new(0));
         Arc::new(Self {
-            used,
-            folded,
-            limit,
+            counter: Counter::new(usize::try_from(limit).unwrap_or(usize::MAX)),
+            folded: AtomicU64::new(0),
             wanted: AtomicU64::new(u64::MAX),
             throttle: Throttle::new(),
         })
     }
 
     pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+        self.counter.used() as u64
     }
 
     pub(crate) const fn limit(&self) -> u64 {
-        self.limit
+        self.counter.limit() as u64
     }
 
     /// Whether shards should be folded before they are large or old enough.
     pub(crate) fn is_short(&self) -> bool {
-        self.used() > (self.limit / 2).min(self.wanted.load(Ordering::Relaxed))
+        self.used() > (self.limit() / 2).min(self.wanted.load(Ordering::Relaxed))
     }
 
     /// Reserves memory for a batch if the total stays within `percent` of the limit. A batch that is larger than that
     /// is admitted when the budget is empty. The upper half of the budget is only used while the process has room.
-    pub(crate) fn admit(self: &Arc<Self>, bytes: u64, percent: u64) -> Option<Admission> {
-        let limit = share(self.limit, percent);
-        let fits = |used: u64| {
-            let then = used.saturating_add(bytes);
-            let has_room =
-                || then <= self.limit / 2 || quorate_memory::can_allocate(Purpose::Write, bytes);
-            (used == 0 || then <= limit && has_room()).then_some(then)
-        };
-        if self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {
+    pub(crate) fn admit(&self, bytes: u64, percent: u64) -> Option<Admission> {
+        let limit = share(self.limit(), percent);
+        let has_room =
+            |then| then <= self.limit() / 2 || quorate_memory::can_allocate(Purpose::Write, bytes);
+        let fits = |then: u64| then == bytes || then <= limit && has_room(then);
+        let taken = self.counter.take_if(bytes as usize, |then| fits(then as u64));
+        if taken.is_none() {
             // Steady writes never let the budget become empty, so waiting for that would cause endless tiny folds.
             self.wanted.fetch_min(limit.saturating_sub(bytes).max(limit / 16), Ordering::Relaxed);
-            return None;
         }
-        Some(Admission { budget: Arc::clone(self), bytes })
-    }
-
-    fn add(&self, bytes: u64) {
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    fn release(&self, bytes: u64) {
-        self.used.fetch_sub(bytes, Ordering::Relaxed);
+        taken.map(|share| Admission { _share: share })
     }
 
     /// Releases the bytes of batches that were folded or dropped.
     pub(crate) fn fold(&self, bytes: u64) {
-        self.release(bytes);
+        self.counter.release(bytes as usize);
         self.folded.fetch_add(bytes, Ordering::Relaxed);
         if self.used() <= self.wanted.load(Ordering::Relaxed) {
             self.wanted.store(u64::MAX, Ordering::Relaxed);
@@ -115,14 +105,7 @@ impl Budget {
 /// failed. An accepted batch is counted separately.
 #[derive(Debug)]
 pub struct Admission {
-    budget: Arc<Budget>,
-    bytes: u64,
-}
-
-impl Drop for Admission {
-    fn drop(&mut self) {
-        self.budget.release(self.bytes);
-    }
+    _share: Share,
 }
 
 /// A batch and its position in the journal.
@@ -130,9 +113,38 @@ impl Drop for Admission {
 pub(crate) struct Entry {
     pub(crate) sequence: Sequence,
     pub(crate) batch: EncodedBatch,
+    /// The large measurements that reads have looked into. Each takes a few percent of its block at most.
+    measurements: Mutex<Vec<Arc<EncodedMeasurement>>>,
 }
 
 impl Entry {
+    /// The bytes from which a measurement of a batch counts as large.
+    pub(crate) fn large(config: &Config) -> usize {
+        (config.fold_limit_bytes / 16).min(4096) as usize
+    }
+
+    /// The bytes of the measurement with this escaped name. An invalid batch has none; the fold will put it into quarantine.
+    pub(crate) fn block(&self, name: &[u8]) -> Option<Bytes> {
+        self.batch.block(name).ok()?
+    }
+
+    /// Finds the pieces of a block of this batch, only once if it has at least `large` bytes.
+    pub(crate) fn measurement(
+        &self,
+        block: Bytes,
+        large: usize,
+    ) -> Option<Arc<EncodedMeasurement>> {
+        let mut known = self.measurements.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = known.iter().find(|it| it.block().as_ptr() == block.as_ptr()) {
+            return Some(Arc::clone(known));
+        }
+        let found = Arc::new(EncodedMeasurement::new(block).ok()?);
+        if found.block().len() >= large {
+            known.push(Arc::clone(&found));
+        }
+        Some(found)
+    }
+
     fn bytes(&self) -> u64 {
         self.batch.bytes().len() as u64
     }
@@ -177,9 +189,9 @@ impl Fresh {
             return false;
         }
         if sequence > self.last().max(self.applied) {
-            let entry = Arc::new(Entry { sequence, batch });
+            let entry = Arc::new(Entry { sequence, batch, measurements: Mutex::default() });
             self.bytes += entry.bytes();
-            self.budget.add(entry.bytes() + ENTRY_BYTES);
+            self.budget.counter.add((entry.bytes() + ENTRY_BYTES) as usize);
             self.entries.push_back(entry);
         }
         true
@@ -235,8 +247,8 @@ impl Fresh {
         Arc::clone(&self.index)
     }
 
-    /// Removes the entries that a committed state record covers, and begins a new index. Returns the old one, so that
-    /// the caller can free it without delaying acknowledgements.
+    /// Removes the entries that a committed state record covers. Returns the index, so that the caller can remove them
+    /// from that too without delaying acknowledgements.
     pub(crate) fn folded(&mut self, through: Sequence) -> Arc<FreshIndex> {
         self.applied = self.applied.max(through);
         while let Some(first) = self.entries.front()
@@ -248,7 +260,7 @@ impl Fresh {
             self.entries.pop_front();
         }
         self.entries.shrink_to(2 * self.entries.len());
-        std::mem::take(&mut self.index)
+        if self.entries.is_empty() { std::mem::take(&mut self.index) } else { self.index() }
     }
 
     /// Removes all entries of a dropped shard, and refuses new ones.

@@ -10,7 +10,7 @@ use std::{cmp::Ordering, ops::Range};
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{Column, DecodeError, EncodedColumn, Outline, Presence, Values},
+    batch::{Column, DecodeError, EncodedColumn, LazyMeasurement, Presence, Values},
     id::{FieldId, Version},
     rows::Rows,
     schema::FieldType,
@@ -31,13 +31,14 @@ pub(super) const ROW_BYTES: usize = 28;
 pub(super) const SERIES_BYTES: usize = 36;
 
 /// The approximate memory that the columns of a measurement take until they are written, in bytes.
-pub(super) fn column_bytes<S>(outline: &Outline<S>) -> usize {
-    let rows = outline.times.len();
+pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
+    let rows = measurement.times.len();
     let column = |column: &EncodedColumn| match column.kind() {
         FieldType::String => size_of::<Bytes>() * rows + column.encoded_len(),
         _ => 8 * rows,
     };
-    size_of::<Part>() + outline.columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
+    size_of::<Part>()
+        + measurement.columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
 }
 
 /// Series, each with a range of rows in a source. A series may have several ranges.
@@ -45,7 +46,7 @@ pub(crate) type Spans = Vec<(SeriesId, Range<u32>)>;
 
 /// One measurement of a batch, with its values still encoded.
 pub(crate) struct Part {
-    outline: Outline<Names>,
+    measurement: LazyMeasurement<Names>,
     /// The position of the first row in the columns. They have further rows if this is a fragment of a measurement.
     first: usize,
     version: Version,
@@ -57,32 +58,33 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    pub(crate) fn new(outline: Outline<Names>, version: Version, first: usize) -> Self {
+    pub(crate) fn new(measurement: LazyMeasurement<Names>, version: Version, first: usize) -> Self {
         let widen = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
-        let times = outline.times.iter().fold((i64::MAX, i64::MIN), widen);
-        let strings = outline.columns.iter().filter(|column| column.kind() == FieldType::String);
+        let times = measurement.times.iter().fold((i64::MAX, i64::MIN), widen);
+        let strings =
+            measurement.columns.iter().filter(|column| column.kind() == FieldType::String);
         let per_row =
-            strings.map(EncodedColumn::encoded_len).sum::<usize>() / outline.times.len().max(1);
-        Self { outline, first, version, times, width: per_row.max(SHORT_STRINGS).ilog2() }
+            strings.map(EncodedColumn::encoded_len).sum::<usize>() / measurement.times.len().max(1);
+        Self { measurement, first, version, times, width: per_row.max(SHORT_STRINGS).ilog2() }
     }
 
     pub(crate) const fn rows(&self) -> usize {
-        self.outline.times.len()
+        self.measurement.times.len()
     }
 
     /// Rows times fields.
     pub(crate) const fn cells(&self) -> usize {
-        self.rows() * self.outline.columns.len()
+        self.rows() * self.measurement.columns.len()
     }
 
     fn column(&self, at: usize) -> Result<Column, DecodeError> {
-        let all = self.outline.columns[at].decode()?;
+        let all = self.measurement.columns[at].decode()?;
         let is_whole = all.values.len() == self.rows();
         Ok(if is_whole { all } else { all.slice(self.first..self.first + self.rows()) })
     }
 
     fn layout(&self) -> impl Iterator<Item = (FieldId, FieldType, &Bytes)> {
-        self.outline.columns.iter().map(|column| (column.field(), column.kind(), column.name()))
+        self.measurement.columns.iter().map(|column| (column.field(), column.kind(), column.name()))
     }
 
     /// Orders parts by their columns and width, and then by time, because batches may arrive out of order.
@@ -119,11 +121,12 @@ pub(crate) fn join(
         columns: Vec::new(),
     };
     for (part, places) in places.by_part(parts) {
-        scatter(&mut rows.times, places, part.outline.times.iter().copied());
+        scatter(&mut rows.times, places, part.measurement.times.iter().copied());
         scatter(&mut rows.versions, places, std::iter::repeat(part.version));
         done(part);
     }
-    for (at, head) in parts.iter().take(1).flat_map(|part| part.outline.columns.iter().enumerate())
+    for (at, head) in
+        parts.iter().take(1).flat_map(|part| part.measurement.columns.iter().enumerate())
     {
         let mut joined = Joined::new(head.kind(), rows.times.len());
         for (part, places) in places.by_part(parts) {
@@ -146,9 +149,10 @@ impl Places {
         let mut slots: NumberMap<u64, u32> = NumberMap::default();
         // The id and the number of rows in each slot, and the slot of each series of each part.
         let mut series: Vec<(SeriesId, u32)> = Vec::new();
-        let mut slot_of = Vec::with_capacity(parts.iter().map(|it| it.outline.counts.len()).sum());
-        for part @ Part { outline, .. } in parts {
-            for (name, count) in outline.series.iter().zip(&outline.counts) {
+        let mut slot_of =
+            Vec::with_capacity(parts.iter().map(|it| it.measurement.counts.len()).sum());
+        for part @ Part { measurement, .. } in parts {
+            for (name, count) in measurement.series.iter().zip(&measurement.counts) {
                 let slot = *slots.entry(*name).or_insert_with(|| {
                     series.push((id_of(*name, ids), 0));
                     series.len() as u32 - 1
@@ -167,7 +171,8 @@ impl Places {
             spans.push((id, next[slot]..end));
         }
         let mut places = Vec::with_capacity(end as usize);
-        for (slot, count) in slot_of.iter().zip(parts.iter().flat_map(|it| &it.outline.counts)) {
+        for (slot, count) in slot_of.iter().zip(parts.iter().flat_map(|it| &it.measurement.counts))
+        {
             let next = &mut next[*slot as usize];
             for _ in 0..*count {
                 places.push(*next);

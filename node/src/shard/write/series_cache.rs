@@ -10,10 +10,11 @@
 //! folds and ingests use it, under the shard's write lock.
 
 use std::sync::{
-    Arc, MutexGuard,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+    MutexGuard,
+    atomic::{AtomicU64, Ordering},
 };
 
+use quorate_memory::{Counter, Share};
 use quorate_protocol::{batch::SeriesTags, point::key};
 use siphasher::sip128::SipHasher13;
 
@@ -88,34 +89,11 @@ impl Table {
     }
 }
 
-/// The memory budget for the caches of all open shards.
-#[derive(Debug)]
-pub(crate) struct CacheBudget {
-    used: AtomicUsize,
-    limit: usize,
-}
-
-impl CacheBudget {
-    pub(crate) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), limit })
-    }
-
-    fn take(&self, bytes: usize) -> bool {
-        let fits = |used: usize| used.checked_add(bytes).filter(|then| *then <= self.limit);
-        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok()
-    }
-
-    fn give_back(&self, bytes: usize) {
-        self.used.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
-
 /// The series ids of one open shard.
 pub(crate) struct SeriesCache {
     tables: [Table; TABLES],
     hasher: SipHasher13,
-    budget: Arc<CacheBudget>,
-    bytes: usize,
+    memory: Share,
     /// How often a series found no room since the cache was last empty.
     refused: usize,
     complete: bool,
@@ -123,12 +101,11 @@ pub(crate) struct SeriesCache {
 
 impl SeriesCache {
     /// Creates an empty cache. It is complete if the shard has no series.
-    pub(crate) fn new(key: u64, budget: Arc<CacheBudget>, complete: bool) -> Self {
+    pub(crate) fn new(key: u64, budget: &Counter, complete: bool) -> Self {
         Self {
             tables: std::array::from_fn(|_| Table::default()),
             hasher: SipHasher13::new_with_keys(key, !key),
-            budget,
-            bytes: 0,
+            memory: budget.share(),
             refused: 0,
             complete,
         }
@@ -145,7 +122,7 @@ impl SeriesCache {
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        self.bytes == 0
+        self.memory.bytes() == 0
     }
 
     /// The fingerprint of a key, for [`Self::get`].
@@ -201,12 +178,11 @@ impl SeriesCache {
             };
             if let Some(count) = table.growth() {
                 let more = (count - table.slots.len()) * size_of::<Slot>();
-                if !self.budget.take(more) {
+                if !self.memory.grow(more) {
                     self.refused += 1;
                     all = false;
                     continue;
                 }
-                self.bytes += more;
                 table.grow(count);
             }
             table.insert(print, id);
@@ -227,7 +203,7 @@ impl SeriesCache {
     fn clear(&mut self) {
         self.tables.iter_mut().for_each(|table| *table = Table::default());
         (self.complete, self.refused) = (false, 0);
-        self.budget.give_back(std::mem::take(&mut self.bytes));
+        self.memory.resize(0);
     }
 }
 
@@ -235,19 +211,19 @@ impl SeriesCache {
 pub(crate) struct Caches {
     /// The secret key of the fingerprints.
     key: u64,
-    budget: Arc<CacheBudget>,
+    budget: Counter,
     /// The number of folds of all shards so far.
     folds: AtomicU64,
 }
 
 impl Caches {
     pub(crate) fn new(key: u64, bytes: usize) -> Self {
-        Self { key, budget: CacheBudget::new(bytes), folds: AtomicU64::new(0) }
+        Self { key, budget: Counter::new(bytes), folds: AtomicU64::new(0) }
     }
 
     /// Creates the cache of a shard that has just been opened.
     pub(crate) fn cache(&self, complete: bool) -> SeriesCache {
-        SeriesCache::new(self.key, Arc::clone(&self.budget), complete)
+        SeriesCache::new(self.key, &self.budget, complete)
     }
 
     /// Counts a fold that begins, and returns its number.
@@ -269,12 +245,6 @@ impl Caches {
             }
             _ => false,
         }
-    }
-}
-
-impl Drop for SeriesCache {
-    fn drop(&mut self) {
-        self.budget.give_back(self.bytes);
     }
 }
 
@@ -306,26 +276,26 @@ mod tests {
 
     #[test]
     fn series_are_found_again_and_others_are_not() {
-        let budget = CacheBudget::new(usize::MAX);
-        let mut cache = SeriesCache::new(7, Arc::clone(&budget), true);
+        let budget = Counter::new(usize::MAX);
+        let mut cache = SeriesCache::new(7, &budget, true);
         assert!(fill(&mut cache, 0..50_000));
         assert!(fill(&mut cache, 0..50_000));
         assert_eq!(found(&cache, 0..50_000), 50_000);
         assert_eq!(found(&cache, 50_000..100_000), 0);
-        let used = budget.used.load(Ordering::Relaxed);
+        let used = budget.used();
         assert!((21 * 50_000..43 * 50_000).contains(&used), "{used} bytes");
         drop(cache);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.used(), 0);
     }
 
     #[test]
     fn without_room_some_are_left_out_and_room_comes_back() {
-        let budget = CacheBudget::new(1 << 18);
-        let mut first = SeriesCache::new(1, Arc::clone(&budget), true);
+        let budget = Counter::new(1 << 18);
+        let mut first = SeriesCache::new(1, &budget, true);
         assert!(fill(&mut first, 0..5_000));
-        let mut second = SeriesCache::new(2, Arc::clone(&budget), true);
+        let mut second = SeriesCache::new(2, &budget, true);
         assert!(!fill(&mut second, 0..50_000));
-        assert!(budget.used.load(Ordering::Relaxed) <= 1 << 18);
+        assert!(budget.used() <= 1 << 18);
         assert_eq!(found(&first, 0..5_000), 5_000);
         let before = found(&second, 0..50_000);
         first.clear();
@@ -337,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_cache_that_is_full_of_ended_series_makes_room_for_living_ones() {
-        let mut cache = SeriesCache::new(1, CacheBudget::new(1 << 16), true);
+        let mut cache = SeriesCache::new(1, &Counter::new(1 << 16), true);
         assert!(!fill(&mut cache, 0..10_000));
         for _ in 0..40 {
             if found(&cache, 10_000..11_000) < 1_000 {
@@ -350,7 +320,7 @@ mod tests {
 
     #[test]
     fn keys_with_the_same_parts_in_other_places_have_other_fingerprints() {
-        let cache = SeriesCache::new(1, CacheBudget::new(0), true);
+        let cache = SeriesCache::new(1, &Counter::new(0), true);
         let keys = ["m,a=x,b=y", "m,a=y,b=x", "m,a=x", "m,x=a", "a,m=x", "m,a=xb", "m,ax=b", "m"];
         let prints = keys.map(|key| cache.fingerprint(key.as_bytes()));
         assert!((1..prints.len()).all(|at| !prints[..at].contains(&prints[at])));
@@ -358,7 +328,7 @@ mod tests {
 
     #[test]
     fn an_id_that_is_too_large_is_not_taken_in() {
-        let mut cache = SeriesCache::new(1, CacheBudget::new(1 << 20), true);
+        let mut cache = SeriesCache::new(1, &Counter::new(1 << 20), true);
         assert!(!cache.extend([(cache.fingerprint(b"cpu"), 1 << 32)].into_iter()));
         assert_eq!(cache.get(cache.fingerprint(b"cpu")), 0);
     }

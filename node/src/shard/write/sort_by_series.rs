@@ -8,7 +8,7 @@
 use std::{ops::Range, sync::OnceLock};
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch, EncodedColumn, EncodedSeries, Outline},
+    batch::{DecodeError, EncodedBatch, EncodedColumn, EncodedSeries, LazyMeasurement},
     deletion::{Deletions, StripError},
     id::Version,
     rows::Rows,
@@ -44,20 +44,21 @@ pub(crate) struct Gathered {
 
 /// Checks the measurements of a batch. If deletions cover some of its values, the rest is kept in `stripped`, and stands
 /// in for the batch.
-pub(super) fn outlines<'a>(
+pub(super) fn measurements<'a>(
     batch: &'a EncodedBatch,
     (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
-) -> Result<Vec<Outline<EncodedSeries<'a>>>, StripError> {
-    let (version, outlines) = (batch.header().part.version, batch.encoded_outlines()?);
-    let fields = outlines.iter().flat_map(|outline| &outline.columns).map(EncodedColumn::field);
+) -> Result<Vec<LazyMeasurement<EncodedSeries<'a>>>, StripError> {
+    let (version, measurements) = (batch.header().part.version, batch.decode_times()?);
+    let fields =
+        measurements.iter().flat_map(|measurement| &measurement.columns).map(EncodedColumn::field);
     let Some(deletions) = deletions.filter(|it| it.may_cover(version, fields)) else {
-        return Ok(outlines);
+        return Ok(measurements);
     };
     let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
-    Ok(stripped.get_or_init(|| kept).encoded_outlines()?)
+    Ok(stripped.get_or_init(|| kept).decode_times()?)
 }
 
-/// Checks a batch as [`outlines`] does, and names its series. Returns `None` if the batch does not fit into the memory
+/// Checks a batch as [`measurements`] does, and names its series. Returns `None` if the batch does not fit into the memory
 /// that the identifier has left.
 pub(crate) fn parts<'a>(
     batch: &'a EncodedBatch,
@@ -68,17 +69,17 @@ pub(crate) fn parts<'a>(
     if !identifier.spend(ROW_BYTES * header.rows as usize) {
         return Ok(None);
     }
-    let outlines = outlines(batch, deletions)?;
-    let bytes = outlines.iter().map(|it| column_bytes(it) + SERIES_BYTES * it.counts.len());
+    let measurements = measurements(batch, deletions)?;
+    let bytes = measurements.iter().map(|it| column_bytes(it) + SERIES_BYTES * it.counts.len());
     if !identifier.spend(bytes.sum()) {
         return Ok(None);
     }
-    let names = identifier.lists(outlines.iter().map(|outline| outline.series))?;
-    let part = |(outline, series): (Outline<_>, _)| {
-        let Outline { counts, times, columns, .. } = outline;
-        Part::new(Outline { series, counts, times, columns }, header.part.version, 0)
+    let names = identifier.lists(measurements.iter().map(|measurement| measurement.series))?;
+    let part = |(measurement, series): (LazyMeasurement<_>, _)| {
+        let LazyMeasurement { counts, times, columns, .. } = measurement;
+        Part::new(LazyMeasurement { series, counts, times, columns }, header.part.version, 0)
     };
-    Ok(names.map(|names| outlines.into_iter().zip(names).map(part).collect()))
+    Ok(names.map(|names| measurements.into_iter().zip(names).map(part).collect()))
 }
 
 impl Gathered {

@@ -3,6 +3,8 @@
 //! Invariant: only present values are written; what is read back has one slot per row, finite
 //! floats, strings within their limit, and at least one present value.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::{Reader, floats, packed, put_bytes};
@@ -115,8 +117,10 @@ pub(crate) struct Opened<'a> {
     count: usize,
 }
 
-/// Reads what stands before the values of a column over `rows` rows.
-fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
+/// Reads the id, the name and the type of a column.
+pub(crate) fn head<'a>(
+    reader: &mut Reader<'a>,
+) -> Result<(FieldId, &'a [u8], FieldType), DecodeError> {
     let field = FieldId(reader.u32()?);
     let name = reader.bytes()?;
     if name.is_empty() || name.len() > MAX_KEY_LEN {
@@ -124,6 +128,12 @@ fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeEr
     }
     let kind =
         FieldType::from_u8(reader.u8()?).ok_or(DecodeError::Invalid("a field type is unknown"))?;
+    Ok((field, name, kind))
+}
+
+/// Reads what stands before the values of a column over `rows` rows.
+fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
+    let (field, name, kind) = head(reader)?;
     let present = decode_presence(reader, rows)?;
     let count = present.count();
     if count == 0 {
@@ -143,6 +153,55 @@ pub(crate) fn decode(
     let values = decode_values(reader, kind, count, string)?;
     let values = if present.is_all() { values } else { spread(values, &present) };
     Ok(Column { field, name, present, values })
+}
+
+/// Like [`decode`], for only some ascending ranges of the rows.
+pub(crate) fn decode_rows(
+    reader: &mut Reader<'_>,
+    (rows, wanted): (usize, &[Range<usize>]),
+    string: &dyn Fn(&[u8]) -> Bytes,
+) -> Result<Column, DecodeError> {
+    let (mut start, end) = (reader.clone(), wanted.last().map_or(0, |last| last.end));
+    if end > rows {
+        return Err(DecodeError::Truncated);
+    }
+    let Opened { field, name, kind, present, .. } = open(reader, rows)?;
+    let mut column = Column::new(field, string(name), kind);
+    if !present.is_all() || matches!(kind, FieldType::Boolean | FieldType::String) {
+        let all = decode(&mut start, rows, string)?;
+        wanted.iter().for_each(|rows| column.extend(&all, rows.clone()));
+        return Ok(column);
+    }
+    let encoding = reader.u8()?;
+    let scale = if encoding == SCALED { Some(scale(reader)?) } else { None };
+    let wanted = wanted.iter().cloned().flatten();
+    let words: Vec<i64> = if encoding == RAW {
+        let (words, _) = reader.take(8 * end)?.as_chunks();
+        wanted.map(|row| i64::from_le_bytes(words[row])).collect()
+    } else {
+        let words = packed::decode_start(reader, rows, end)?;
+        wanted.map(|row| words[row]).collect()
+    };
+    column.present = Presence::all(words.len());
+    let bits = words.iter().map(|word| word.cast_unsigned());
+    column.values = match (kind, scale) {
+        (FieldType::Float, Some(scale)) => Values::Float(floats::unscale(words, scale)),
+        (FieldType::Float, None) if bits.clone().map(f64::from_bits).all(f64::is_finite) => {
+            Values::Float(bits.map(f64::from_bits).collect())
+        }
+        (FieldType::Integer, None) => Values::Integer(words),
+        (FieldType::Unsigned, None) => Values::Unsigned(bits.collect()),
+        _ => return Err(UNSUITED),
+    };
+    Ok(column)
+}
+
+/// Like [`check`], but does not look at floats. Returns the id of the field.
+pub(crate) fn pass(reader: &mut Reader<'_>, rows: usize) -> Result<FieldId, DecodeError> {
+    let Opened { field, kind, count, .. } = open(reader, rows)?;
+    let is_raw = kind == FieldType::Float && reader.rest().first() == Some(&RAW);
+    check_values(reader, if is_raw { FieldType::Integer } else { kind }, count)?;
+    Ok(field)
 }
 
 /// Holds a column over `rows` rows against every rule of [`decode`] without keeping its values.

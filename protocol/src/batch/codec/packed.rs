@@ -156,6 +156,15 @@ pub fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, DecodeE
     Ok(out)
 }
 
+/// Like [`decode`], but may stop after the first `wanted` numbers.
+pub(crate) fn decode_start(
+    reader: &mut Reader<'_>,
+    count: usize,
+    wanted: usize,
+) -> Result<Vec<i64>, DecodeError> {
+    decode(reader, count.min(wanted.next_multiple_of(CHUNK)))
+}
+
 /// Like [`decode`], but replaces the content of `out`.
 pub(crate) fn decode_into(
     reader: &mut Reader<'_>,

@@ -119,7 +119,7 @@ impl Times {
 }
 
 /// The number of rows of each series.
-fn counts(
+pub(super) fn counts(
     reader: &mut Reader<'_>,
     series: usize,
     budget: &mut Budget,

@@ -77,7 +77,7 @@ fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
     let grouping = (grid, tags, any::<bool>(), selectors, bytes).prop_map(
         |(grid, tags, sums, selectors, bytes)| {
             let tags = tags.into_iter().map(Bytes::from).collect();
-            Grouping { grid, tags, sums, selectors, has_times: true, bytes }
+            Grouping { grid, tags, sums, selectors, has_times: true, bytes, only_digests: false }
         },
     );
     let condition = prop_oneof![Just(Condition::default()), condition()];
@@ -146,6 +146,28 @@ proptest! {
     }
 
     #[test]
+    fn digests_alone_confirm_the_tables_of_the_same_values(
+        all in vec(table(), 1..10),
+        (selection, grouping) in selection(),
+        cut in -30_i64..30,
+    ) {
+        let [whole, digests, others] = [(false, 1), (true, 1), (true, 2)].map(|(only_digests, seed)| {
+            let selection = selection.clone().grouped(Grouping { only_digests, ..grouping.clone() });
+            let found = entries(&Evaluator::new(selection).unwrap().with_digest(Some(seed)), &all, cut);
+            Vec::from_iter(found.iter().map(|entry| EncodedAnswer::parse(entry).unwrap()))
+        });
+        prop_assert_eq!(whole.len(), digests.len());
+        for ((whole, digests), other) in whole.iter().zip(&digests).zip(&others) {
+            prop_assert_eq!(&whole.key, &digests.key);
+            let Some(table) = whole.table().unwrap() else { continue };
+            prop_assert!(!whole.has_only_digests() && digests.has_only_digests());
+            prop_assert!(digests.confirms(&table, whole) && !other.confirms(&table, whole));
+            let confirming = digests.table().unwrap().unwrap();
+            prop_assert!(confirming.fields().is_empty() && table.differences(&confirming).is_empty());
+        }
+    }
+
+    #[test]
     fn an_extreme_has_the_time_of_the_picked_row(series in table(), selector in prop::sample::select(SELECTORS.to_vec())) {
         let grouping = Grouping { selectors: vec![selector], has_times: true, ..Grouping::new(Grid::WHOLE, Vec::new()) };
         let selection = Selection { fields: vec!["f".into()], ..Selection::default() }.grouped(grouping);
@@ -200,6 +222,10 @@ fn digests_tell_apart_what_aggregates_do_not() {
     let swapped = sums(&[&[(1, 2), (11, 5)], &[(1, 9)], &[(1, 1)]], all());
     assert_eq!(table.fields(), swapped.fields());
     assert_eq!(differences(&table, &swapped), [(0, b"r0\0".to_vec())]);
+    // The changes cancel out in every sum of times, values and their products.
+    let [level, bent] =
+        [[5, 5, 5], [6, 3, 6]].map(|[a, b, c]| sums(&[&[(1, a), (2, b), (3, c)]], all()));
+    assert_eq!(differences(&level, &bent), [(0, b"r0\0".to_vec())]);
     // Each side has a window that the other lacks.
     let moved = sums(&[&[(1, 1)], &[(1, 9), (21, 5)], &[(1, 2)]], all());
     assert_eq!(differences(&table, &moved), [(10, b"r0\0".to_vec()), (20, b"r1\0".to_vec())]);

@@ -17,7 +17,7 @@ use crate::shard::{
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{
         identify::Identifier,
-        series_cache::{CacheBudget, SeriesCache},
+        series_cache::SeriesCache,
         sort_by_series::{self, Gathered},
     },
 };
@@ -54,7 +54,7 @@ fn assemble_encoded(
     limits: Limits,
 ) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
     let (mut gathered, mut model) = (Gathered::default(), Content::new());
-    let cache = SeriesCache::new(0, CacheBudget::new(0), true);
+    let cache = SeriesCache::new(0, &quorate_memory::Counter::new(0), true);
     let stripped = std::sync::OnceLock::new();
     let identifier = Identifier::new(&cache, u64::MAX);
     for batch in batches {

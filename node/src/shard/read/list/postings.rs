@@ -62,7 +62,8 @@ fn wanted_keys(
     scope: &Scope,
     mut each: impl FnMut(&[u8]) -> bool,
 ) -> heed::Result<bool> {
-    let is_due = |id: &_| walk.is_none_or(|walk| walk.may_want(at, *id)) && !at.turn.is_abandoned();
+    let is_due =
+        |id: &_| walk.is_none_or(|walk| walk.may_want(at, *id)) && !at.time_slice.is_abandoned();
     for id in chunk.ids()?.into_iter().filter(is_due) {
         // An interrupted fold may have reserved an id that no series has.
         let Some(key) = series::key_of(at.txn, at.tables, id)? else { continue };

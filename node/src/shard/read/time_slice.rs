@@ -1,7 +1,7 @@
 //! One stretch of a read's blocking work, which ends when its time is over or its caller has gone.
 //!
-//! Invariants: every loop of a read whose length depends on the request or the data asks its turn whether to stop. A turn
-//! that is over stays over. Under a paused clock a turn lasts for as long as its caller waits.
+//! Invariants: every loop of a read whose length depends on the request or the data asks its time slice whether to stop. A time slice
+//! that is over stays over. Under a paused clock a time slice lasts for as long as its caller waits.
 
 use std::{
     sync::{
@@ -20,15 +20,15 @@ const LOOK_EVERY: u32 = 8;
 /// A step counts as at least this much work, so that simulations can tell long reads from short ones.
 const LEAST_STEP: Duration = Duration::from_micros(250);
 
-/// A turn. Clones share it, and the default one never ends.
+/// A time slice. Clones share it, and the default one never ends.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Turn(Arc<State>);
+pub(crate) struct TimeSlice(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
     /// Alive while the caller waits.
     caller: Option<Weak<()>>,
-    /// When the turn began, if its time is limited.
+    /// When the time slice began, if its time is limited.
     begun: Option<Instant>,
     is_over: AtomicBool,
     rounds: AtomicU32,
@@ -36,20 +36,20 @@ struct State {
     overdraft: AtomicUsize,
 }
 
-impl Turn {
-    /// A turn that lasts until the guard is dropped.
+impl TimeSlice {
+    /// A time slice that lasts until the guard is dropped.
     pub(super) fn until_dropped() -> (Self, Arc<()>) {
         let guard = Arc::new(());
         (Self(Arc::new(State { caller: Some(Arc::downgrade(&guard)), ..State::default() })), guard)
     }
 
-    /// A turn of limited time for the same caller, which begins now.
+    /// A time slice of limited time for the same caller, which begins now.
     pub(super) fn timed(&self) -> Self {
         let (caller, begun) = (self.0.caller.clone(), Some(Instant::now()));
         Self(Arc::new(State { caller, begun, ..State::default() }))
     }
 
-    /// A turn that is over from the start, so that a read pauses wherever it can.
+    /// A time slice that is over from the start, so that a read pauses wherever it can.
     #[cfg(test)]
     pub(crate) fn spent() -> Self {
         Self(Arc::new(State { is_over: true.into(), ..State::default() }))
@@ -62,7 +62,7 @@ impl Turn {
 
     /// Whether the work should pause. This is cheap enough for every round of a loop, and may be a few rounds late.
     pub(super) fn is_over(&self) -> bool {
-        // Only one thread works in a turn.
+        // Only one thread works in a time slice.
         let rounds = self.0.rounds.load(Relaxed).wrapping_add(1);
         self.0.rounds.store(rounds, Relaxed);
         self.0.is_over.load(Relaxed) || rounds.is_multiple_of(LOOK_EVERY) && self.is_over_now()
@@ -78,7 +78,7 @@ impl Turn {
         self.0.steps.fetch_add(1, Relaxed);
     }
 
-    /// The work that was done in this turn.
+    /// The work that was done in this time slice.
     pub(super) fn work(&self) -> Duration {
         let time = self.0.begun.map(|begun| begun.elapsed()).unwrap_or_default();
         time.max(LEAST_STEP * self.0.steps.load(Relaxed))

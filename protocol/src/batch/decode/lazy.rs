@@ -1,6 +1,8 @@
 //! Reads the series and times of a part, and leaves its columns encoded until a reader wants them.
 //!
-//! Invariant: an [`Outline`] follows every rule that the format has for one measurement, so its columns can be decoded.
+//! Invariant: a [`LazyMeasurement`] follows every rule that the format has for one measurement, so its columns can be decoded.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -11,7 +13,7 @@ use super::{
 };
 use crate::{
     batch::{
-        Column, DecodeError, HEADER_LEN, MAX_ROWS,
+        Column, DecodeError, MAX_ROWS,
         codec::{Reader, column},
     },
     id::FieldId,
@@ -20,7 +22,7 @@ use crate::{
 
 /// One measurement of a part, without its values.
 #[derive(Clone, Debug)]
-pub struct Outline<S = SeriesList> {
+pub struct LazyMeasurement<S = SeriesList> {
     /// The series, each once, in row order.
     pub series: S,
     /// How many rows each series has.
@@ -33,7 +35,7 @@ pub struct Outline<S = SeriesList> {
 
 /// The name and the series of a measurement, neither checked nor decoded. Equal bytes mean equal series.
 #[derive(Clone, Copy, Debug)]
-pub struct EncodedSeries<'a>(&'a [u8]);
+pub struct EncodedSeries<'a>(pub(super) &'a [u8]);
 
 impl<'a> EncodedSeries<'a> {
     /// The bytes as they stand in the part.
@@ -53,14 +55,14 @@ impl<'a> EncodedSeries<'a> {
     }
 }
 
-/// A column that was checked and not decoded.
+/// A column that was not decoded.
 #[derive(Clone, Debug)]
 pub struct EncodedColumn {
-    field: FieldId,
-    kind: FieldType,
-    name: Bytes,
-    rows: usize,
-    bytes: Bytes,
+    pub(super) field: FieldId,
+    pub(super) kind: FieldType,
+    pub(super) name: Bytes,
+    pub(super) rows: usize,
+    pub(super) bytes: Bytes,
 }
 
 impl EncodedColumn {
@@ -96,61 +98,91 @@ impl EncodedColumn {
         let string = |bytes: &[u8]| self.bytes.slice_ref(bytes);
         column::decode(&mut Reader::new(&self.bytes), self.rows, &string)
     }
+
+    /// Decodes the values in some ascending ranges of the rows.
+    ///
+    /// # Errors
+    /// The values break a rule of the format, or there are no such rows.
+    pub fn decode_rows(&self, rows: &[Range<usize>]) -> Result<Column, DecodeError> {
+        let string = |bytes: &[u8]| self.bytes.slice_ref(bytes);
+        column::decode_rows(&mut Reader::new(&self.bytes), (self.rows, rows), &string)
+    }
 }
 
 impl EncodedBatch {
-    /// The outlines of all measurements. The part is verified as by [`Self::decode`].
+    /// Decodes all measurements, except for their values. The part is verified as by [`Self::decode`].
     ///
     /// # Errors
     /// The part breaks a rule of the format.
-    pub fn outlines(&self, keys: &mut DecodedKeys) -> Result<Vec<Outline>, DecodeError> {
-        let mut outlines = Vec::new();
+    pub fn decode_lazily(
+        &self,
+        keys: &mut DecodedKeys,
+    ) -> Result<Vec<LazyMeasurement>, DecodeError> {
+        let mut measurements = Vec::new();
         self.walk(|block, budget| {
-            let (outline, extent) = read(&self.bytes, block, budget, keys)?;
-            outlines.push(outline);
+            let (measurement, extent) = read(&self.bytes, block, budget, keys)?;
+            measurements.push(measurement);
             Ok::<_, DecodeError>(extent)
         })?;
-        Ok(outlines)
+        Ok(measurements)
     }
 
-    /// As [`Self::outlines`], but the series stay encoded and unchecked, for a caller that may know them already.
+    /// As [`Self::decode_lazily`], but the series stay encoded and unchecked, for a caller that may know them already.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
-    pub fn encoded_outlines(&self) -> Result<Vec<Outline<EncodedSeries<'_>>>, DecodeError> {
-        let mut outlines = Vec::new();
+    pub fn decode_times(&self) -> Result<Vec<LazyMeasurement<EncodedSeries<'_>>>, DecodeError> {
+        let mut measurements = Vec::new();
         self.walk(|block, budget| {
             let mut reader = Reader::new(block);
             let (name, count) = measurement::begin(&mut reader, budget)?;
             measurement::tag_count(&mut reader.clone(), count, budget)?;
             Section::pass(&mut reader, count)?;
             let series = EncodedSeries(&block[..block.len() - reader.remaining()]);
-            let (outline, extent) = read_rows(&self.bytes, reader, (name, count), series, budget)?;
-            outlines.push(outline);
+            let (measurement, extent) =
+                read_rows(&self.bytes, reader, (name, count), series, budget)?;
+            measurements.push(measurement);
             Ok::<_, DecodeError>(extent)
         })?;
-        Ok(outlines)
+        Ok(measurements)
     }
 
-    /// The outline of the measurement with this escaped name, if the part has it. The other measurements are skipped.
+    /// Like [`Self::decode_lazily`] for the measurement with this escaped name, if the part has it. The other measurements are skipped.
     ///
     /// # Errors
     /// The measurement breaks a rule of the format.
+    pub fn decode_one_lazily(
+        &self,
+        name: &[u8],
+        keys: &mut DecodedKeys,
+    ) -> Result<Option<LazyMeasurement>, DecodeError> {
+        let Some(block) = self.block(name)? else { return Ok(None) };
+        let mut budget = Budget::new(self.header.rows as usize);
+        Ok(Some(read(&self.bytes, &block, &mut budget, keys)?.0))
+    }
+}
+
+/// The name that [`LazyMeasurement`] was released under.
+#[doc(hidden)]
+pub type Outline<S = SeriesList> = LazyMeasurement<S>;
+
+/// The names that these methods were released under.
+#[doc(hidden)]
+impl EncodedBatch {
+    pub fn outlines(&self, keys: &mut DecodedKeys) -> Result<Vec<Outline>, DecodeError> {
+        self.decode_lazily(keys)
+    }
+
+    pub fn encoded_outlines(&self) -> Result<Vec<Outline<EncodedSeries<'_>>>, DecodeError> {
+        self.decode_times()
+    }
+
     pub fn outline(
         &self,
         name: &[u8],
         keys: &mut DecodedKeys,
     ) -> Result<Option<Outline>, DecodeError> {
-        let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
-        for _ in 0..self.header.measurements {
-            let len = reader.u32()? as usize;
-            let block = reader.take(len)?;
-            if Reader::new(block).bytes()? == name {
-                let mut budget = Budget::new(self.header.rows as usize);
-                return Ok(Some(read(&self.bytes, block, &mut budget, keys)?.0));
-            }
-        }
-        Ok(None)
+        self.decode_one_lazily(name, keys)
     }
 }
 
@@ -160,7 +192,7 @@ fn read<'a>(
     block: &'a [u8],
     budget: &mut Budget,
     keys: &mut DecodedKeys,
-) -> Result<(Outline, Extent<'a>), DecodeError> {
+) -> Result<(LazyMeasurement, Extent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (name, count) = measurement::begin(&mut reader, budget)?;
     let series = keys.read((block, &mut reader), (name, count), budget)?;
@@ -174,7 +206,7 @@ fn read_rows<'a, S>(
     (name, count): (&'a [u8], usize),
     series: S,
     budget: &mut Budget,
-) -> Result<(Outline<S>, Extent<'a>), DecodeError> {
+) -> Result<(LazyMeasurement<S>, Extent<'a>), DecodeError> {
     let Times { counts, times, range } = Times::decode(&mut reader, count, budget)?;
     let rows = times.len();
     let (mut heads, mut columns) = (Vec::new(), Vec::new());
@@ -191,14 +223,14 @@ fn read_rows<'a, S>(
     }
     column::every_row(heads.iter().map(|head| &head.present), rows)?;
     reader.finish()?;
-    Ok((Outline { series, counts, times, columns }, Extent { name, rows, range }))
+    Ok((LazyMeasurement { series, counts, times, columns }, Extent { name, rows, range }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        batch::{Batch, PartHeader, Selection, encode_part},
+        batch::{Batch, HEADER_LEN, PartHeader, Selection, encode_part},
         id::FieldId,
         point::Point,
     };
@@ -216,28 +248,31 @@ mod tests {
     }
 
     #[test]
-    fn outlines_have_what_decoding_gives_and_refuse_what_it_refuses() {
+    fn measurements_have_what_decoding_gives_and_refuse_what_it_refuses() {
         let (whole, keys) = (part(), &mut DecodedKeys::default());
         for changed in HEADER_LEN..=whole.len() {
             let mut bytes = whole.to_vec();
             bytes.iter_mut().skip(changed).take(1).for_each(|byte| *byte ^= 1);
             let part = EncodedBatch::parse_verified(bytes.into()).unwrap();
-            let (decoded, outlines) = (part.decode_listed(keys), part.outlines(keys));
-            assert_eq!(decoded.is_ok(), outlines.is_ok(), "byte {changed}");
-            let lazy = part.encoded_outlines();
+            let (decoded, measurements) = (part.decode_listed(keys), part.decode_lazily(keys));
+            assert_eq!(decoded.is_ok(), measurements.is_ok(), "byte {changed}");
+            let lazy = part.decode_times();
             let lazy = lazy.is_ok_and(|all| all.iter().all(|it| it.series.decode().is_ok()));
             assert_eq!(decoded.is_ok(), lazy, "byte {changed}");
             assert!(decoded.is_ok() || changed < whole.len());
-            for (decoded, all) in decoded.into_iter().flatten().zip(outlines.into_iter().flatten())
+            for (decoded, all) in
+                decoded.into_iter().flatten().zip(measurements.into_iter().flatten())
             {
-                let one = part.outline(&decoded.escaped_name, keys).unwrap().unwrap();
-                for Outline { series, counts, times, columns } in [all, one] {
+                let one = part.decode_one_lazily(&decoded.escaped_name, keys).unwrap().unwrap();
+                for LazyMeasurement { series, counts, times, columns } in [all, one] {
                     let columns: Vec<_> = columns.iter().map(|it| it.decode().unwrap()).collect();
                     assert_eq!((&series.keys, &counts), (&decoded.series.keys, &decoded.counts));
                     assert_eq!((&times, &columns), (&decoded.times, &decoded.columns));
                 }
             }
         }
-        assert!(EncodedBatch::parse(whole).unwrap().outline(b"a", keys).unwrap().is_none());
+        assert!(
+            EncodedBatch::parse(whole).unwrap().decode_one_lazily(b"a", keys).unwrap().is_none()
+        );
     }
 }

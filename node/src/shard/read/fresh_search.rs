@@ -1,0 +1,141 @@
+//! Searches large fresh batches for the few series that a read names, without the [index](super::fresh_index).
+//!
+//! The index costs work for every series of a batch. Under a flood of writes, a panel of one host would pay that for the whole
+//! backlog. A search reads one tag of each distinct list of series instead, and the read then decodes only the rows that it has found.
+//!
+//! Invariant: every series of a batch that the read wants is in the batch's hit, unless the batch is left to the index. A hit may
+//! have other series too.
+
+use std::{collections::HashMap, sync::Arc};
+
+use quorate_protocol::{
+    batch::EncodedMeasurement,
+    id::Version,
+    point::key::{escape_tag, tags_of},
+    select::Matcher,
+};
+
+use super::{access::Access, scope::Scope};
+use crate::shard::write::fresh::Entry;
+
+/// With more series in a batch, a read is likely to have many pages, and those share their work through the index.
+const FEW: usize = 32;
+
+/// The series that a search has found in one batch.
+pub(super) struct Hit {
+    pub(super) version: Version,
+    pub(super) measurement: Arc<EncodedMeasurement>,
+    /// Ascending positions in its list of series.
+    pub(super) positions: Arc<[usize]>,
+}
+
+/// A test that all wanted series pass. Tags and values are escaped.
+enum Test {
+    TagIn(Vec<u8>, Vec<Vec<u8>>),
+    All(Vec<Self>),
+    Any(Vec<Self>),
+}
+
+impl Test {
+    /// Returns `None` if the condition names no values that its series must have.
+    fn of(condition: &Matcher) -> Option<Self> {
+        let escaped = |text: &[u8]| {
+            let mut out = Vec::with_capacity(text.len());
+            escape_tag(&mut out, text);
+            out
+        };
+        match condition {
+            Matcher::All(parts) => Self::all(parts.iter().filter_map(Self::of)),
+            Matcher::Any(parts) => parts.iter().map(Self::of).collect::<Option<_>>().map(Self::Any),
+            Matcher::TagIn(tag, values) => {
+                Self::tag_in(escaped(tag), values.iter().map(|value| escaped(value)))
+            }
+            _ => None,
+        }
+    }
+
+    /// The test for a list of keys: each tag that they all have must have the value of one of them.
+    fn of_keys(keys: &[bytes::Bytes]) -> Option<Self> {
+        Self::all(tags_of(keys.first()?).filter_map(|(tag, _)| {
+            let value = |key: &[u8]| tags_of(key).find(|it| it.0 == tag).map(|it| it.1.to_vec());
+            Self::tag_in(tag.to_vec(), keys.iter().map(|key| value(key).unwrap_or_default()))
+        }))
+    }
+
+    fn all(parts: impl Iterator<Item = Self>) -> Option<Self> {
+        Some(Vec::from_iter(parts)).filter(|parts| !parts.is_empty()).map(Self::All)
+    }
+
+    /// The empty value stands for series without the tag, which no dictionary lists.
+    fn tag_in(tag: Vec<u8>, values: impl Iterator<Item = Vec<u8>>) -> Option<Self> {
+        let mut values = Vec::from_iter(values);
+        values.sort_unstable();
+        values.iter().all(|value| !value.is_empty()).then_some(Self::TagIn(tag, values))
+    }
+
+    /// The ascending positions of all series that pass, and of at most [`FEW`] others. Returns `None` if the series are invalid.
+    fn positions(&self, measurement: &EncodedMeasurement) -> Option<Vec<usize>> {
+        match self {
+            Self::TagIn(tag, values) => measurement.having(tag, values).ok(),
+            Self::All(parts) => {
+                let mut found = parts.first()?.positions(measurement)?;
+                for part in &parts[1..] {
+                    if found.len() > FEW {
+                        let also = part.positions(measurement)?;
+                        found.retain(|at| also.binary_search(at).is_ok());
+                    }
+                }
+                Some(found)
+            }
+            Self::Any(parts) => {
+                let each = parts.iter().map(|part| part.positions(measurement));
+                let mut found = each.collect::<Option<Vec<_>>>()?.concat();
+                found.sort_unstable();
+                found.dedup();
+                Some(found)
+            }
+        }
+    }
+
+    /// The number of dictionaries that a search reads.
+    fn cost(&self) -> usize {
+        match self {
+            Self::TagIn(..) => 1,
+            Self::All(parts) | Self::Any(parts) => parts.iter().map(Self::cost).sum(),
+        }
+    }
+}
+
+/// Takes the batches that a search can answer out of `entries`, and returns the hits among them.
+pub(super) fn search(access: &Access, scope: &Scope, entries: &mut Vec<Arc<Entry>>) -> Vec<Hit> {
+    let least = Entry::large(&access.store.config);
+    let is_large = |entry: &Arc<Entry>| entry.batch.bytes().len() >= least;
+    let Some(name) = scope.measurement.as_ref().filter(|_| entries.iter().any(is_large)) else {
+        return Vec::new();
+    };
+    let keys = Test::of_keys(&scope.series[..]).filter(|_| scope.series.len() <= FEW);
+    let Some(test) = keys.or_else(|| Test::of(&scope.condition)).filter(|it| it.cost() <= FEW)
+    else {
+        return Vec::new();
+    };
+    let (mut lists, mut hits, mut is_wide) = (HashMap::<_, Arc<[usize]>>::new(), Vec::new(), false);
+    entries.retain(|entry| {
+        if is_wide || !is_large(entry) || access.time_slice.is_abandoned() {
+            return true;
+        }
+        let Some(block) = entry.block(name) else { return false };
+        if block.len() < least {
+            return true;
+        }
+        let Some(measurement) = entry.measurement(block, least) else { return false };
+        // An invalid batch is skipped. The fold will put it into quarantine.
+        let find = || test.positions(&measurement).unwrap_or_default().into();
+        let positions = Arc::clone(lists.entry(measurement.list()).or_insert_with(find));
+        is_wide = positions.len() > FEW;
+        if !is_wide && !positions.is_empty() {
+            hits.push(Hit { version: entry.batch.header().part.version, measurement, positions });
+        }
+        is_wide
+    });
+    hits
+}

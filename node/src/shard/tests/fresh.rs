@@ -1,0 +1,110 @@
+//! Reads find fresh rows by an index or by a search, and pay only for what is new to them.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use quorate_protocol::select::{
+    Condition, Content, Evaluator, Output, Selection, Selector, SeriesAnswer,
+};
+
+use super::{
+    select::{answers, end, expected, model_of, of_cpu, write},
+    support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
+};
+use crate::shard::{Config, ShardStore};
+
+const ROWS: Output = Output::Rows { newest_first: false, limit: 0 };
+
+#[test]
+fn reads_share_the_index_of_fresh_batches_instead_of_folding_them() {
+    let dir = scratch();
+    let store = open(Config { scan_fresh_bytes: 1_000, fold_bytes: 8, ..tiny() }, dir.path());
+    let mut journal = Journal::default();
+    write(&store, &mut journal, 0..1000);
+    assert_eq!(store.inner.reads().indexed.used(), 0, "a write adds nothing to the index");
+    let last = of_cpu(Condition::default(), end(Selector::Last));
+    let read = |after: Option<&'static str>| {
+        let found = answers(&store, &last, after.map(Bytes::from));
+        let time = |answer: &SeriesAnswer| match &answer.content {
+            Content::Rows(rows) => rows.times[0],
+            Content::Windows(_) => panic!("{answer:?}"),
+        };
+        (found.iter().map(time).collect::<Vec<_>>(), store.inner.reads().indexed.used())
+    };
+    let (times, used) = read(None);
+    assert!(times == [999, 999] && used > 0);
+    assert!(used < 100_000, "{used} bytes are charged for 2,000 rows");
+    assert_eq!(read(Some("cpu,host=2")), (vec![999], used));
+    write(&store, &mut journal, 1000..1001);
+    assert_eq!(read(None).0, [1000, 1000]);
+    assert_ne!(store.stats().fresh_bytes, 0);
+    fold(&store, SHARD).unwrap();
+    assert_eq!(read(None), (vec![1000, 1000], 0));
+}
+
+/// Writes a batch in which some hosts have three rows of five fields.
+fn report(store: &ShardStore, journal: &mut Journal, hosts: Range<u16>, time: i64) {
+    let version = journal.records.len() as i64 + 1;
+    let rows = hosts.flat_map(|host| (time..time + 3).map(move |time| (2 * host, time)));
+    let row = |(host, time)| (0..5).map(move |it| cell(host, time, it, version + i64::from(host)));
+    journal.append(store, SHARD, batch(SHARD, version as u64, &Vec::from_iter(rows.flat_map(row))));
+}
+
+/// Checks the answer of a read, and returns the bytes that the index then takes.
+fn indexed_by(store: &ShardStore, journal: &Journal, read: &Evaluator) -> usize {
+    let found = answers(store, read, None);
+    assert!(!found.is_empty() && found == expected(&model_of(journal), read), "{read:?}");
+    store.inner.reads().indexed.used()
+}
+
+#[test]
+fn a_read_of_few_series_does_not_index_large_batches() {
+    let dir = scratch();
+    let (store, mut journal) = (open(tiny(), dir.path()), Journal::default());
+    report(&store, &mut journal, 0..100, 0);
+    fold(&store, SHARD).unwrap();
+    // The batches overwrite some stored and some fresh rows. Two lists of series repeat.
+    for (hosts, time) in [(0..100, 2), (40..140, 3), (0..100, 6), (40..140, 1), (90..200, 20)] {
+        report(&store, &mut journal, hosts, time);
+    }
+    let hosts = |all: &[&str]| Condition::TagIn {
+        key: "host".into(),
+        values: all.iter().map(|it| it.to_string().into()).collect(),
+    };
+    let all = of_cpu(Condition::default(), ROWS).selection().clone();
+    let not = |condition| Condition::Not(Box::new(condition));
+    for selection in [
+        Selection { condition: hosts(&["100"]), ..all.clone() },
+        Selection { condition: hosts(&["2", "260"]), from: 3, to: 21, ..all.clone() },
+        Selection {
+            condition: Condition::Any(vec![hosts(&["4"]), hosts(&["398"])]),
+            ..all.clone()
+        },
+        Selection { condition: hosts(&["90", "92"]).and(not(hosts(&["90"]))), ..all.clone() },
+        Selection { series: vec!["cpu,host=180".into()], fields: vec!["f1".into()], ..all.clone() },
+    ] {
+        assert_eq!(indexed_by(&store, &journal, &Evaluator::new(selection).unwrap()), 0);
+    }
+    // The first batches have few of these hosts, and are searched. The last one has many.
+    let many = Vec::from_iter((130..200).map(|it| (2 * it).to_string()));
+    let many = of_cpu(hosts(&Vec::from_iter(many.iter().map(String::as_str))), ROWS);
+    let some = indexed_by(&store, &journal, &many);
+    assert!(0 < some && some < indexed_by(&store, &journal, &of_cpu(hosts(&["", "4"]), ROWS)));
+}
+
+#[test]
+fn a_fold_removes_only_its_own_batches_from_the_index() {
+    let dir = scratch();
+    let config = Config { fold_limit_bytes: 1, merge_runs: 100, ..tiny() };
+    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    (0..6).for_each(|it| report(&store, &mut journal, 0..20 - it, 2 * i64::from(it)));
+    let read = of_cpu(Condition::default(), ROWS);
+    let mut before = indexed_by(&store, &journal, &read);
+    for left in (0..6).rev() {
+        fold(&store, SHARD).unwrap();
+        let now = store.inner.reads().indexed.used();
+        assert!(now < before && (now > 0) == (left > 0), "{before}, then {now} bytes");
+        assert_eq!(indexed_by(&store, &journal, &read), now, "nothing is indexed again");
+        before = now;
+    }
+}

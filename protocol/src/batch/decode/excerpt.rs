@@ -1,0 +1,312 @@
+//! Finds a few series in one measurement of a part, and decodes only their rows.
+//!
+//! A part has one list of series for each measurement, with a dictionary for each tag. A search reads only the dictionary of its
+//! tag, and builds only the keys that it has found.
+//!
+//! Invariant: for a part that follows the format, every result equals what decoding the whole part gives. Only what is returned
+//! is checked, so another part gives an error or well-formed rows.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{
+    EncodedBatch, EncodedColumn, EncodedSeries,
+    known::Section,
+    measurement::{self, Budget, Times},
+};
+use crate::{
+    batch::{
+        DecodeError, HEADER_LEN, MAX_ROWS,
+        codec::{Reader, column, packed, times},
+    },
+    point::{MAX_TIME, MIN_TIME, key},
+};
+
+/// One measurement of a part, with the places at which its pieces begin.
+#[derive(Debug)]
+pub struct EncodedMeasurement {
+    block: Bytes,
+    list: u128,
+    series: usize,
+    rows: usize,
+    /// Where the tags begin, and where they end.
+    tags: Range<usize>,
+    /// Where each column begins.
+    columns: Box<[u32]>,
+}
+
+/// The rows of some series of a measurement.
+#[derive(Debug)]
+pub struct Excerpt {
+    /// For each series, its rows in the columns of the measurement.
+    pub rows: Vec<Range<usize>>,
+    /// The times of these rows only.
+    pub times: Vec<i64>,
+}
+
+impl EncodedBatch {
+    /// The bytes of the measurement with this escaped name, if the part has it.
+    ///
+    /// # Errors
+    /// The part breaks a rule of the format.
+    pub fn block(&self, name: &[u8]) -> Result<Option<Bytes>, DecodeError> {
+        let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
+        for _ in 0..self.header.measurements {
+            let len = reader.u32()? as usize;
+            let block = reader.take(len)?;
+            if Reader::new(block).bytes()? == name {
+                return Ok(Some(self.bytes.slice_ref(block)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl EncodedMeasurement {
+    /// Finds the pieces of a [block](EncodedBatch::block).
+    ///
+    /// # Errors
+    /// The pieces do not add up to the block.
+    pub fn new(block: Bytes) -> Result<Self, DecodeError> {
+        let (reader, budget) = (&mut Reader::new(&block), &mut Budget::new(MAX_ROWS));
+        let place = |reader: &Reader<'_>| block.len() - reader.remaining();
+        let (_, series) = measurement::begin(reader, budget)?;
+        let start = place(reader);
+        measurement::tag_count(&mut reader.clone(), series, budget)?;
+        Section::pass(reader, series)?;
+        let tags = start..place(reader);
+        let rows = measurement::counts(reader, series, budget)?.iter().sum();
+        packed::check(reader, rows)?;
+        let (mut columns, mut last) = (Vec::new(), None);
+        for _ in 0..measurement::column_count(reader, rows, budget)? {
+            // The length of a block is a u32.
+            columns.push(place(reader) as u32);
+            let field = Some(column::pass(reader, rows)?);
+            if std::mem::replace(&mut last, field) >= field {
+                return Err(measurement::UNORDERED);
+            }
+        }
+        reader.finish()?;
+        let list = xxh3_128(&block[..tags.end]);
+        Ok(Self { block, list, series, rows, tags, columns: columns.into() })
+    }
+
+    /// The bytes of the measurement.
+    #[must_use]
+    pub const fn block(&self) -> &Bytes {
+        &self.block
+    }
+
+    /// A hash of the list of series. A sender that writes the same series again repeats it.
+    #[must_use]
+    pub const fn list(&self) -> u128 {
+        self.list
+    }
+
+    /// The list of series.
+    #[must_use]
+    pub fn series(&self) -> EncodedSeries<'_> {
+        EncodedSeries(&self.block[..self.tags.end])
+    }
+
+    /// The number of rows of each series, and the times of all rows.
+    ///
+    /// # Errors
+    /// The times break a rule of the format.
+    pub fn times(&self) -> Result<(Vec<usize>, Vec<i64>), DecodeError> {
+        let reader = &mut Reader::new(&self.block[self.tags.end..]);
+        let Times { counts, times, .. } =
+            Times::decode(reader, self.series, &mut Budget::new(self.rows))?;
+        Ok((counts, times))
+    }
+
+    /// The columns whose names are wanted, by id, each with its position among all columns.
+    pub fn columns(
+        &self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> impl Iterator<Item = (usize, EncodedColumn)> {
+        self.columns.iter().enumerate().filter_map(move |(at, start)| {
+            let end = self.columns.get(at + 1).map_or(self.block.len(), |end| *end as usize);
+            let bytes = &self.block[*start as usize..end];
+            let (field, name, kind) = column::head(&mut Reader::new(bytes)).ok()?;
+            is_wanted(name).then(|| {
+                let (name, bytes) = (self.block.slice_ref(name), self.block.slice_ref(bytes));
+                (at, EncodedColumn { field, kind, name, rows: self.rows, bytes })
+            })
+        })
+    }
+
+    /// The number of columns.
+    #[must_use]
+    pub fn width(&self) -> usize {
+        self.columns.len()
+    }
+
+    /// The ascending positions of the series in which a tag has one of some values. The tag and the values are escaped, and the
+    /// values ascend.
+    ///
+    /// # Errors
+    /// The series break a rule of the format.
+    pub fn having(&self, tag: &[u8], values: &[Vec<u8>]) -> Result<Vec<usize>, DecodeError> {
+        let reader = &mut Reader::new(&self.block[self.tags.clone()]);
+        for _ in 0..reader.varint()? {
+            let (is_tag, mut found) = (reader.bytes()? == tag, Vec::new());
+            for index in 1..=reader.count(2)? as i64 {
+                let value = reader.bytes()?;
+                let is_wanted = || match values {
+                    [only] => only == value,
+                    _ => values.binary_search_by(|it| it[..].cmp(value)).is_ok(),
+                };
+                if is_tag && is_wanted() {
+                    found.push(index);
+                }
+            }
+            if is_tag {
+                let count = if found.is_empty() { 0 } else { self.series };
+                let indices = packed::decode(reader, count)?;
+                let has_value = |at: &usize| found.binary_search(&indices[*at]).is_ok();
+                return Ok((0..count).filter(has_value).collect());
+            }
+            packed::check(reader, self.series)?;
+        }
+        Ok(Vec::new())
+    }
+
+    /// The canonical keys of the series at some ascending positions.
+    ///
+    /// # Errors
+    /// The series break a rule of the format, or there is no such position.
+    pub fn keys(&self, positions: &[usize]) -> Result<Vec<Vec<u8>>, DecodeError> {
+        const NO_KEY: DecodeError = DecodeError::Invalid("a series has no valid key");
+        let mut keys = vec![Reader::new(&self.block).bytes()?.to_vec(); positions.len()];
+        let (reader, mut values) = (&mut Reader::new(&self.block[self.tags.clone()]), Vec::new());
+        let end = positions.last().map_or(0, |last| last + 1);
+        for _ in 0..reader.varint()? {
+            let tag = reader.bytes()?;
+            values.clear();
+            for _ in 0..reader.count(2)? {
+                values.push(reader.bytes()?);
+            }
+            let indices = packed::decode_start(&mut reader.clone(), self.series, end)?;
+            packed::check(reader, self.series)?;
+            for (key, at) in keys.iter_mut().zip(positions) {
+                // The index 0 stands for a series without the tag.
+                if let Some(index) = (*indices.get(*at).ok_or(NO_KEY)? as usize).checked_sub(1) {
+                    key.extend([&b","[..], tag, b"=", values.get(index).ok_or(NO_KEY)?].concat());
+                }
+            }
+        }
+        if keys.iter().all(|key| key::is_series_key(key)) { Ok(keys) } else { Err(NO_KEY) }
+    }
+
+    /// The rows of the series at some ascending positions. [`EncodedColumn::decode_rows`] gives their values.
+    ///
+    /// # Errors
+    /// The times break a rule of the format, or there is no such position.
+    pub fn excerpt(&self, positions: &[usize]) -> Result<Excerpt, DecodeError> {
+        let reader = &mut Reader::new(&self.block[self.tags.end..]);
+        let end = positions.last().map_or(0, |last| last + 1);
+        // `new` has checked the counts.
+        let counts = packed::decode_start(&mut reader.clone(), self.series, end)?;
+        let counts = counts.get(..end).ok_or(DecodeError::Truncated)?.iter().map(|it| *it as usize);
+        packed::check(reader, self.series)?;
+        let (mut rows, mut end) = (Vec::with_capacity(positions.len()), 0);
+        for (at, count) in counts.clone().enumerate() {
+            if positions.get(rows.len()) == Some(&at) {
+                rows.push(end..end + count);
+            }
+            end += count;
+        }
+        let mut all = packed::decode_start(reader, self.rows, end)?;
+        times::restore(&mut all, counts);
+        let wanted = rows.iter().map(|rows| &all[rows.clone()]);
+        let is_time = |time: &i64| (MIN_TIME..=MAX_TIME).contains(time);
+        if !wanted.clone().all(|it| it.is_sorted_by(|a, b| a < b) && it.iter().all(is_time)) {
+            return Err(DecodeError::Invalid("times do not ascend within a series"));
+        }
+        Ok(Excerpt { times: wanted.flatten().copied().collect(), rows })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+    use crate::{
+        batch::{Batch, Column, DecodedKeys, PartHeader, Selection, encode_part},
+        id::FieldId,
+        point::Point,
+    };
+
+    /// A part whose second measurement has these rows, each as its host and its value.
+    fn part(rows: &[(u8, i64)], has_gaps: bool) -> EncodedBatch {
+        let mut batch = Batch::new();
+        batch.push(&Point::builder("a").field("n", 1_i64).at(0).unwrap());
+        for (time, &(host, value)) in (0..).zip(rows) {
+            let point = Point::builder("m").tag("host", format!("h {host}")).field("n", value);
+            let point = if host % 3 == 0 { point } else { point.tag("a", format!("{}", host % 2)) };
+            let point =
+                point.field("f", (value % 999) as f64 / 10.0).field("r", value as f64 / 7e9);
+            let point = point.field("b", value % 2 == 0).field("s", format!("{value}"));
+            let is_left_out = has_gaps && value % 3 == 0;
+            let point = if is_left_out { point } else { point.field("u", u64::from(host)) };
+            batch.push(&point.at(time * time).unwrap());
+        }
+        let id = |_: &[u8], field: &[u8], _| Some(FieldId(field[0].into()));
+        let bytes = encode_part(&batch, &PartHeader::default(), Selection::All, &id);
+        EncodedBatch::parse(bytes.unwrap()).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn an_excerpt_has_what_decoding_gives(
+            rows in vec((0_u8..150, any::<i64>()), 1..400),
+            hosts in vec(0_u8..150, 1..9),
+            has_gaps: bool,
+        ) {
+            let part = part(&rows, has_gaps);
+            let whole = part.decode_listed(&mut DecodedKeys::default()).unwrap().remove(1);
+            let measurement = EncodedMeasurement::new(part.block(b"m").unwrap().unwrap()).unwrap();
+            prop_assert_eq!(measurement.times().unwrap(), (whole.counts.clone(), whole.times.clone()));
+            let mut values = Vec::from_iter(hosts.iter().map(|it| format!(r"h\ {it}").into_bytes()));
+            values.sort();
+            let is_wanted = |at: &usize| values.iter().any(|it| whole.series.keys[*at].0.ends_with(it));
+            let positions = Vec::from_iter((0..whole.counts.len()).filter(is_wanted));
+            prop_assert_eq!(&measurement.having(b"host", &values).unwrap(), &positions);
+            prop_assert!(measurement.having(b"zone", &values).unwrap().is_empty());
+            let keys = Vec::from_iter(positions.iter().map(|at| whole.series.keys[*at].0.to_vec()));
+            prop_assert_eq!(measurement.keys(&positions).unwrap(), keys);
+            let end = |count: usize| whole.counts[..count].iter().sum::<usize>();
+            let rows = Vec::from_iter(positions.iter().map(|at| end(*at)..end(at + 1)));
+            let excerpt = measurement.excerpt(&positions).unwrap();
+            let times = Vec::from_iter(rows.iter().cloned().flatten().map(|row| whole.times[row]));
+            prop_assert_eq!((&excerpt.rows, excerpt.times), (&rows, times));
+            prop_assert_eq!(measurement.columns(|_| true).count(), whole.columns.len());
+            for (at, column) in measurement.columns(|_| true) {
+                let all = &whole.columns[at];
+                let mut expected = Column::new(all.field, all.name.clone(), all.kind());
+                rows.iter().for_each(|rows| expected.extend(all, rows.clone()));
+                prop_assert_eq!(column.decode_rows(&rows).unwrap(), expected);
+            }
+        }
+
+        #[test]
+        fn a_damaged_measurement_is_refused_or_can_be_read(
+            rows in vec((0_u8..9, any::<i64>()), 1..20),
+            (at, byte) in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let mut block = part(&rows, true).block(b"m").unwrap().unwrap().to_vec();
+            *at.get_mut(&mut block) = byte;
+            let Ok(measurement) = EncodedMeasurement::new(block.into()) else { return Ok(()) };
+            let _ = (measurement.having(b"a", &[b"1".to_vec()]), measurement.times());
+            let _ = measurement.keys(&[0, 5]);
+            let Ok(Excerpt { rows, times }) = measurement.excerpt(&[0, 2]) else { return Ok(()) };
+            for column in measurement.columns(|_| true).filter_map(|it| it.1.decode_rows(&rows).ok()) {
+                prop_assert_eq!(column.values.len(), times.len());
+            }
+        }
+    }
+}
