@@ -381,7 +381,7 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
 #[test]
 fn more_shards_than_fit_into_a_read_are_reduced_by_series() {
     super::in_world_of(6_316, HOUR, async |world| {
-        let points = (0..45 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
+        let points = (0..70 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
         world.write_all(&points.collect::<Vec<_>>()).await;
         let text = "SELECT sum(n), count(n) FROM cpu GROUP BY rack";
         let ample = Asked::new(&world.client, Some(AMPLE));
