@@ -1,7 +1,8 @@
 //! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
 //!
-//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series. So is the whole rest of the shard if too few owners know
-//! tables, if an owner declines, or if the owners' tables do not cover the same series.
+//! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series.
+//! So is the whole rest of the shard if too few owners know tables, if an owner declines, or if
+//! the owners' tables do not cover the same series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
 //! emptied in its table, so no value counts twice.

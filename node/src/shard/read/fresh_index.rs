@@ -196,7 +196,7 @@ impl FreshIndex {
                 found.parts[*number as usize] = Some(Arc::clone(part));
             } else if !found.others.is_empty() || access.time_slice.is_abandoned() {
                 found.others.push(entry);
-            } else if let Some(block) = entry.block(name) {
+            } else if let Some(block) = entry.batch.block(name) {
                 let encoded =
                     entry.measurement(block, large).filter(|_| entry.sequence > index.folded);
                 match encoded.and_then(|encoded| measurement.add(&entry, encoded, budget)) {

@@ -6,13 +6,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{batch::DecodedKeys, id::Sequence};
+use quorate_protocol::{batch::EncodedMeasurement, id::Sequence};
 
 use super::{
     access::Access,
     fresh_index::{FreshIndex, Round},
-    fresh_rows::{entries, key_lists, want_fold},
-    memory::Lease,
+    fresh_rows::{LISTS, entries, want_fold},
     scope::Scope,
 };
 use crate::shard::{error::ShardError, write::fresh::Entry};
@@ -24,9 +23,7 @@ pub(super) struct FreshKeys {
     indexed: Option<(Vec<Arc<Entry>>, Round)>,
     /// The batches that are left to read one by one.
     others: Vec<Arc<Entry>>,
-    /// The lists of series that batches repeat, their memory, and the numbers of those that were visited.
-    lists: Option<(DecodedKeys, Lease)>,
-    visited: BTreeSet<usize>,
+    visited: Visited,
     only_measurements: bool,
 }
 
@@ -43,8 +40,7 @@ impl FreshKeys {
             true => (Some((entries, Round::first(scope))), Vec::new()),
             false => (None, entries),
         };
-        let (lists, visited) = (None, BTreeSet::new());
-        Ok(Self { index, indexed, others, lists, visited, only_measurements })
+        Ok(Self { index, indexed, others, visited: Visited::default(), only_measurements })
     }
 
     /// Calls `each` with the key of every wanted series, perhaps several times, until the time slice is over. `each` returns
@@ -69,7 +65,8 @@ impl FreshKeys {
                 return false;
             }
         }
-        if self.lists.is_none() && scope.after.as_ref().is_some_and(|after| !after.is_empty()) {
+        if self.visited.0.is_empty() && scope.after.as_ref().is_some_and(|after| !after.is_empty())
+        {
             want_fold(access, &self.others);
         }
         while let Some(entry) = self.others.pop() {
@@ -84,7 +81,7 @@ impl FreshKeys {
     /// Visits a batch without the index. An invalid batch is skipped; the fold will put it into quarantine.
     fn visit(
         &mut self,
-        Entry { batch, .. }: &Entry,
+        entry: &Entry,
         access: &Access,
         scope: &Scope,
         each: &mut impl FnMut(&[u8]) -> bool,
@@ -95,19 +92,26 @@ impl FreshKeys {
             }
         };
         if self.only_measurements {
-            return batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
+            return entry.batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
         }
-        let (lists, _) = self.lists.get_or_insert_with(|| key_lists(access));
-        let measurements = match &scope.measurement {
-            Some(name) => batch.decode_one_lazily(name, lists).map(Vec::from_iter),
-            None => batch.decode_lazily(lists),
-        };
-        for series in
-            measurements.unwrap_or_default().into_iter().map(|measurement| measurement.series)
-        {
-            if series.number.is_none_or(|number| self.visited.insert(number)) {
-                series.keys.iter().map(|(key, _)| key).for_each(|key: &Bytes| offer(key));
-            }
+        let large = Entry::large(&access.store.config);
+        for measurement in entry.measurements(scope.measurement.as_deref(), large) {
+            self.visited.keys(&measurement).iter().for_each(|(key, _)| offer(key));
         }
+    }
+}
+
+/// Some lists of series that a pass has visited. Most batches repeat one.
+#[derive(Default)]
+pub(super) struct Visited(BTreeSet<u128>);
+
+impl Visited {
+    /// The keys of a measurement with their hashes, unless its list is known to have been visited.
+    pub(super) fn keys(&mut self, measurement: &EncodedMeasurement) -> Vec<(Bytes, u64)> {
+        if self.0.len() == LISTS {
+            self.0.pop_first();
+        }
+        let series = self.0.insert(measurement.list()).then(|| measurement.series().decode().ok());
+        series.flatten().map(|series| series.keys()).unwrap_or_default()
     }
 }

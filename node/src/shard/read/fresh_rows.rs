@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{DecodedKeys, Excerpt, LazyMeasurement},
+    batch::{EncodedMeasurement, Excerpt},
     hash::series_hash,
     id::{Sequence, Version},
     rows::Rows,
@@ -32,13 +32,13 @@ use super::{
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
-use crate::shard::{
-    ShardDeletions, build::source::make_contiguous, error::ShardError, store::slot::Slot,
-    write::fresh::Entry,
-};
+use crate::shard::{ShardDeletions, error::ShardError, store::slot::Slot, write::fresh::Entry};
 
 /// The memory of a series that a read has taken from the index.
 const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();
+
+/// The most lists of series that a read remembers, so that it tests those that batches repeat only once.
+pub(super) const LISTS: usize = 2048;
 
 /// A series that may have fresh rows.
 pub(super) struct FreshSeries {
@@ -134,14 +134,6 @@ pub(super) fn want_fold(access: &Access, others: &[Arc<Entry>]) {
         slot.fresh().want_fold(last);
         access.store.work_wanted.notify_one();
     }
-}
-
-/// A cache for the lists of series that batches repeat, and its memory.
-pub(super) fn key_lists(access: &Access) -> (DecodedKeys, Lease) {
-    let (mut lease, most) = (access.store.reads().lease(), access.store.config.scan_cache_bytes);
-    // A list is kept both encoded and decoded. The block cache is still empty, so its memory is free.
-    let bytes = CACHE_BYTES + lease.approach(most.min(access.store.reads().total / 16));
-    (DecodedKeys::new(most.min(bytes / 3)), lease)
 }
 
 /// Collects the fresh rows of one round.
@@ -241,9 +233,8 @@ struct Attempt {
     others: Vec<Arc<Entry>>,
     /// Likewise the hits of the search.
     hits: Vec<Hit>,
-    /// For each list of series that has a hit, the positions in `series` of those that are wanted.
-    searched: HashMap<u128, Vec<Option<usize>>>,
-    lists: Option<(DecodedKeys, Lease)>,
+    /// The wanted series of some lists, each with its position in the list and in `series`.
+    lists: HashMap<u128, Arc<[(usize, usize)]>>,
     lease: Lease,
     sources: Vec<Option<Source>>,
     series: Vec<Series>,
@@ -279,37 +270,21 @@ impl Attempt {
         }
         others.reverse();
         hits.reverse();
-        let (positions, own, lists, searched) = Default::default();
-        Self {
-            next,
-            others,
-            hits,
-            searched,
-            lists,
-            lease,
-            sources,
-            series,
-            positions,
-            own,
-            bytes: 0,
-        }
+        let (positions, own, lists) = Default::default();
+        Self { next, others, hits, lists, lease, sources, series, positions, own, bytes: 0 }
     }
 
     /// Adds the next batch outside the index, and returns whether there was one.
     fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
-        if let Some(hit) = self.hits.pop() {
-            self.add_hit(scope, &hit);
+        if let Some(Hit { version, measurement, positions }) = self.hits.pop() {
+            self.add((access, scope), (version, &measurement), Some(&positions));
             return true;
         }
         let Some(entry) = self.others.pop() else { return false };
-        let (keys, _) = self.lists.get_or_insert_with(|| key_lists(access));
-        let measurements = match &scope.measurement {
-            Some(name) => entry.batch.decode_one_lazily(name, keys).map(Vec::from_iter),
-            None => entry.batch.decode_lazily(keys),
-        };
-        // An invalid batch is skipped. The fold will put it into quarantine.
-        for measurement in measurements.unwrap_or_default() {
-            self.add_measurement((access, scope), entry.batch.header().part.version, measurement);
+        let (version, large) =
+            (entry.batch.header().part.version, Entry::large(&access.store.config));
+        for measurement in entry.measurements(scope.measurement.as_deref(), large) {
+            self.add((access, scope), (version, &measurement), None);
         }
         true
     }
@@ -344,59 +319,66 @@ impl Attempt {
         FreshRows { sources, series, next, deletions: None, _lease: Some(lease) }
     }
 
-    /// Adds the wanted rows of a batch that the index does not have.
-    fn add_measurement(
+    /// Adds the wanted rows of a measurement, all of whose wanted series are `among` some positions if those are given. Returns
+    /// `None` if there are no such rows, or if the batch is invalid.
+    fn add(
         &mut self,
         (access, scope): (&Access, &Scope),
-        version: Version,
-        measurement: LazyMeasurement,
-    ) {
-        let mut wanted = Vec::new();
-        for ((key, hash), rows) in measurement.series.keys.iter().zip(rows_of(&measurement.counts))
+        (version, measurement): (Version, &EncodedMeasurement),
+        among: Option<&[usize]>,
+    ) -> Option<()> {
+        let wanted = match self.lists.get(&measurement.list()) {
+            Some(known) => Arc::clone(known),
+            None => self.wanted((access, scope), measurement, among)?,
+        };
+        let positions = Vec::from_iter(wanted.iter().map(|(position, _)| *position));
+        let Excerpt { rows, times } = measurement.excerpt(&positions, &scope.times).ok()?;
+        times.first()?;
+        let columns = measurement.columns(|name| scope.has_field(name));
+        let source =
+            Source::new(version, times, columns.filter_map(|it| it.1.decode_rows(&rows).ok()));
+        let (number, counts) = (self.sources.len(), Vec::from_iter(rows.iter().map(Range::len)));
+        let number = u32::try_from(number).unwrap_or(u32::MAX);
+        for ((_, series), rows) in wanted.iter().zip(rows_of(&counts)).filter(|it| !it.1.is_empty())
         {
-            if !is_before(self.next.as_ref(), key) || access.time_slice.is_abandoned() {
-                continue;
-            }
-            let rows = within(&measurement.times, rows, &scope.times);
-            if !rows.is_empty() && scope.wants_hashed(key, || *hash) {
-                wanted.push((self.position(*hash, key), rows));
-            }
+            Arc::make_mut(&mut self.series[*series].pieces).add(number, &source.times, rows);
+            self.bytes += Pieces::BYTES;
         }
-        if wanted.is_empty() {
-            return;
-        }
-        let columns = measurement.columns.iter().filter(|column| scope.has_field(column.name()));
-        // The columns were checked.
-        let columns = columns.filter_map(|column| column.decode().ok());
-        self.add(Source::new(version, measurement.times, columns), wanted);
+        self.bytes += source.bytes();
+        self.sources.push(Some(source));
+        Some(())
     }
 
-    /// Adds the wanted rows of a hit. Returns `None` if there are none, or if the batch is invalid.
-    fn add_hit(
+    /// Tests the series of a list that is not known yet.
+    fn wanted(
         &mut self,
-        scope: &Scope,
-        Hit { version, measurement, positions }: &Hit,
-    ) -> Option<()> {
-        if !self.searched.contains_key(&measurement.list()) {
-            let keys = measurement.keys(positions).ok()?.into_iter().map(Bytes::from);
-            let series = Vec::from_iter(keys.map(|key| {
-                let is_wanted = is_before(self.next.as_ref(), &key) && scope.wants(&key);
-                is_wanted.then(|| self.position(series_hash(&key), &key))
-            }));
-            self.searched.insert(measurement.list(), series);
+        (access, scope): (&Access, &Scope),
+        measurement: &EncodedMeasurement,
+        among: Option<&[usize]>,
+    ) -> Option<Arc<[(usize, usize)]>> {
+        let keys = match among {
+            Some(positions) => {
+                let keys = measurement.keys(positions).ok()?.into_iter();
+                keys.map(|key| (series_hash(&key), key))
+                    .map(|(hash, key)| (key.into(), hash))
+                    .collect()
+            }
+            None => measurement.series().decode().ok()?.keys(),
+        };
+        let wanted = keys.iter().enumerate().filter_map(|(at, (key, hash))| {
+            let is_wanted = is_before(self.next.as_ref(), key)
+                && !access.time_slice.is_abandoned()
+                && scope.wants_hashed(key, || *hash);
+            is_wanted
+                .then(|| (among.map_or(at, |positions| positions[at]), self.position(*hash, key)))
+        });
+        let wanted: Arc<[_]> = wanted.collect();
+        self.own.extend(wanted.iter().map(|(_, series)| *series));
+        if self.lists.len() < LISTS {
+            self.bytes += size_of_val(&*wanted);
+            self.lists.insert(measurement.list(), Arc::clone(&wanted));
         }
-        let both = positions.iter().zip(self.searched.get(&measurement.list())?);
-        let (positions, series): (Vec<_>, Vec<_>) =
-            both.filter_map(|(at, series)| Some((*at, (*series)?))).unzip();
-        let Excerpt { rows, times } = measurement.excerpt(&positions).ok()?;
-        let counts = Vec::from_iter(rows.iter().map(Range::len));
-        let narrowed = rows_of(&counts).map(|rows| within(&times, rows, &scope.times));
-        let wanted = Vec::from_iter(series.into_iter().zip(narrowed).filter(|it| !it.1.is_empty()));
-        wanted.first()?;
-        let columns = measurement.columns(|name| scope.has_field(name));
-        let columns = columns.filter_map(|(_, column)| column.decode_rows(&rows).ok());
-        self.add(Source::new(*version, times, columns), wanted);
-        Some(())
+        Some(wanted)
     }
 
     fn position(&mut self, hash: u64, key: &Bytes) -> usize {
@@ -413,23 +395,6 @@ impl Attempt {
         self.positions.insert((hash, key.clone()), self.series.len());
         self.series.push(Series { hash, key, pieces: Arc::default() });
         self.series.len() - 1
-    }
-
-    fn add(&mut self, mut source: Source, mut wanted: Vec<(usize, Range<u32>)>) {
-        let rows: usize = wanted.iter().map(|(_, rows)| rows.len()).sum();
-        // Copy a few wanted rows out of the source, so that the rest can be freed.
-        if rows * 4 <= source.times.len() {
-            let Rows { times, columns, .. } = join(wanted.iter().map(|(_, rows)| (&source, rows)));
-            source = Source::new(source.version, times, columns.into_iter());
-            make_contiguous(wanted.iter_mut().map(|(_, rows)| rows));
-        }
-        self.bytes += source.bytes() + wanted.len() * Pieces::BYTES;
-        let number = u32::try_from(self.sources.len()).unwrap_or(u32::MAX);
-        for (position, rows) in wanted {
-            self.own.insert(position);
-            Arc::make_mut(&mut self.series[position].pieces).add(number, &source.times, rows);
-        }
-        self.sources.push(Some(source));
     }
 }
 

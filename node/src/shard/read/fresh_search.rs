@@ -123,7 +123,7 @@ pub(super) fn search(access: &Access, scope: &Scope, entries: &mut Vec<Arc<Entry
         if is_wide || !is_large(entry) || access.time_slice.is_abandoned() {
             return true;
         }
-        let Some(block) = entry.block(name) else { return false };
+        let Some(block) = entry.batch.block(name) else { return false };
         if block.len() < least {
             return true;
         }

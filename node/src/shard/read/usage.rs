@@ -9,12 +9,11 @@ mod blocks;
 mod sets;
 mod tally;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use quorate_protocol::{
-    batch::{DecodedKeys, EncodedBatch, LazyMeasurement},
+    batch::{EncodedBatch, EncodedMeasurement},
     id::{Sequence, ShardId},
-    point::key::measurement_of,
     usage::{Footprint, scale},
 };
 
@@ -22,7 +21,7 @@ use self::{blocks::Blocks, tally::Tally};
 use super::{
     access::{Access, Snapshot},
     filter::ScanFilter,
-    fresh_rows::key_lists,
+    fresh_keys::Visited,
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
     walk::{Position, Visit, Walk},
@@ -70,8 +69,7 @@ struct Measuring {
     unpurged: Option<Unpurged>,
     /// The fresh batches that are still to be counted.
     fresh: Vec<Arc<Entry>>,
-    /// The lists of series that batches repeat, and the numbers of those that are counted.
-    lists: ((DecodedKeys, Lease), BTreeSet<usize>),
+    visited: Visited,
     /// The memory of the tally.
     lease: Lease,
 }
@@ -89,7 +87,7 @@ impl Measuring {
             index_bytes: 0,
             unpurged,
             fresh: fresh.unwrap_or_default(),
-            lists: (key_lists(&access), BTreeSet::new()),
+            visited: Visited::default(),
             lease: access.store.reads().lease(),
             access,
         }
@@ -149,18 +147,17 @@ impl Measuring {
 
     /// Counts a fresh batch, whose measurements share its bytes by their values.
     fn count_batch(&mut self, batch: &EncodedBatch) {
-        let ((keys, _), counted) = &mut self.lists;
-        // An invalid batch is skipped. The fold will put it into quarantine.
-        let measurements = batch.decode_lazily(keys).unwrap_or_default();
-        let values: Vec<u64> = measurements.iter().map(values_of).collect();
+        // An invalid measurement is skipped. The fold will put its batch into quarantine.
+        let read = |(name, block)| {
+            Some((name, EncodedMeasurement::new(batch.bytes().slice_ref(block)).ok()?))
+        };
+        let names = batch.measurement_names().unwrap_or_default();
+        let measurements = Vec::from_iter(names.into_iter().zip(batch.blocks()).filter_map(read));
+        let values: Vec<u64> = measurements.iter().map(|(_, it)| values_of(it)).collect();
         let total = values.iter().sum();
-        for (LazyMeasurement { series, .. }, values) in measurements.into_iter().zip(values) {
-            let Some((first, _)) = series.keys.first() else { continue };
-            let bytes = scale(batch.bytes().len() as u64, values, total);
-            self.tally.add_fresh(measurement_of(first), values, bytes);
-            if series.number.is_none_or(|number| counted.insert(number)) {
-                series.keys.iter().for_each(|(key, _)| self.tally.add_series(key));
-            }
+        for ((name, measurement), values) in measurements.iter().zip(values) {
+            self.tally.add_fresh(name, values, scale(batch.bytes().len() as u64, values, total));
+            self.visited.keys(measurement).iter().for_each(|(key, _)| self.tally.add_series(key));
         }
     }
 
@@ -178,8 +175,8 @@ impl Measuring {
     }
 }
 
-fn values_of(measurement: &LazyMeasurement) -> u64 {
-    let columns = measurement.columns.iter().filter_map(|column| column.decode().ok());
+fn values_of(measurement: &EncodedMeasurement) -> u64 {
+    let columns = measurement.columns(|_| true).filter_map(|(_, column)| column.decode().ok());
     columns.map(|column| column.present.count() as u64).sum()
 }
 

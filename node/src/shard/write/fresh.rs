@@ -12,10 +12,9 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use quorate_memory::{Counter, Purpose, Share};
 use quorate_protocol::{
-    batch::{EncodedBatch, EncodedMeasurement},
+    batch::{EncodedBatch, EncodedMeasurement, KnownSeries},
     id::Sequence,
 };
 use tokio::time::Instant;
@@ -114,7 +113,7 @@ pub(crate) struct Entry {
     pub(crate) sequence: Sequence,
     pub(crate) batch: EncodedBatch,
     /// The large measurements that reads have looked into. Each takes a few percent of its block at most.
-    measurements: Mutex<Vec<Arc<EncodedMeasurement>>>,
+    large: Mutex<Vec<Arc<EncodedMeasurement>>>,
 }
 
 impl Entry {
@@ -123,23 +122,33 @@ impl Entry {
         (config.fold_limit_bytes / 16).min(4096) as usize
     }
 
-    /// The bytes of the measurement with this escaped name. An invalid batch has none; the fold will put it into quarantine.
-    pub(crate) fn block(&self, name: &[u8]) -> Option<Bytes> {
-        self.batch.block(name).ok()?
+    /// The measurement with this escaped name, or all. An invalid batch has none; the fold will put it into quarantine.
+    pub(crate) fn measurements(
+        &self,
+        name: Option<&[u8]>,
+        large: usize,
+    ) -> Vec<Arc<EncodedMeasurement>> {
+        let Some(name) = name else {
+            // A repair reads all measurements, and must not spread what a fold would refuse.
+            let is_valid = self.batch.check(None, &KnownSeries::new(0)).is_ok();
+            let blocks = self.batch.blocks().filter(|_| is_valid);
+            return blocks.filter_map(|block| self.measurement(block, large)).collect();
+        };
+        Vec::from_iter(self.batch.block(name).and_then(|block| self.measurement(block, large)))
     }
 
     /// Finds the pieces of a block of this batch, only once if it has at least `large` bytes.
     pub(crate) fn measurement(
         &self,
-        block: Bytes,
+        block: &[u8],
         large: usize,
     ) -> Option<Arc<EncodedMeasurement>> {
-        let mut known = self.measurements.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.large.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = known.iter().find(|it| it.block().as_ptr() == block.as_ptr()) {
             return Some(Arc::clone(known));
         }
-        let found = Arc::new(EncodedMeasurement::new(block).ok()?);
-        if found.block().len() >= large {
+        let found = Arc::new(EncodedMeasurement::new(self.batch.bytes().slice_ref(block)).ok()?);
+        if block.len() >= large {
             known.push(Arc::clone(&found));
         }
         Some(found)
@@ -189,7 +198,7 @@ impl Fresh {
             return false;
         }
         if sequence > self.last().max(self.applied) {
-            let entry = Arc::new(Entry { sequence, batch, measurements: Mutex::default() });
+            let entry = Arc::new(Entry { sequence, batch, large: Mutex::default() });
             self.bytes += entry.bytes();
             self.budget.counter.add((entry.bytes() + ENTRY_BYTES) as usize);
             self.entries.push_back(entry);

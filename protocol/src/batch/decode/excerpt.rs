@@ -47,20 +47,19 @@ pub struct Excerpt {
 }
 
 impl EncodedBatch {
-    /// The bytes of the measurement with this escaped name, if the part has it.
-    ///
-    /// # Errors
-    /// The part breaks a rule of the format.
-    pub fn block(&self, name: &[u8]) -> Result<Option<Bytes>, DecodeError> {
+    /// The *block* of each measurement, which is all of its bytes. The blocks end early if the part is cut off.
+    pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
-        for _ in 0..self.header.measurements {
-            let len = reader.u32()? as usize;
-            let block = reader.take(len)?;
-            if Reader::new(block).bytes()? == name {
-                return Ok(Some(self.bytes.slice_ref(block)));
-            }
-        }
-        Ok(None)
+        (0..self.header.measurements).map_while(move |_| {
+            let len = reader.u32().ok()?;
+            reader.take(len as usize).ok()
+        })
+    }
+
+    /// The block of the measurement with this escaped name, if the part has it.
+    #[must_use]
+    pub fn block(&self, name: &[u8]) -> Option<&[u8]> {
+        self.blocks().find(|block| Reader::new(block).bytes().is_ok_and(|it| it == name))
     }
 }
 
@@ -201,11 +200,15 @@ impl EncodedMeasurement {
         if keys.iter().all(|key| key::is_series_key(key)) { Ok(keys) } else { Err(NO_KEY) }
     }
 
-    /// The rows of the series at some ascending positions. [`EncodedColumn::decode_rows`] gives their values.
+    /// The rows of the series at some ascending positions, within some times. [`EncodedColumn::decode_rows`] gives their values.
     ///
     /// # Errors
     /// The times break a rule of the format, or there is no such position.
-    pub fn excerpt(&self, positions: &[usize]) -> Result<Excerpt, DecodeError> {
+    pub fn excerpt(
+        &self,
+        positions: &[usize],
+        within: &Range<i64>,
+    ) -> Result<Excerpt, DecodeError> {
         let reader = &mut Reader::new(&self.block[self.tags.end..]);
         let end = positions.last().map_or(0, |last| last + 1);
         // `new` has checked the counts.
@@ -221,12 +224,17 @@ impl EncodedMeasurement {
         }
         let mut all = packed::decode_start(reader, self.rows, end)?;
         times::restore(&mut all, counts);
-        let wanted = rows.iter().map(|rows| &all[rows.clone()]);
-        let is_time = |time: &i64| (MIN_TIME..=MAX_TIME).contains(time);
-        if !wanted.clone().all(|it| it.is_sorted_by(|a, b| a < b) && it.iter().all(is_time)) {
-            return Err(DecodeError::Invalid("times do not ascend within a series"));
+        let (mut times, is_time) = (Vec::new(), |time| (MIN_TIME..=MAX_TIME).contains(time));
+        for rows in &mut rows {
+            let of = &all[rows.clone()];
+            if !of.is_sorted_by(|a, b| a < b) || !of.iter().all(is_time) {
+                return Err(DecodeError::Invalid("times do not ascend within a series"));
+            }
+            let before = |time: i64| rows.start + of.partition_point(|it| *it < time);
+            *rows = before(within.start)..before(within.end.max(within.start));
+            times.extend_from_slice(&all[rows.clone()]);
         }
-        Ok(Excerpt { times: wanted.flatten().copied().collect(), rows })
+        Ok(Excerpt { rows, times })
     }
 }
 
@@ -266,10 +274,11 @@ mod tests {
             rows in vec((0_u8..150, any::<i64>()), 1..400),
             hosts in vec(0_u8..150, 1..9),
             has_gaps: bool,
+            from in -9_i64..900,
         ) {
             let part = part(&rows, has_gaps);
             let whole = part.decode_listed(&mut DecodedKeys::default()).unwrap().remove(1);
-            let measurement = EncodedMeasurement::new(part.block(b"m").unwrap().unwrap()).unwrap();
+            let measurement = EncodedMeasurement::new(Bytes::copy_from_slice(part.block(b"m").unwrap())).unwrap();
             prop_assert_eq!(measurement.times().unwrap(), (whole.counts.clone(), whole.times.clone()));
             let mut values = Vec::from_iter(hosts.iter().map(|it| format!(r"h\ {it}").into_bytes()));
             values.sort();
@@ -280,8 +289,9 @@ mod tests {
             let keys = Vec::from_iter(positions.iter().map(|at| whole.series.keys[*at].0.to_vec()));
             prop_assert_eq!(measurement.keys(&positions).unwrap(), keys);
             let end = |count: usize| whole.counts[..count].iter().sum::<usize>();
-            let rows = Vec::from_iter(positions.iter().map(|at| end(*at)..end(at + 1)));
-            let excerpt = measurement.excerpt(&positions).unwrap();
+            let before = |at: usize, time| end(at) + (end(at)..end(at + 1)).filter(|row| whole.times[*row] < time).count();
+            let rows = Vec::from_iter(positions.iter().map(|at| before(*at, from)..before(*at, 100_000)));
+            let excerpt = measurement.excerpt(&positions, &(from..100_000)).unwrap();
             let times = Vec::from_iter(rows.iter().cloned().flatten().map(|row| whole.times[row]));
             prop_assert_eq!((&excerpt.rows, excerpt.times), (&rows, times));
             prop_assert_eq!(measurement.columns(|_| true).count(), whole.columns.len());
@@ -298,12 +308,12 @@ mod tests {
             rows in vec((0_u8..9, any::<i64>()), 1..20),
             (at, byte) in any::<(prop::sample::Index, u8)>(),
         ) {
-            let mut block = part(&rows, true).block(b"m").unwrap().unwrap().to_vec();
+            let mut block = part(&rows, true).block(b"m").unwrap().to_vec();
             *at.get_mut(&mut block) = byte;
             let Ok(measurement) = EncodedMeasurement::new(block.into()) else { return Ok(()) };
             let _ = (measurement.having(b"a", &[b"1".to_vec()]), measurement.times());
             let _ = measurement.keys(&[0, 5]);
-            let Ok(Excerpt { rows, times }) = measurement.excerpt(&[0, 2]) else { return Ok(()) };
+            let Ok(Excerpt { rows, times }) = measurement.excerpt(&[0, 2], &(1..99)) else { return Ok(()) };
             for column in measurement.columns(|_| true).filter_map(|it| it.1.decode_rows(&rows).ok()) {
                 prop_assert_eq!(column.values.len(), times.len());
             }

@@ -146,20 +146,6 @@ impl EncodedBatch {
         })?;
         Ok(measurements)
     }
-
-    /// Like [`Self::decode_lazily`] for the measurement with this escaped name, if the part has it. The other measurements are skipped.
-    ///
-    /// # Errors
-    /// The measurement breaks a rule of the format.
-    pub fn decode_one_lazily(
-        &self,
-        name: &[u8],
-        keys: &mut DecodedKeys,
-    ) -> Result<Option<LazyMeasurement>, DecodeError> {
-        let Some(block) = self.block(name)? else { return Ok(None) };
-        let mut budget = Budget::new(self.header.rows as usize);
-        Ok(Some(read(&self.bytes, &block, &mut budget, keys)?.0))
-    }
 }
 
 /// The name that [`LazyMeasurement`] was released under.
@@ -182,7 +168,9 @@ impl EncodedBatch {
         name: &[u8],
         keys: &mut DecodedKeys,
     ) -> Result<Option<Outline>, DecodeError> {
-        self.decode_one_lazily(name, keys)
+        self.measurement_names()?;
+        let budget = &mut Budget::new(self.header.rows as usize);
+        self.block(name).map(|block| Ok(read(&self.bytes, block, budget, keys)?.0)).transpose()
     }
 }
 
@@ -263,7 +251,7 @@ mod tests {
             for (decoded, all) in
                 decoded.into_iter().flatten().zip(measurements.into_iter().flatten())
             {
-                let one = part.decode_one_lazily(&decoded.escaped_name, keys).unwrap().unwrap();
+                let one = part.outline(&decoded.escaped_name, keys).unwrap().unwrap();
                 for LazyMeasurement { series, counts, times, columns } in [all, one] {
                     let columns: Vec<_> = columns.iter().map(|it| it.decode().unwrap()).collect();
                     assert_eq!((&series.keys, &counts), (&decoded.series.keys, &decoded.counts));
@@ -271,8 +259,6 @@ mod tests {
                 }
             }
         }
-        assert!(
-            EncodedBatch::parse(whole).unwrap().decode_one_lazily(b"a", keys).unwrap().is_none()
-        );
+        assert!(EncodedBatch::parse(whole).unwrap().outline(b"a", keys).unwrap().is_none());
     }
 }
