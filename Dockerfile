@@ -14,9 +14,10 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/* \
  && groupadd --gid 1500 quorate \
  && useradd --uid 1500 --gid 1500 --no-create-home quorate \
- && install -d -o 1500 -g 1500 /var/lib/influxdb /invitations
+ && install -d -o 1500 -g 1500 /var/lib/influxdb /invitations /backup \
+ && ln -s /usr/local/bin/quorate /usr/bin/influxd
 COPY --from=build /quorate /usr/local/bin/quorate
-# The volume is where InfluxDB's image has it, so that a Compose file needs no other change.
+# The volume is where InfluxDB's image has it, and `influxd` means `quorate container`, so that most Compose files need no other change.
 ENV QUORATE_DIR=/var/lib/influxdb/quorate QUORATE_UID=1500
 VOLUME /var/lib/influxdb
 USER 1500:1500

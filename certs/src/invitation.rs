@@ -11,9 +11,18 @@ use std::{
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use rustls::{
+    CertificateError::{ExpiredContext, NotValidYetContext},
+    Error::InvalidCertificate,
+};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject};
 
-use crate::{Credentials, Identity, identity::parse_der, load::MAX_FILE, validity::Validity};
+use crate::{
+    Credentials, Identity,
+    identity::parse_der,
+    load::MAX_FILE,
+    validity::{Moment, Validity},
+};
 
 /// The environment variable that may hold an invitation.
 pub const VARIABLE: &str = "QUORATE_INVITE";
@@ -22,6 +31,8 @@ pub const FILE_VARIABLE: &str = "QUORATE_INVITE_FILE";
 
 const PREFIX: &str = "quorate-invite-1.";
 const CHECKSUM_BYTES: usize = 8;
+/// The most lines of an invitation that other text follows. It bounds the work for a file that has none.
+const MAX_LINES: usize = 256;
 
 /// Everything that a node or a client needs to reach a cluster. It is a secret, because it has the private key.
 #[derive(Clone)]
@@ -37,20 +48,31 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Reads the output of `quorate invite`. Line breaks, spaces and the encodings of Windows do no harm.
+    /// Reads the output of `quorate invite`. Line breaks, spaces, the encodings of Windows, and other lines before
+    /// and after it do no harm.
     ///
     /// # Errors
     /// If the text is no invitation, or not all of one.
     pub fn parse(text: &[u8]) -> Result<Self, InvitationError> {
-        let text = Vec::from_iter(text.iter().copied().filter(u8::is_ascii_graphic));
-        let encoded = text.strip_prefix(PREFIX.as_bytes()).ok_or(InvitationError::Foreign)?;
-        let decode = || {
+        let (mut visible, mut ends) = (String::new(), Vec::new());
+        for line in text.split(|byte| *byte == b'\n') {
+            visible.extend(line.iter().copied().filter(u8::is_ascii_graphic).map(char::from));
+            ends.push(visible.len());
+        }
+        ends.dedup();
+        let start = visible.find(PREFIX).ok_or(InvitationError::Foreign)? + PREFIX.len();
+        // The invitation may be wrapped, so only the checksum says with which line it ends.
+        let ends = ends.into_iter().filter(|end| *end > start).take(MAX_LINES);
+        let mut texts = ends.chain([visible.len()]).filter_map(|end| visible.get(start..end));
+        let decode = |encoded: &str| {
             let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
             let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
             digest(&SHA256, body).as_ref().starts_with(checksum).then_some(())?;
             postcard::from_bytes(body).ok()
         };
-        let (seeds, advertise, ca, certificate, key) = decode().ok_or(InvitationError::Damaged)?;
+        // Of two invitations, either may be meant.
+        let found = texts.find_map(decode).filter(|_| visible.matches(PREFIX).count() == 1);
+        let (seeds, advertise, ca, certificate, key) = found.ok_or(InvitationError::Damaged)?;
         Ok(Self { seeds, advertise, ca, certificate, key })
     }
 
@@ -116,6 +138,20 @@ pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
 }
 
+/// The text of an error, with dates where rustls prints seconds.
+fn with_dates(error: &rustls::Error) -> String {
+    let (what, limit, now) = match error {
+        InvalidCertificate(NotValidYetContext { time, not_before }) => {
+            ("is valid from", not_before, time)
+        }
+        InvalidCertificate(ExpiredContext { time, not_after }) => {
+            ("has expired at", not_after, time)
+        }
+        other => return other.to_string(),
+    };
+    format!("it {what} {}, and the time here is {}", Moment::from(*limit), Moment::from(*now))
+}
+
 impl fmt::Debug for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Invitation").field("seeds", &self.seeds).finish_non_exhaustive()
@@ -149,7 +185,8 @@ pub enum InvitationError {
     Damaged,
     /// Peers would refuse its certificate.
     #[error(
-        "the invitation cannot be used ({0}); check this machine's clock, or make another with 'quorate invite'"
+        "the invitation cannot be used ({}); check this machine's clock, or make another with 'quorate invite'",
+        with_dates(.0)
     )]
     NotAccepted(#[from] rustls::Error),
 }

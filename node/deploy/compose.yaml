@@ -1,6 +1,6 @@
 # Three nodes, and Grafana with Quorate as a data source and a dashboard of the cluster. See docs/operating/containers.md.
 #
-#   QUORATE_PASSWORD=... docker compose up
+#   QUORATE_PASSWORD=... docker compose up --build
 #
 # The user is `admin`, in Quorate and in Grafana.
 name: quorate
@@ -20,17 +20,18 @@ services:
   n1:
     <<: *node
     build: ../..
-    command: [container, --advertise, n1]
+    # If n1 loses its volume, the invitations keep it from founding a second cluster, and it returns with its own.
+    command: [container, --advertise, n1, --invitations, /invitations]
     environment:
       INFLUXDB_DB: metrics
       INFLUXDB_HTTP_AUTH_ENABLED: "true"
       INFLUXDB_ADMIN_USER: admin
       INFLUXDB_ADMIN_PASSWORD_FILE: /run/secrets/password
     secrets: [password]
-    volumes: ["n1:/var/lib/influxdb"]
+    volumes: ["n1:/var/lib/influxdb", "invitations:/invitations:ro"]
     ports: ["127.0.0.1:8086:8086"]
 
-  # This runs with the CA of n1, and ends when both invitations exist. It must not wait for n1 to be healthy, because after a
+  # This runs with the CA of n1, and ends when the last invitation exists. It must not wait for n1 to be healthy, because after a
   # restart n1 needs one of the others for that.
   invite:
     <<: *node
@@ -40,7 +41,8 @@ services:
     entrypoint: [sh, -c]
     command:
       - |
-        for name in n2 n3; do
+        [ -s /invitations/n3 ] && exit
+        for name in n1 n2 n3; do
           until [ -s /invitations/$$name ]; do quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1; done
         done
     volumes: ["n1:/var/lib/influxdb", "invitations:/invitations"]

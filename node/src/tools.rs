@@ -3,6 +3,13 @@
 //!
 //! Not for applications: it can change with any version.
 
+mod files;
+mod inventory;
+
+pub use self::{
+    files::{Files, Owner, Rule, final_name},
+    inventory::Inventory,
+};
 pub use crate::{
     config::{SETTINGS, TABLES},
     data::{DataDir, DataError},

@@ -17,6 +17,13 @@ from hosts import ROOT, Host, main, wait_until
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 ENTRYPOINT, CMD, HEALTH = (json.loads(re.findall(rf"^{word} .*?(\[.*\])$", DOCKERFILE, re.M)[0]) for word in ["ENTRYPOINT", "CMD", "HEALTHCHECK"])
 VOLUME, DIRECTORY = (re.findall(pattern, DOCKERFILE, re.M)[0] for pattern in [r"^VOLUME (\S+)", r"^ENV QUORATE_DIR=(\S+)"])
+OPEN = {"INFLUXDB_HTTP_AUTH_ENABLED": "false"}
+HAS_USERS = int(Path("/proc/self/uid_map").read_text().split()[2]) > 1500
+
+
+def as_user(user: int) -> str:
+    """The command that starts a container as this user."""
+    return f"setpriv --reuid {user} --regid {user} --clear-groups ./program container"
 
 
 def wait_healthy(host: Host, process: subprocess.Popen[bytes]) -> None:
@@ -58,6 +65,7 @@ class Container(unittest.TestCase):
             wait_healthy(host, process)
             reader = re.findall(r"the password of dash is (\w+)", host.log())
             self.assertEqual(len(reader), 1)
+            self.assertEqual("the first start is over" in host.log(), start == 1)
             write, read = f"n1:8086/write?db=my+db -d 'm v=1 {start}'", "n1:8086/query?db=my+db -d 'q=SELECT count(v) FROM m'"
             wait_until("a write", lambda: sender.succeeds(f"""curl -f -u "tel:it's secret" {write}"""))
             self.assertIn(f",{start + 1}]]", sender.run(f"curl -f -u dash:{reader[0]} {read}"))
@@ -67,7 +75,7 @@ class Container(unittest.TestCase):
             self.assertEqual(len(host.run("quorate export other").splitlines()), 1)
             self.assertEqual(json.loads(host.run("quorate status --json"))["nodes"][0]["memory_limit_bytes"], 300 << 20)
             stop(process)
-            variables = {"QUORATE__MEMORY": "300MiB"}
+            variables = {"QUORATE__MEMORY": "300MiB", "INFLUXDB_DB": "another"}
         self.assertIn("quorate import influx", host.log())
         self.assertNotIn("it's secret", host.log())
         self.assertEqual(sorted(path.name for path in volume.iterdir()), ["meta", "quorate"])
@@ -84,6 +92,67 @@ class Container(unittest.TestCase):
                 host.refuses(" ".join(command), "nobody could log in")
         wait_healthy(host, host.start(command))
         wait_until("a refusal", lambda: "401" in host.attempt("curl -fsS n1:8086/query -d 'q=SHOW DATABASES'").stderr)
+
+    def test_an_open_container_runs_the_command_and_the_scripts_of_influxdb(self) -> None:
+        host = Host(self, "n1")
+        host.run("""mkdir scripts; echo '-- Nothing yet.' > scripts/1.iql; echo '# DDL' > scripts/2.iql; touch scripts/3.iql""")
+        (host.home / "scripts/4.iql").write_text("CREATE USER tel WITH PASSWORD 's'\nGRANT ALL ON \"my-db\" TO tel\n")
+        command = [*ENTRYPOINT, "influxd", "-config", "/etc/influxdb/influxdb.conf", "--scripts", "scripts"]
+        process = host.start(command, **OPEN, INFLUXDB_DB='"my-db"', INFLUXDB_DATA_DIR="/data")
+        wait_healthy(host, process)
+        self.assertIn('"my-db","ALL', host.run("curl -fg [::1]:8086/query -d 'q=SHOW GRANTS FOR tel'"))
+        self.assertRegex(host.log(), "(?s)-config has no effect.*whatever INFLUXDB_DATA_DIR says")
+        self.assertIn("THP_enabled:\t0", Path(f"/proc/{process.pid}/status").read_text())
+        host.refuses("quorate influxd backup /backup", "quorate backup")
+
+    def test_a_single_container_grows_over_ipv6(self) -> None:
+        n1, n2 = Host(self, "n1"), Host(self, "n2")
+        for number, host in enumerate([n1, n2], 1):
+            host.run(f"ip addr add fd00::{number}/64 dev eth0 nodad")
+        for flags in [[], ["--advertise", "fd00::1"]]:
+            first = n1.start([*ENTRYPOINT, *CMD, *flags], **OPEN, INFLUXDB_DB="d")
+            wait_healthy(n1, first)
+            if not flags:
+                n1.run("echo 'm v=1' | quorate write d")
+                n1.refuses("quorate invite n2 --advertise fd00::2", "'container --advertise HOST'")
+                stop(first)
+        wait_until("the new address", lambda: n1.succeeds(f"quorate invite n2 --advertise fd00::2 > {n2.home}/invite"))
+        wait_healthy(n2, n2.start([*ENTRYPOINT, *CMD, "--join", "invite"], **OPEN))
+        # A node that others dial does not go back to the loopback address.
+        stop(first)
+        wait_healthy(n1, n1.start([*ENTRYPOINT, *CMD], **OPEN))
+        n2.run("quorate status --wait healthy --members 2")
+        self.assertIn("[fd00::1]:7100", n2.run("quorate status --json"))
+        self.assertIn(",1]]", n1.run("curl -fg [fd00::2]:8086/query?db=d -d 'q=SELECT count(v) FROM m'"))
+
+    @unittest.skipUnless(HAS_USERS, "only root can act as other users")
+    def test_root_takes_the_files_of_any_owner(self) -> None:
+        host = Host(self, "n1")
+        host.env |= OPEN | {"QUORATE_DIR": "volume/quorate", "QUORATE_UID": "1500"}
+        host.run("chmod 755 .; install -d -o 1000 -g 1000 -m 750 volume; touch outside program")
+        # Other users may not be able to reach the directory of the build.
+        subprocess.run(["mount", "--bind", (host.home / "bin/quorate").resolve(), host.home / "program"], check=True)
+        self.addCleanup(subprocess.run, ["umount", "--lazy", host.home / "program"], check=True)
+        for user in [1000, 0, 1500]:
+            process = host.start(as_user(user).split())
+            wait_healthy(host, process)
+            self.assertEqual(Path(f"/proc/{process.pid}").stat().st_uid, user or 1500)
+            stop(process)
+            if user == 1000:
+                host.refuses(as_user(1500), "once as root")
+                host.run("ln -s ../../outside volume/quorate/link; chown -h 1500 volume/quorate; chmod o+x volume")
+                host.refuses(as_user(1500), "once as root")
+                host.run("chmod o-x volume; chown -R 0 volume/quorate/data/meta")
+        self.assertEqual([(host.home / name).stat().st_uid for name in ["volume", "outside"]], [1000, 0])
+
+    def test_the_limit_of_an_lxc_container_is_seen(self) -> None:
+        host = Host(self, "n1")
+        (host.home / "meminfo").write_text("MemTotal:         524288 kB\n")
+        script = "mount --bind meminfo /proc/meminfo; quorate node --print-config"
+        self.assertIn("320", host.run(f"unshare --mount sh -ec '{script}'"))
+        unit = (ROOT / "node/deploy/quorate.service").read_text()
+        self.assertNotIn("\nProcSubset=", unit)
+        self.assertIn("\nBindReadOnlyPaths=-/proc/meminfo\n", unit)
 
     def test_the_compose_file(self) -> None:
         compose = yaml.safe_load((ROOT / "node/deploy/compose.yaml").read_text().replace("$$", "$"))
@@ -123,6 +192,27 @@ class Container(unittest.TestCase):
             wait_until("the scrapes", lambda: up or '"3"' in hosts["invite"].attempt(scraped).stdout)
             for process in nodes.values():
                 stop(process)
+
+        # The first node loses its volume. It founds no second cluster, whether the others are down or its invitations are gone.
+        shutil.move(shared / "n1/quorate/pki", hosts["n2"].home)
+        shutil.rmtree(shared / "n1/quorate")
+        shutil.move(shared / "invitations/n1", shared / "own")
+        self.assertEqual(start("n1").wait(90), 1)
+        self.assertIn("are of a cluster with", hosts["n1"].log())
+        for name in ["n2", "n3"]:
+            start(name)
+        hosts["n1"].refuses("quorate container --advertise n1", "is dialling it")
+        hosts["n2"].run("quorate invite n1 --advertise n1 --ca pki")
+        shutil.move(shared / "own", shared / "invitations/n1")
+        for at in [6, 7]:
+            first = start("n1")
+            wait_healthy(hosts["n1"], first)
+            write = f"curl -f -u 'admin:a b:c' 'n1:8086/write?db=metrics&consistency=all' -d 'm v=1 {at}'"
+            wait_until("a write", lambda: hosts["invite"].succeeds(write))
+            hosts["n2"].run("quorate status --wait healthy --members 3")
+            for name in ["n1", "n2"]:
+                self.assertEqual(len(hosts["n2"].run(f"quorate export metrics --node {name}").splitlines()), at + 1)
+            stop(first)
 
 
 if __name__ == "__main__":

@@ -92,7 +92,9 @@ mod tests {
         let wrapped = line.as_bytes().chunks(70).collect::<Vec<_>>().join(&b"\r\n "[..]);
         let wide =
             format!("\u{feff}{line}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for saved in [wrapped, wide, format!("\u{feff}{line}\n").into_bytes()] {
+        let noted = [b"warning: a\r\n", &wrapped[..], b"\r\nnote: secret\r\nbye\r\n"].concat();
+        assert!(Invitation::parse(format!("{line}\n{line}\n").as_bytes()).is_err());
+        for saved in [wrapped, wide, noted, format!("\u{feff}{line}\n").into_bytes()] {
             assert_eq!(Invitation::parse(&saved).unwrap().reveal(), line);
         }
         for at in 0..line.len() {
@@ -107,6 +109,8 @@ mod tests {
         assert_eq!(invitation.credentials(UnixTime::now()).unwrap().identity().name(), "n2");
         let late = UnixTime::since_unix_epoch(Duration::from_secs(1 << 33));
         assert!(invitation.credentials(late).unwrap_err().to_string().contains("expired"));
+        let early = UnixTime::since_unix_epoch(Duration::from_secs(86_400));
+        assert!(invitation.credentials(early).unwrap_err().to_string().contains("is 1970-01-02T"));
         let mistaken = Invitation::read(Path::new(&line)).unwrap_err();
         assert!(
             !format!("{invitation:?} {mistaken}").contains("PRIVATE")

@@ -301,7 +301,8 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
         Ok((stream, peer)) => {
             // Answers are small, and senders wait for them.
             let _ = stream.set_nodelay(true);
-            Some((stream, peer))
+            // A listener for both families shows a peer of IPv4 as ::ffff:a.b.c.d.
+            Some((stream, (peer.ip().to_canonical(), peer.port()).into()))
         }
         Err(error) => {
             // The process may be out of file descriptors, for example. The pause prevents a busy loop.

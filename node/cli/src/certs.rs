@@ -207,6 +207,10 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
     let now = unix_time(env);
     match command {
         Certs::Ca(ca) => {
+            // A cluster that has such a name may need a second CA, so this is no refusal.
+            if let Err(why) = crate::host::init::check_cluster_name(&ca.cluster) {
+                crate::tell(&format!("warning: {why}"));
+            }
             let config = Config { ca_validity_days: ca.days, ..Config::default() };
             Authority::create(&ca.dir, &ca.cluster, config, now, ca.common.existing())
                 .map_err(Fail::failed)?;

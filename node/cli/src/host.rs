@@ -1,7 +1,7 @@
 //! The directory of a host that `quorate init`, `join` or `container` has set up, and how other commands find its cluster.
 //!
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
-//! listens, `service` starts it, and `container` does all of that as the entry point of the image.
+//! listens, `service` starts it, and `container` does all of that as the entry point of the image. `reset` undoes it.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
@@ -11,6 +11,8 @@ pub(crate) mod container;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
+mod loopback;
+pub(crate) mod reset;
 mod service;
 
 use std::{
@@ -21,13 +23,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_certs::Config;
+use quorate_certs::{
+    Config,
+    files::{CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY},
+};
 use quorate_client::{Client, Env};
-use quorate_node::disk::{self, SystemDisk};
+use quorate_node::{
+    disk::{self, SystemDisk},
+    tools::Inventory,
+};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::{fail::Fail, node::directories::has_identity};
+use crate::{
+    fail::Fail,
+    memory::Memory,
+    node::{directories::has_identity, settings},
+};
 
 const DIR_VARIABLE: &str = "QUORATE_DIR";
 /// The directory that the systemd unit reads.
@@ -104,15 +116,24 @@ impl Host {
         self.dir.join("node.toml")
     }
 
-    /// A setting of `node.toml` that is a text. The operator may have changed it since the set-up.
+    /// A setting that is a text, if `node.toml` or a variable sets it. The operator may have changed it since the set-up.
     fn setting(&self, name: &str) -> Option<String> {
-        let table: toml::Table = fs::read_to_string(self.config()).ok()?.parse().ok()?;
+        let file = Some(self.config()).filter(|file| file.exists());
+        let written = |text: &str| {
+            settings::read(text, Memory::default(), true).map(|_| text.parse::<toml::Table>().ok())
+        };
+        // The systemd unit does not get the variables of this process. A file that the node refuses still says where it is.
+        let loaded = || settings::open(file.as_deref(), written).ok().flatten();
+        let table = (!self.is_system()).then(loaded).flatten();
+        let table = table.or_else(|| fs::read_to_string(self.config()).ok()?.parse().ok())?;
         table.get(name)?.as_str().map(str::to_owned)
     }
 
     fn path(&self, setting: &str, of_system: &str, in_dir: &str) -> PathBuf {
-        let default = || if self.is_system() { of_system.into() } else { self.dir.join(in_dir) };
-        self.setting(setting).map_or_else(default, PathBuf::from)
+        // A relative path begins where the node is started.
+        let (start, default) =
+            if self.is_system() { (Path::new("/"), of_system) } else { (&*self.dir, in_dir) };
+        start.join(self.setting(setting).as_deref().unwrap_or(default))
     }
 
     fn data(&self) -> PathBuf {
@@ -147,6 +168,22 @@ impl Host {
         write(&self.dir.join(RECORD), &serde_json::to_string_pretty(record).map_err(Fail::failed)?)
     }
 
+    /// Keeps other commands out of the directory.
+    fn lock_directory(&self) -> Result<File, Fail> {
+        let lock = File::open(&self.dir).map_err(|error| {
+            let is_closed = error.kind() == io::ErrorKind::PermissionDenied;
+            let advice = if is_closed { "; use sudo" } else { "" };
+            Fail::failed(format!("cannot use {}: {error}{advice}", self.dir.display()))
+        })?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
+            Fail::failed(format!(
+                "another command is setting up {} ({error}); wait for it",
+                self.dir.display()
+            ))
+        })?;
+        Ok(lock)
+    }
+
     /// Creates and locks the directory, and returns the lock with the record of an earlier set-up.
     fn lock(&self) -> Result<(File, Option<Record>), Fail> {
         DirBuilder::new()
@@ -154,29 +191,42 @@ impl Host {
             .mode(0o700)
             .create(&self.dir)
             .map_err(unusable(&self.dir))?;
-        let lock = File::open(&self.dir).map_err(unusable(&self.dir))?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            Fail::failed(format!(
-                "another command is setting up {} ({error}); wait for it",
-                self.dir.display()
-            ))
-        })?;
-        let record = self.record()?;
-        // A freshly mounted disk has `lost+found`.
-        let data =
-            fs::read_dir(self.data()).into_iter().flatten().flatten().map(|entry| entry.path());
-        let others = ["node.toml", "certs", "pki", ADMIN, "run", "identity.json"]
-            .map(|name| self.dir.join(name));
-        let mut files = data.chain(others).chain([self.cluster_file()]);
-        match files.find(|file| record.is_none() && file.exists() && !file.ends_with("lost+found"))
-        {
-            None => Ok((lock, record)),
+        let (lock, record, data) = (self.lock_directory()?, self.record()?, self.data());
+        if Inventory::left(&data) {
+            return Err(Fail::failed(format!(
+                "the node of this host has left its cluster, and its name cannot be used again; {}",
+                self.afresh()
+            )));
+        }
+        if record.is_some() {
+            return Ok((lock, record));
+        }
+        let data = fs::read_dir(data).into_iter().flatten().flatten().map(|entry| entry.path());
+        // `reset` leaves the files of others, so these do not count.
+        let others = ["node.toml", "run", "identity.json"].map(|name| self.dir.join(name));
+        let keys = [self.certs(), self.pki(), self.dir.join(ADMIN)];
+        let keys = keys
+            .iter()
+            .flat_map(|dir| [CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY].map(|it| dir.join(it)));
+        let data = data.filter(|entry| Inventory::is_used(entry));
+        let mut files = data.chain(others).chain(keys).chain([self.cluster_file()]);
+        match files.find(|file| file.exists()) {
+            None => Ok((lock, None)),
             Some(file) => Err(Fail::failed(format!(
-                "{} exists and may belong to another node, so nothing was changed; start that node as before, or choose \
-                 another directory with --dir",
-                file.display()
+                "{} exists and may belong to another node, so nothing was changed; start that node as before, move it away, \
+                 or choose another directory with --dir; {}",
+                file.display(),
+                self.afresh()
             ))),
         }
+    }
+
+    /// The addresses of the other members, as the node knew them last.
+    fn members(&self) -> Vec<String> {
+        let file = fs::read(self.cluster_file()).unwrap_or_default();
+        let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
+        let members = file["members"].as_array().into_iter().flatten();
+        members.filter_map(|it| it["addr"].as_str().map(str::to_owned)).collect()
     }
 
     /// The addresses and the certificate with which commands on this host reach its cluster, if it has one.
@@ -188,16 +238,12 @@ impl Host {
             );
             return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
         };
-        let file = fs::read(self.cluster_file()).unwrap_or_default();
-        let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
-        let members = file["members"].as_array().into_iter().flatten();
-        let mut others =
-            Vec::from_iter(members.filter_map(|it| it["addr"].as_str().map(str::to_owned)));
+        let mut others = self.members();
         if others.is_empty() {
             others = record.seeds;
         }
         let certs = Some(self.dir.join(ADMIN))
-            .filter(|admin| admin.exists())
+            .filter(|admin| admin.join(LEAF_CERT).exists())
             .unwrap_or_else(|| self.certs());
         Ok(Some((self.setting("advertise").into_iter().chain(others).collect(), certs)))
     }

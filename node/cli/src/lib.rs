@@ -121,6 +121,7 @@ enum Command {
     Init(host::init::Init),
     Invite(host::invite::Invite),
     Join(host::join::Join),
+    Reset(host::reset::Reset),
     Container(host::container::Container),
     #[command(subcommand)]
     Certs(certs::Certs),
@@ -169,7 +170,11 @@ enum Command {
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     memory::allocator::prepare();
-    let matches = help::grouped(Cli::command()).try_get_matches();
+    let line = match host::container::command_line() {
+        Ok(line) => line,
+        Err(fail) => return exit_code(Err(fail)),
+    };
+    let matches = help::grouped(Cli::command()).try_get_matches_from(line);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
@@ -183,7 +188,11 @@ pub fn main() -> ExitCode {
         Command::Dev(_) => "warn,quorate::audit=info",
         _ => "error",
     };
-    let ended = start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command));
+    exit_code(start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command)))
+}
+
+/// Prints the failure, if there is one.
+fn exit_code(ended: Result<(), Fail>) -> ExitCode {
     let (code, text) = match ended {
         Ok(()) | Err(Fail::Closed) => return ExitCode::SUCCESS,
         Err(Fail::Told) => return ExitCode::FAILURE,
@@ -206,6 +215,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Init(command) => block_on(host::init::run(command, env)),
         Command::Invite(command) => block_on(host::invite::run(command, env)),
         Command::Join(command) => block_on(host::join::run(command, env)),
+        Command::Reset(command) => host::reset::run(&command),
         Command::Container(command) => block_on(host::container::run(command, env)),
         Command::Node(command) => block_on(node::run(command)),
         Command::Gateway(command) => block_on(gateway::run(command, env)),

@@ -84,6 +84,9 @@ pub(crate) struct Ql {
     /// Do not ask on a terminal before a statement destroys data
     #[arg(long)]
     yes: bool,
+    /// Run a start-up script of a container, which need not have a statement; true if its gateway checks no passwords
+    #[arg(long, hide = true, value_name = "IS_OPEN")]
+    start_up: Option<bool>,
     #[command(flatten)]
     connect: Connect,
 }
@@ -119,6 +122,7 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
     let statements = match &args.text {
         Some(text) => Some(read(text, &bound)?),
         None if stdin().is_terminal() => None,
+        None if args.start_up.is_some() => Some(script::steps(&input()?, &bound)?),
         None => Some(read(&input()?, &bound)?),
     };
     let context = Context {
@@ -129,6 +133,7 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
     };
     let work = async |client: &Client| {
         let engine = Engine::new(client.clone(), limits).deleting_in_policy();
+        let engine = engine.open(args.start_up == Some(true));
         let asks = !args.yes && stdin().is_terminal();
         let mut session = Session {
             client: client.clone(),

@@ -26,8 +26,8 @@ pub enum StartError {
     NoAdvertise(SocketAddr),
     /// The directory's node is no member any more.
     #[error(
-        "node {name} has left this cluster and stays down; to use this machine again, start with an \
-         empty --data directory, a certificate with a new name, and --join HOST:PORT"
+        "node {name} has left this cluster and stays down; to use this machine again, run 'quorate reset' and \
+         join under a new name, or start with an empty --data directory, a certificate with a new name, and --join HOST:PORT"
     )]
     Left {
         /// The node's name.

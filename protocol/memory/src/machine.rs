@@ -28,7 +28,10 @@ impl Machine {
 
     fn read_under(root: &Path, bytes: u64) -> Self {
         let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-        let limit = groups.lines().filter_map(|line| lowest_limit(root, line)).min();
+        // LXC sets its limit on a cgroup that the container cannot see, and shows it in a replacement for this file.
+        let shown = number_in(&root.join("proc/meminfo"), "MemTotal:").filter(|kib| *kib > 0);
+        let limits = groups.lines().filter_map(|line| lowest_limit(root, line));
+        let limit = limits.chain(shown.map(|kib| kib.saturating_mul(1 << 10))).min();
         let limit = limit.filter(|limit| *limit < bytes);
         Self { bytes: limit.unwrap_or(bytes), is_cgroup: limit.is_some() }
     }
@@ -41,7 +44,7 @@ impl fmt::Display for Machine {
     }
 }
 
-/// Asks the kernel, because the systemd unit hides `/proc/meminfo`.
+/// Asks the kernel, because `/proc/meminfo` may be hidden, or show the limit of a container.
 fn physical_memory() -> Option<u64> {
     #[cfg(target_os = "linux")]
     return {
@@ -57,25 +60,34 @@ fn physical_memory() -> Option<u64> {
 fn lowest_limit(root: &Path, line: &str) -> Option<u64> {
     let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
     let (mount, files): (_, &[_]) = match controllers {
-        "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
+        "" => ("sys/fs/cgroup", &[("memory.max", ""), ("memory.high", "")]),
         _ if controllers.split(',').any(|name| name == "memory") => {
-            ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            // The second one includes the ancestors that a container cannot see.
+            (
+                "sys/fs/cgroup/memory",
+                &[("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")],
+            )
         }
         _ => return None,
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
-    groups
-        .flat_map(|group| files.iter().map(move |file| root.join(mount).join(group).join(file)))
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .min()
+    let limits = groups.map(|group| root.join(mount).join(group)).flat_map(|group| {
+        files.iter().filter_map(move |(file, label)| number_in(&group.join(file), label))
+    });
+    limits.min()
+}
+
+/// The number after a label at the start of a line of a file.
+fn number_in(file: &Path, label: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The bytes of anonymous memory that this process uses now.
 #[must_use]
 pub fn used() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+    Some(number_in(Path::new("/proc/self/status"), "RssAnon:")? << 10)
 }
 
 #[cfg(test)]
@@ -105,6 +117,19 @@ mod tests {
         assert_eq!(machine("0::/", &[("memory.max", "300")]), (300, true));
         let container = [("memory/memory.limit_in_bytes", "400")];
         assert_eq!(machine("5:cpu:/x\n4:memory:/docker/x\n0::/", &container), (400, true));
+    }
+
+    #[test]
+    fn a_limit_counts_that_is_set_outside_the_container() {
+        let stat = [("memory/memory.stat", "rss 0\nhierarchical_memory_limit 400")];
+        assert_eq!(machine("4:memory:/task/one", &stat), (400, true));
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        for (kib, expected) in [(2, (2_048, true)), (4, (4_096, false)), (0, (4_096, false))] {
+            fs::write(root.path().join("proc/meminfo"), format!("MemTotal:   {kib} kB\n")).unwrap();
+            let machine = Machine::read_under(root.path(), 4_096);
+            assert_eq!((machine.bytes, machine.is_cgroup), expected);
+        }
     }
 
     #[cfg(target_os = "linux")]

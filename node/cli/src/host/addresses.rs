@@ -56,25 +56,45 @@ impl Advertised {
         [&[&self.host[..], "localhost", "127.0.0.1"].map(str::to_owned), further].concat()
     }
 
+    /// The addresses of the host. There are none if its name does not resolve.
+    pub(super) fn resolve(&self) -> Vec<IpAddr> {
+        self.address().to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect()
+    }
+
+    /// Whether the host is given as a loopback address. Other names may mean something else on other machines.
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host.eq_ignore_ascii_case("localhost")
+            || self.host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+    }
+
+    /// Whether the host is this machine.
+    pub(super) fn is_here(&self) -> bool {
+        self.is_loopback() || self.resolve().into_iter().any(is_own)
+    }
+
     /// The IP address to listen on. It is a wildcard, unless the host is given as a loopback address.
     fn listen_ip(&self) -> Result<IpAddr, Fail> {
-        let found = self.address().to_socket_addrs().into_iter().flatten();
-        let own = found.map(|it| it.ip()).filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
-        match own.min_by_key(IpAddr::is_ipv6) {
-            Some(ip)
-                if ip.is_loopback()
-                    && (self.host == "localhost" || self.host == ip.to_string()) =>
-            {
-                Ok(ip)
-            }
+        let found = self.resolve();
+        match found.iter().copied().filter(|ip| is_own(*ip)).min_by_key(IpAddr::is_ipv6) {
+            Some(ip) if ip.is_loopback() && self.is_loopback() => Ok(ip),
             Some(IpAddr::V4(_)) => Ok(Ipv4Addr::UNSPECIFIED.into()),
             Some(IpAddr::V6(_)) => Ok(Ipv6Addr::UNSPECIFIED.into()),
+            None if found.is_empty() => Err(Fail::failed(format!(
+                "the name {} does not resolve on this host; correct it, add it to DNS or to /etc/hosts on all hosts, or \
+                 advertise an IP address",
+                self.host
+            ))),
             None => Err(Fail::failed(format!(
                 "{} is no address of this host; if others reach it there through NAT, add --listen 0.0.0.0:{}",
                 self.host, self.port
             ))),
         }
     }
+}
+
+/// Whether this machine has the address.
+pub(super) fn is_own(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// The flags that `init` and `join` share.
@@ -104,8 +124,9 @@ impl Place {
                 return Ok(None);
             }
             return Err(Fail::failed(format!(
-                "the node of this host has the address {present}; to change that, edit advertise in {} and restart it",
-                host.config().display()
+                "the node of this host has the address {present}; to change that, edit advertise in {} and restart it; {}",
+                host.config().display(),
+                host.afresh()
             )));
         }
         let listen = self

@@ -1,33 +1,43 @@
 //! `quorate container`: the entry point of the image. It sets a directory up at the first start, and then becomes its node.
 //!
 //! Invariants: nothing listens for HTTP before the databases, users and scripts of the first start are done. The node does not
-//! start while nobody could log in. Nothing outside the directory is changed, so the files of an InfluxDB beside it stay.
+//! start while nobody could log in. No file outside the directory is changed, so those of an InfluxDB beside it stay.
 
+mod earlier_cluster;
 mod first_start;
+mod influxd;
 mod variables;
+mod volume;
 
 use std::{
     env, fs,
-    net::{Ipv4Addr, SocketAddr},
-    os::unix::{fs::chown, process::CommandExt},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
 
 use clap::Args;
 use quorate_certs::authority::DEFAULT_CLUSTER;
 use quorate_client::Env;
-use rustix::fs::{Access, access};
 
+pub(crate) use self::influxd::command_line;
 use self::variables::Variables;
 use super::{
     DIR_VARIABLE, Host, Record,
-    addresses::{Advertised, GATEWAY_PORT},
+    addresses::{Advertised, GATEWAY_PORT, is_own},
     init,
     join::Invited,
     unusable,
 };
-use crate::{fail::Fail, memory::Memory, node::settings, signals::stop_signal, tell};
+use crate::{
+    fail::Fail,
+    memory::Memory,
+    node::settings::{self, Settings},
+    signals::stop_signal,
+    tell,
+};
 
 const EXAMPLES: &str = "\
 The first start creates what the variables of InfluxDB's image ask for, and runs the scripts:
@@ -39,7 +49,8 @@ The first start creates what the variables of InfluxDB's image ask for, and runs
   INFLUXDB_HTTP_AUTH_ENABLED=false                     everybody who reaches the port may do everything
 With _FILE after its name, a variable names a file with the value. A missing password is generated and printed.
 
-The gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings.";
+The gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings.
+The command 'influxd' of InfluxDB's image means this command.";
 
 /// Run a node in a container, with the variables of InfluxDB's image
 #[derive(Args, Debug)]
@@ -48,9 +59,12 @@ pub(crate) struct Container {
     /// Directory for the data, the certificates and the CA
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     dir: PathBuf,
-    /// Name or IP address at which other containers reach this node, if a cluster is to grow from it
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse, default_value = "127.0.0.1")]
-    advertise: Advertised,
+    /// Name or IP address at which other containers reach this node, if a cluster is to grow from it [default: 127.0.0.1]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse)]
+    advertise: Option<Advertised>,
+    /// Directory of the cluster's invitations, on another volume; if this node loses its data, it returns with its own
+    #[arg(long, value_name = "DIR", requires = "advertise")]
+    invitations: Option<PathBuf>,
     /// File of an invitation, to join its cluster instead of founding one
     #[arg(long, value_name = "FILE", conflicts_with = "advertise")]
     join: Option<PathBuf>,
@@ -63,16 +77,17 @@ pub(crate) struct Container {
     /// If the command starts as root, it gives the directory to this user and group, and runs as them
     #[arg(long, env = "QUORATE_UID", value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     uid: Option<u32>,
+    /// Flags of InfluxDB's server that were left out
+    #[arg(long, hide = true, value_name = "FLAG")]
+    ignored: Vec<String>,
 }
 
 pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
     let host = Host::at(Some(args.dir.clone()))?;
     let mut next = Command::new(env::current_exe().map_err(unusable(Path::new("this program")))?);
     if let Some(uid) = args.uid.filter(|_| rustix::process::geteuid().is_root()) {
-        let give =
-            fs::create_dir_all(&host.dir).and_then(|()| chown(&host.dir, Some(uid), Some(uid)));
-        give.map_err(unusable(&host.dir))?;
-        next.args(env::args_os().skip(1)).uid(uid).gid(uid);
+        volume::hand_over(&host.dir, uid)?;
+        next.args(command_line()?.iter().skip(1)).env(volume::WAS_ROOT, "1").uid(uid).gid(uid);
     } else {
         // The first process of a container ignores the signals that it does not handle.
         let record = tokio::select! {
@@ -90,68 +105,105 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
 }
 
 async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fail> {
-    let variables = Variables::read()?;
-    check_volume(&host.dir)?;
+    for flag in &args.ignored {
+        tell(&format!(
+            "warning: InfluxDB's {flag} has no effect; variables such as QUORATE__MEMORY change settings"
+        ));
+    }
+    let variables = Variables::read(&host.dir)?;
+    volume::warn_of_influxdb(&host.dir);
+    volume::check(host)?;
     let (_lock, earlier) = host.lock()?;
-    let configure = |advertised: &Advertised| {
-        let any = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-        host.configure(Some(format!(
-            "# Each start writes this file again. Variables such as QUORATE__MEMORY override it.\n{}\
-             http = \"127.0.0.1:7180\"\ngateway_settings.plain = true\ngateway_settings.open = {}\n",
-            host.common_settings(advertised, any(advertised.port), any(GATEWAY_PORT)),
-            variables.is_open
-        )))
-    };
-    if let Some(file) = &args.join {
-        // The invitation may be deleted once the node is a member.
-        let member = earlier.clone().filter(|_| host.cluster_file().exists() && !file.exists());
-        if let Some((record, address)) = member.zip(host.setting("advertise")) {
-            return configure(&Advertised::parse(&address).map_err(Fail::failed)?).map(|()| record);
-        }
+    // The invitation may be deleted once the node is a member.
+    let file = args.join.as_ref().filter(|file| file.exists() || !host.cluster_file().exists());
+    let (record, advertised) = if let Some(file) = file {
         let invited = Invited::read(Some(file), env)?;
-        let record = invited.accept(host, earlier, args.replace, env).await?;
-        return configure(&invited.advertised).map(|()| record);
+        (invited.accept(host, earlier, args.replace, env).await?, invited.advertised)
+    } else {
+        let advertised = advertised(args, host)?;
+        let invitations = args.invitations.as_ref().filter(|_| !host.has_run());
+        let own = invitations.map(|dir| earlier_cluster::invitation(dir, &advertised, env));
+        match (own.transpose()?.flatten(), earlier) {
+            (Some(invited), earlier) => {
+                (invited.accept(host, earlier, true, env).await?, advertised)
+            }
+            (None, Some(record))
+                if host.has_run() && (args.join.is_some() || !record.seeds.is_empty()) =>
+            {
+                (record, advertised)
+            }
+            (None, earlier) => {
+                return found(args, (host, earlier), (&variables, &advertised), env).await;
+            }
+        }
+    };
+    variables.note_that_they_are_unused("this node has joined a cluster");
+    configure(host, &advertised, &variables).map(|()| record)
+}
+
+/// The address of a node that has no invitation. A node that others dial keeps its address unless it is given another.
+fn advertised(args: &Container, host: &Host) -> Result<Advertised, Fail> {
+    let is_dialled = args.join.is_some() || !host.members().is_empty();
+    let present = host.setting("advertise").filter(|_| is_dialled);
+    let default = || Advertised::parse(present.as_deref().unwrap_or("127.0.0.1"));
+    args.advertise.clone().map_or_else(default, Ok).map_err(Fail::failed)
+}
+
+/// Prepares the node that founds the cluster, or has founded it.
+async fn found(
+    args: &Container,
+    (host, earlier): (&Host, Option<Record>),
+    (variables, advertised): (&Variables, &Advertised),
+    env: &Env,
+) -> Result<Record, Fail> {
+    let load = |file: Option<&Path>| {
+        settings::open(file, |text| settings::read(text, Memory::default(), true))
+    };
+    // Once the node has a certificate, the commands beside it may be the ones that dial.
+    if !host.has_run() && !host.certs().exists() && !advertised.is_loopback() {
+        let time = Duration::from_secs(load(None)?.node.found_after_s);
+        let listen = host.setting("listen").and_then(|it| it.parse().ok());
+        earlier_cluster::listen(listen.unwrap_or_else(|| wildcards(advertised).0), time).await?;
     }
     let mut record = init::founder(host, earlier, "n1")?;
     host.save(&record)?;
-    configure(&args.advertise)?;
-    let settings =
-        settings::open(Some(&host.config()), |text| settings::read(text, Memory::default(), true))?;
-    let is_open = settings.hosted.gateway_settings.open;
-    if !record.is_finished || !(is_open || record.is_closed) {
-        let scripts = first_start::scripts(&args.scripts, &record)?;
-        if !is_open && !host.has_run() && variables.users.is_empty() && scripts.is_empty() {
-            return Err(variables::nobody_can_log_in());
-        }
-        init::certify(
-            host,
-            (DEFAULT_CLUSTER, &record.name),
-            &args.advertise.names(&[]),
-            env.unix_time(),
-        )?;
-        first_start::run((host, &mut record), settings.node, (&variables, &scripts), env).await?;
+    configure(host, advertised, variables)?;
+    let Settings { node, hosted, .. } = load(Some(&host.config()))?;
+    let is_open = hosted.gateway_settings.open;
+    if record.is_finished && (is_open || record.is_closed) {
+        variables.note_that_they_are_unused("the first start is over");
+        return Ok(record);
     }
+    let scripts = first_start::scripts(&args.scripts, &record)?;
+    if !is_open && !host.has_run() && variables.users.is_empty() && scripts.is_empty() {
+        return Err(variables::nobody_can_log_in());
+    }
+    init::certify(host, (DEFAULT_CLUSTER, &record.name), &advertised.names(&[]), env.unix_time())?;
+    first_start::run((host, &mut record), (node, is_open), (variables, &scripts), env).await?;
     if is_open || record.is_closed { Ok(record) } else { Err(variables::nobody_can_log_in()) }
 }
 
-/// Checks that the directory can be written, and points to the import if an InfluxDB has used the volume.
-fn check_volume(dir: &Path) -> Result<(), Fail> {
-    let volume = dir.parent().unwrap_or(dir);
-    if ["meta/meta.db", "wal"].iter().any(|name| volume.join(name).exists()) {
-        tell(&format!(
-            "warning: {} has the files of an InfluxDB, which Quorate neither reads nor changes. To copy their points, run \
-             InfluxDB on them beside this container, and then run 'quorate import influx URL' in this one",
-            volume.display()
-        ));
-    }
-    match dir.ancestors().find(|it| it.exists()).filter(|it| access(*it, Access::WRITE_OK).is_err())
-    {
-        None => Ok(()),
-        Some(closed) => Err(Fail::failed(format!(
-            "this user may not write to {}; start the container once as root ('--user 0', or 'user: root' in a Compose \
-             file), and it takes {} for its own user and gives up root",
-            closed.display(),
-            dir.display()
-        ))),
-    }
+fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Result<(), Fail> {
+    let (listen, gateway) = wildcards(advertised);
+    host.configure(Some(format!(
+        "# Each start writes this file again. Variables such as QUORATE__MEMORY override it.\n{}\
+         http = \"127.0.0.1:7180\"\ngateway_settings.plain = true\ngateway_settings.open = {}\n",
+        host.common_settings(advertised, listen, gateway),
+        variables.is_open
+    )))
+}
+
+/// The addresses on which the node and its gateway listen. The wildcard of IPv6 takes IPv4 too.
+fn wildcards(advertised: &Advertised) -> (SocketAddr, SocketAddr) {
+    let any = |is_both, port| match is_both {
+        true => SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)),
+        false => SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
+    };
+    let found = advertised.resolve();
+    // The gateway dials a node that listens on IPv6 at ::1, which Docker may have turned off.
+    let node = (found.is_empty() || found.iter().any(IpAddr::is_ipv6))
+        && is_own(Ipv6Addr::LOCALHOST.into());
+    let are_apart = fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it.starts_with(b"1"));
+    let gateway = if are_apart { node } else { UdpSocket::bind(any(true, 0)).is_ok() };
+    (any(node, advertised.port), any(gateway, GATEWAY_PORT))
 }

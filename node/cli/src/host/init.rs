@@ -63,9 +63,22 @@ pub(super) fn plain_name(text: &str) -> Result<String, &'static str> {
         .ok_or("use 1 to 64 letters, digits, '.', '_' and '-'")
 }
 
+/// Refuses the name of a cluster that cannot be the host of the URIs in its certificates.
+pub(crate) fn check_cluster_name(name: &str) -> Result<(), String> {
+    if name.split('.').all(|label| !label.is_empty()) {
+        return Ok(());
+    }
+    Err(format!(
+        "Go and Java refuse the certificates of a cluster named {name:?}; use a dot only between other characters"
+    ))
+}
+
 pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
     let host = Host::at(args.place.dir.clone())?;
     host.check_service()?;
+    if !host.has_run() {
+        check_cluster_name(&args.cluster).map_err(Fail::usage)?;
+    }
     let (_lock, earlier) = host.lock()?;
     let mut record = founder(&host, earlier, &args.name)?;
     let configuration = args.place.configuration(&host, &args.advertise)?;
@@ -96,8 +109,8 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
     }) {
         Some(Record { name, .. }) if !host.has_run() => Err(Fail::failed(format!(
             "this host was set up as node {name}, whose data is gone; to return to its cluster, invite it again and run 'quorate \
-             join FILE --replace'; to found a new cluster, first delete {}",
-            host.dir.display()
+             join FILE --replace'; {}",
+            host.afresh()
         ))),
         None if name == ADMIN => {
             Err(Fail::usage("the first admin is called admin; choose another --name"))
@@ -105,8 +118,9 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
         None => Ok(Record { name: name.to_owned(), ..Record::default() }),
         Some(record) if record.seeds.is_empty() && record.name == name => Ok(record),
         Some(record) => Err(Fail::failed(format!(
-            "this host is node {} of a cluster, so nothing was changed; see 'quorate status'",
-            record.name
+            "this host is node {} of a cluster, so nothing was changed; see 'quorate status'; {}",
+            record.name,
+            host.afresh()
         ))),
     }
 }
@@ -161,14 +175,14 @@ pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, F
 fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
     let (mut out, pki) = (Output::new(), host.pki());
     if args.json {
-        let (addr, ca) = (args.advertise.address(), host.certs().join(CA_CERT));
+        let (addr, ca) = (args.advertise.address(), host.trusted_ca());
         out.json(&json!({"name": args.name, "addr": addr, "gateway": host.setting("gateway"), "ca": ca.to_string_lossy(), "token": token}))?;
         return out.flush();
     }
     out.line(&format!("{} is running.\n\n{}", args.name, host.summary(&args.advertise)))?;
     out.line(&match token {
         Some(secret) => format!("  token     {secret}\n\nThe token has all rights, and nobody can show it again."),
-        None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token.".to_owned(),
+        None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token,\nand 'quorate reset' starts the host afresh.".to_owned(),
     })?;
     if pki.join(CA_KEY).exists() {
         out.line(&format!(

@@ -12,7 +12,7 @@ use quorate_protocol::definition::{Certificate, Edit};
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
 
-use super::{Host, addresses::Advertised, init::plain_name, lasting};
+use super::{Host, addresses::Advertised, init::plain_name, lasting, loopback};
 use crate::{certs::roles, connect::Connect, fail::Fail, output::Output, tell};
 
 const EXAMPLES: &str = "\
@@ -78,8 +78,10 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
                 other.addr, other.name
             )));
         }
+        let seeds = Vec::from_iter(map.active_nodes().map(|node| node.addr.clone()));
+        loopback::check(&seeds, args.advertise.as_ref())?;
         let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
-        invitation.seeds = map.active_nodes().map(|node| node.addr.clone()).collect();
+        invitation.seeds = seeds;
         invitation.advertise = advertise;
         let credentials = invitation.credentials(now).map_err(Fail::failed)?;
         own.still_accepts(credentials.chain()).map_err(|_| {

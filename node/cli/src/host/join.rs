@@ -6,12 +6,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_certs::Invitation;
+use quorate_certs::{Invitation, IssueError};
 use quorate_client::{Client, ClientConfig, Env};
 
 use super::{
     Host, Record,
     addresses::{Advertised, Place},
+    loopback,
 };
 use crate::{fail::Fail, output::Output};
 
@@ -57,6 +58,10 @@ impl Invited {
         let invitation = invitation.map_err(Fail::failed)?;
         let invitation = invitation
             .ok_or_else(|| Fail::usage("name the file that 'quorate invite' has made"))?;
+        Self::of(invitation, env)
+    }
+
+    pub(super) fn of(invitation: Invitation, env: &Env) -> Result<Self, Fail> {
         let name = invitation
             .credentials(env.unix_time())
             .map_err(Fail::failed)?
@@ -89,8 +94,10 @@ impl Invited {
         });
         if record.name != self.name {
             return Err(Fail::failed(format!(
-                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed",
-                record.name, self.name
+                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed; {}",
+                record.name,
+                self.name,
+                host.afresh()
             )));
         }
         // Only a member writes the cluster file.
@@ -99,13 +106,19 @@ impl Invited {
                 .invitation(self.invitation.clone())
                 .env(env.clone())
                 .connect()
-                .await?;
+                .await
+                .map_err(|error| {
+                    loopback::explain(error, &self.invitation.seeds, &self.advertised)
+                })?;
             let checked = self.check_name(host, &client, replace).await;
             client.close().await;
             checked?;
         }
         host.save(&record)?;
-        self.invitation.install(&host.certs()).map_err(Fail::failed)?;
+        self.invitation.install(&host.certs()).map_err(|error| match error {
+            IssueError::OtherAuthority(_) => Fail::failed(format!("{error}; {}", host.afresh())),
+            other => Fail::failed(other),
+        })?;
         Ok(record)
     }
 

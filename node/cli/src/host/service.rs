@@ -6,11 +6,12 @@ use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream, UdpSocket},
     os::unix::{fs::PermissionsExt, process::CommandExt},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use quorate_certs::files::CA_CERT;
 use quorate_client::Client;
 use quorate_protocol::name::shell_word;
 use quorate_status::Survey;
@@ -19,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Host, Record, addresses::Advertised, unusable, write};
 use crate::{fail::Fail, node::hosted::local_address, tell};
 
+/// The copy of `ca.crt` for senders, which may not enter the system's directory.
+pub(super) const PUBLIC_CA: &str = "/etc/quorate-ca.crt";
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(10);
@@ -118,6 +121,7 @@ impl Host {
         tool("chown", &["root:quorate", &dir, &config])?;
         tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
         tool("chown", &["-R", "quorate:", &certs])?;
+        tool("install", &["-m", "644", &format!("{certs}/{CA_CERT}"), PUBLIC_CA])?;
         // A node that runs already loads the certificates at once.
         let _ = tool("systemctl", &["reload", "--no-block", "quorate"]);
         let mut command = Command::new("systemctl");
@@ -163,11 +167,16 @@ impl Host {
         Ok(Some(child))
     }
 
+    /// The file of the CA that senders on this host can read.
+    pub(super) fn trusted_ca(&self) -> PathBuf {
+        if self.is_system() { PUBLIC_CA.into() } else { self.certs().join(CA_CERT) }
+    }
+
     /// The lines that say where the page is, and how to reach and control the node.
     pub(super) fn summary(&self, advertised: &Advertised) -> String {
         let port = self.setting("gateway").and_then(|it| it.parse::<SocketAddr>().ok());
         let page = port.map(|it| format!("  page      https://{}/\n", advertised.at(it.port())));
-        let ca = self.certs().join("ca.crt");
+        let ca = self.trusted_ca();
         let mut text = format!(
             "{}  trust     {}, in senders and browsers",
             page.unwrap_or_default(),

@@ -46,7 +46,7 @@ pub(super) fn page() -> String {
 }
 
 /// When the system started, in whole seconds since 1970, so that every scrape gets the same value. This is `btime` of
-/// `/proc/stat`, which the `ProcSubset=pid` of the systemd unit hides.
+/// `/proc/stat`, which a systemd unit with `ProcSubset=pid` hides.
 fn boot_time() -> f64 {
     (clock_gettime(ClockId::Realtime) - clock_gettime(ClockId::Boottime)).tv_sec as f64
 }

@@ -92,10 +92,22 @@ const fn is_small(layout: Layout) -> bool {
     layout.size() <= SMALL_BYTES
 }
 
-/// Prepares the system's allocator. This must be called before a second thread allocates.
+/// Prepares the system's allocator and the kernel. This must be called before a second thread allocates.
 pub(crate) fn prepare() {
     // Each arena keeps its own free memory, and only the first one returns all of it on request.
     glibc::set_arenas(thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4)));
+    refuse_huge_pages();
+}
+
+/// Where transparent huge pages are `always` on, each of the allocators' regions would take 2 MiB, and triple an idle node.
+#[allow(unsafe_code)]
+fn refuse_huge_pages() {
+    // SAFETY: the call takes no pointer. If the kernel refuses it, the process keeps its huge pages.
+    #[cfg(target_os = "linux")]
+    unsafe {
+        let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused);
+    }
 }
 
 /// Returns the free memory now, and asks the runtime's threads to give up their free pages.

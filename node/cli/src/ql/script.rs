@@ -28,7 +28,16 @@ pub(super) struct Insert {
     line: String,
 }
 
+/// The statements of a text that must have one.
 pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
+    let steps = steps(text, bound)?;
+    if steps.is_empty() {
+        return Err(Fail::usage("there is no statement; try 'SHOW MEASUREMENTS'"));
+    }
+    Ok(steps)
+}
+
+pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     let commands = |text: &str| match parse_commands(text, bound) {
         Ok(commands) => Ok(Vec::from_iter(commands.into_iter().map(|it| Step::Command(it.into())))),
         Err(error) => Err(Fail::usage(format!("error parsing query: {error}"))),
@@ -40,7 +49,7 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
         })
     };
     // A line that begins with INSERT may also lie in a comment.
-    let steps = commands(text).or_else(|_| {
+    commands(text).or_else(|_| {
         let (mut steps, mut pending) = (Vec::new(), String::new());
         for line in text.split_inclusive('\n') {
             let step = if let Some(rest) = after(line, "insert") {
@@ -50,19 +59,16 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
             } else if let Some(name) = after(line, "use") {
                 Step::Use(name.trim_end_matches(';').to_owned())
             } else {
-                pending.push_str(line);
+                // The files of InfluxDB's shell have comments that begin with `#`.
+                pending.push_str(if line.trim_start().starts_with('#') { "\n" } else { line });
                 continue;
             };
             steps.extend(whole_or_by_line(&std::mem::take(&mut pending))?);
             steps.push(step);
         }
         steps.extend(whole_or_by_line(&pending)?);
-        Ok::<_, Fail>(steps)
-    })?;
-    if steps.is_empty() {
-        return Err(Fail::usage("there is no statement; try 'SHOW MEASUREMENTS'"));
-    }
-    Ok(steps)
+        Ok(steps)
+    })
 }
 
 /// The rest of a text whose first word is this one, in any case.

@@ -65,7 +65,7 @@ fn missing_copies(status: &Snapshot) -> String {
     }
     let lines = counts.into_iter().map(|((database, policy, wanted, copies), shards)| {
         let remedy = if map.active_nodes().count() < wanted as usize {
-            format!("add nodes until there are {wanted} ('quorate node --join')")
+            format!("add nodes until there are {wanted} ('quorate invite', then 'quorate join')")
         } else {
             let (database, policy) = (shell_word(database), shell_word(policy));
             format!(

@@ -47,7 +47,7 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
 
 pub(super) async fn run(
     (host, record): (&Host, &mut Record),
-    config: NodeConfig,
+    (config, is_open): (NodeConfig, bool),
     (variables, scripts): (&Variables, &[PathBuf]),
     env: &Env,
 ) -> Result<(), Fail> {
@@ -66,7 +66,7 @@ pub(super) async fn run(
             create(&client, variables).await?;
         }
         for script in scripts {
-            run_script(host, script, variables.database.as_deref()).await?;
+            run_script(host, script, variables.database.as_deref(), is_open).await?;
             record
                 .scripts
                 .extend(script.file_name().map(|name| name.to_string_lossy().into_owned()));
@@ -128,12 +128,21 @@ async fn create(
     Ok(admin.revoke_token(TOKEN).await?)
 }
 
-async fn run_script(host: &Host, script: &Path, database: Option<&str>) -> Result<(), Fail> {
+async fn run_script(
+    host: &Host,
+    script: &Path,
+    database: Option<&str>,
+    is_open: bool,
+) -> Result<(), Fail> {
     tell(&format!("note: running {}", script.display()));
     let mut ql = tokio::process::Command::new(std::env::current_exe().map_err(Fail::failed)?);
-    ql.arg("ql")
+    ql.args(["ql", "--start-up", &is_open.to_string()])
         .args(database.map(|name| ["--", name]).into_iter().flatten())
         .env_clear()
+        .envs(
+            std::env::vars_os()
+                .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"QUORATE__")),
+        )
         .env(DIR_VARIABLE, &host.dir);
     ql.stdin(File::open(script).map_err(unusable(script))?)
         .stdout(Stdio::null())

@@ -3,10 +3,11 @@
 //! Invariants: only an explicit `false` turns authentication off. A variable of that image that has no effect here is named
 //! in the log, without its value.
 
-use std::env;
+use std::{env, path::Path};
 
 use quorate_client::Access;
 
+use super::volume;
 use crate::{fail::Fail, secret, tell};
 
 const DATABASE: &str = "INFLUXDB_DB";
@@ -34,7 +35,7 @@ pub(super) struct User {
 }
 
 impl Variables {
-    pub(super) fn read() -> Result<Self, Fail> {
+    pub(super) fn read(dir: &Path) -> Result<Self, Fail> {
         let mut users = Vec::new();
         for (name, password, access) in USERS {
             if let Some(name) = secret::from_env(name)? {
@@ -79,7 +80,25 @@ impl Variables {
                 ignored.join(", ")
             ));
         }
-        Ok(Self { database: secret::from_env(DATABASE)?, users, is_open })
+        if let Some(name) = ignored.iter().find(|name| name.ends_with("_DIR")) {
+            tell(&format!("warning: whatever {name} says, {}", volume::place(dir)));
+        }
+        // InfluxDB's image pastes the name into a statement, so a name such as my-db needs quotes there.
+        let unquote = |name: String| {
+            let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+            inner.map(str::to_owned).unwrap_or(name)
+        };
+        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users, is_open })
+    }
+
+    /// Says why this start creates nothing that the variables name.
+    pub(super) fn note_that_they_are_unused(&self, why: &str) {
+        if self.database.is_some() || !self.users.is_empty() {
+            tell(&format!(
+                "note: {why}, so {DATABASE} and the variables of users and passwords change nothing; use CREATE DATABASE, \
+                 CREATE USER or SET PASSWORD in 'quorate ql'"
+            ));
+        }
     }
 }
 

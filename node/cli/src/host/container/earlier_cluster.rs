@@ -1,0 +1,79 @@
+//! Finds out whether a container with an empty volume has been the first node of a cluster that still exists.
+//!
+//! The volume had the CA and the record of the other members, so the node itself cannot ask them. Two signs outlive it: the
+//! invitations that it has made, and the members, which keep dialling its address.
+//!
+//! Invariant: a container that sees either sign founds no cluster, and leaves no file that would let its next start found one.
+
+use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
+
+use quorate_certs::{Invitation, invitation::InvitationError};
+use quorate_client::Env;
+use tokio::{net::UdpSocket, time::timeout};
+
+use crate::{
+    fail::Fail,
+    host::{addresses::Advertised, join::Invited, unusable},
+    tell,
+};
+
+const RETURN: &str = "If its volume is only not mounted, mount it. If the volume is lost, make an invitation for this node on \
+                      another one, and start this container with 'container --join FILE --replace'; see \"A lost volume\" in \
+                      the manual's page on containers";
+
+/// The invitation with which the node at this address returns. It is `None` if the directory has invited no other node.
+pub(super) fn invitation(
+    dir: &Path,
+    advertised: &Advertised,
+    env: &Env,
+) -> Result<Option<Invited>, Fail> {
+    let (mut own, mut others) = (None, Vec::new());
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries.map_err(unusable(dir))?,
+    };
+    for file in entries.flatten().map(|entry| entry.path()).filter(|it| it.is_file()) {
+        let invitation = match Invitation::read(&file) {
+            Err(InvitationError::Foreign) => continue,
+            read => read.map_err(|error| Fail::failed(format!("{}: {error}", file.display())))?,
+        };
+        match invitation.advertise.clone() {
+            Some(address) if address == advertised.address() => own = Some(invitation),
+            address => others.extend(address),
+        }
+    }
+    if others.is_empty() {
+        return Ok(None);
+    }
+    let found = format!(
+        "this node has no data, but the invitations in {} are of a cluster with {}, so it founds no second one",
+        dir.display(),
+        others.join(", ")
+    );
+    let anew = "To found a new cluster, delete the invitations and the volumes of those nodes";
+    let Some(mut own) = own else { return Err(Fail::failed(format!("{found}. {RETURN}. {anew}"))) };
+    tell(&format!(
+        "warning: {found}, and returns to that cluster. More than half of its nodes must be up. {anew}"
+    ));
+    own.seeds = others;
+    Invited::of(own, env).map(Some)
+}
+
+/// Listens for as long as members take to dial a lost node, and refuses if anybody does.
+pub(super) async fn listen(listen: SocketAddr, time: Duration) -> Result<(), Fail> {
+    if time.is_zero() {
+        return Ok(());
+    }
+    let socket = UdpSocket::bind(listen).await;
+    let socket =
+        socket.map_err(|error| Fail::failed(format!("cannot listen on {listen}: {error}")))?;
+    tell(&format!("note: listening for {time:?} for an earlier cluster before founding one"));
+    let Ok(Ok((_, sender))) = timeout(time, socket.recv_from(&mut [0; 1])).await else {
+        return Ok(());
+    };
+    Err(Fail::failed(format!(
+        "this node has no data, but {} is dialling it as a member of an existing cluster, so it founds no second one. \
+         {RETURN}. To found a new cluster, stop the nodes and clients of the old one, or set QUORATE__FOUND_AFTER_S=0",
+        sender.ip().to_canonical()
+    )))
+}

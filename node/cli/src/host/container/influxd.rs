@@ -1,0 +1,82 @@
+//! Takes the commands that Compose files give to InfluxDB's image, such as `influxd -config FILE`, for `quorate container`.
+//!
+//! Invariant: only a command that would start InfluxDB's server starts the node.
+
+use std::{env, ffi::OsString, path::Path};
+
+use crate::fail::Fail;
+
+/// The flags of InfluxDB's server, each of which takes a path.
+const FLAGS: [&str; 4] = ["config", "pidfile", "cpuprofile", "memprofile"];
+/// Its other commands, and those that do their work here.
+const OTHERS: [(&str, &str); 5] = [
+    ("backup", "backup"),
+    ("restore", "restore"),
+    ("config", "node --print-config"),
+    ("version", "--version"),
+    ("help", "container --help"),
+];
+
+/// The command line of this process, in Quorate's words.
+pub(crate) fn command_line() -> Result<Vec<OsString>, Fail> {
+    translate(env::args_os().collect())
+}
+
+/// The name of the server's flag in a word such as `-config` or `--config=FILE`, and whether the word has the value.
+fn flag(word: &OsString) -> Option<(&str, bool)> {
+    let word = word.to_str()?.strip_prefix('-')?.trim_start_matches('-');
+    let (name, has_value) = word.split_once('=').map_or((word, false), |(name, _)| (name, true));
+    FLAGS.contains(&name).then_some((name, has_value))
+}
+
+fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
+    let is_server = |word: &OsString| Path::new(word).ends_with("influxd");
+    let start = match &line[..] {
+        [program, ..] if is_server(program) => 1,
+        [_, first, ..] if is_server(first) => 2,
+        [_, first, ..] if flag(first).is_some() && first != "--config" => 1,
+        _ => return Ok(line),
+    };
+    let mut words = line.into_iter().skip(start).peekable();
+    let first = words.peek();
+    if let Some((theirs, ours)) = OTHERS.iter().find(|(it, _)| first.is_some_and(|word| word == it))
+    {
+        return Err(Fail::usage(format!("there is no 'influxd {theirs}'; use 'quorate {ours}'")));
+    }
+    words.next_if(|word| word == "run");
+    let mut line = vec!["quorate".into(), "container".into()];
+    while let Some(word) = words.next() {
+        let Some((name, has_value)) = flag(&word) else {
+            line.push(word);
+            continue;
+        };
+        line.push(format!("--ignored=-{name}").into());
+        words.next_if(|_| !has_value);
+    }
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_commands_of_the_server_start_the_node() {
+        let read = |line: &str| {
+            let words = translate(line.split(' ').map(OsString::from).collect()).ok()?;
+            words.join(" ".as_ref()).into_string().ok()
+        };
+        for (line, flags) in [
+            ("quorate influxd", ""),
+            ("/usr/bin/influxd run", ""),
+            ("quorate -config /etc/influxdb/influxdb.conf", " --ignored=-config"),
+            ("quorate /usr/bin/influxd run --pidfile=p --dir d", " --ignored=-pidfile --dir d"),
+        ] {
+            assert_eq!(read(line).unwrap(), format!("quorate container{flags}"));
+        }
+        for line in ["quorate", "quorate node --config influxd", "quorate --config f"] {
+            assert_eq!(read(line).unwrap(), line);
+        }
+        assert_eq!(read("quorate influxd backup -portable /backup"), None);
+    }
+}

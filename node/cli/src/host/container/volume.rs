@@ -1,0 +1,166 @@
+//! Checks that the container's user can use its volume, and makes it so if the container starts as root.
+//!
+//! Invariants: root follows no link inside the directory. Outside of it, root only lets the user pass through the volume, and
+//! changes no file. No message advises a start as root after such a start.
+
+use std::{
+    env,
+    fs::{self, Metadata, Permissions},
+    io,
+    os::unix::fs::{MetadataExt, PermissionsExt, lchown},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+    process::geteuid,
+};
+
+use crate::{
+    fail::Fail,
+    host::{ADMIN, Host, RECORD},
+    tell,
+};
+
+/// The variable by which root tells the process that follows it that the files were handed over.
+pub(super) const WAS_ROOT: &str = "QUORATE_WAS_ROOT";
+
+/// Calls `visit` with an entry and all that is in it, a directory before its content. An entry that is gone is skipped.
+fn walk(
+    path: &Path,
+    visit: &impl Fn(&Path, &Metadata) -> io::Result<()>,
+) -> Result<(), (PathBuf, io::Error)> {
+    let inside = fs::symlink_metadata(path).and_then(|found| {
+        visit(path, &found)?;
+        found.is_dir().then(|| fs::read_dir(path)).transpose()
+    });
+    match inside {
+        Ok(inside) => inside
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|entry| entry.file_name() != "lost+found")
+            .try_for_each(|entry| walk(&entry.path(), visit)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err((path.to_owned(), error)),
+    }
+}
+
+/// Gives the directory and everything in it to this user and group.
+pub(super) fn hand_over(dir: &Path, uid: u32) -> Result<(), Fail> {
+    let give = |path: &Path, found: &Metadata| {
+        if (found.uid(), found.gid()) == (uid, uid) {
+            return Ok(());
+        }
+        match lchown(path, Some(uid), Some(uid)) {
+            // A file may be mounted there, and the check that follows says whether that matters.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
+            given => given,
+        }
+    };
+    let top = || {
+        fs::create_dir_all(dir)?;
+        let real = dir.canonicalize()?;
+        give(&real, &fs::metadata(&real)?).map(|()| real)
+    };
+    // The content of a directory without the record is not Quorate's.
+    let content =
+        |real: PathBuf| if real.join(RECORD).exists() { walk(&real, &give) } else { Ok(()) };
+    let given = top().map_err(|error| (dir.to_owned(), error)).and_then(content);
+    let volume = dir.parent().unwrap_or(dir);
+    let opened = || let_pass(volume, uid).map_err(|error| (volume.to_owned(), error));
+    given.and_then(|()| opened()).map_err(|(path, error)| {
+        Fail::failed(format!(
+            "root cannot give {} to the user {uid}: {error}; mount the volume for writing, and give it to that user from \
+             outside the container",
+            path.display()
+        ))
+    })
+}
+
+/// Lets the user reach what is in the volume, without letting it list or change the volume.
+fn let_pass(volume: &Path, uid: u32) -> io::Result<()> {
+    let found = fs::metadata(volume)?;
+    let bit = match (found.uid() == uid, found.gid() == uid) {
+        (true, _) => 0o100,
+        (false, true) => 0o010,
+        (false, false) => 0o001,
+    };
+    if found.mode() & bit == 0 {
+        let mode = found.mode() & 0o7777 | bit;
+        fs::set_permissions(volume, Permissions::from_mode(mode))?;
+        let volume = volume.display();
+        tell(&format!("note: {volume} has the mode {mode:o} now, so that the user {uid} can pass"));
+    }
+    Ok(())
+}
+
+/// Checks that this user can use the node's files.
+pub(super) fn check(host: &Host) -> Result<(), Fail> {
+    let (dir, me) = (&host.dir, geteuid());
+    let needs = |rights: Access| {
+        move |path: &Path, found: &Metadata| {
+            let rights = if found.is_dir() { rights | Access::EXEC_OK } else { rights };
+            // The node reports the faults of its own files, and goes on without a shard that it cannot read.
+            match access(path, rights) {
+                Err(Errno::ACCESS) if found.uid() != me.as_raw() => Err(Errno::ACCESS.into()),
+                _ => Ok(()),
+            }
+        }
+    };
+    let nearest = dir.ancestors().find(|it| it.exists()).unwrap_or(dir);
+    let all = Access::READ_OK | Access::WRITE_OK;
+    let read = |name: &&str| walk(&dir.join(name), &needs(Access::READ_OK));
+    let checked = access(nearest, all | Access::EXEC_OK)
+        .map_err(|error| (nearest.to_owned(), error.into()))
+        .and_then(|()| {
+            [RECORD, "node.toml", "cluster.json", "certs", ADMIN].iter().try_for_each(read)
+        })
+        .and_then(|()| walk(&host.data(), &needs(all)));
+    let Err((path, error)) = checked else { return Ok(()) };
+    let is_within_reach = path.starts_with(dir) || dir.starts_with(&path);
+    let advice = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+        "mount the volume for writing".to_owned()
+    } else if me.is_root() || env::var_os(WAS_ROOT).is_some() || !is_within_reach {
+        "give it to that user from outside the container".to_owned()
+    } else {
+        format!(
+            "start the container once as root ('--user 0', or 'user: root' in a Compose file), and it takes {} for its \
+             own user and gives up root",
+            dir.display()
+        )
+    };
+    let (me, path) = (me.as_raw(), path.display());
+    Err(Fail::failed(format!("the user {me} cannot use {path}: {error}; {advice}")))
+}
+
+/// Warns of the files of an InfluxDB, and of mounts that would keep its data but do not keep Quorate's.
+pub(super) fn warn_of_influxdb(dir: &Path) {
+    let volume = dir.parent().unwrap_or(dir);
+    if ["meta/meta.db", "wal"].iter().any(|name| volume.join(name).exists()) {
+        tell(&format!(
+            "warning: {} has the files of an InfluxDB, which Quorate neither reads nor changes. To copy their points, run \
+             InfluxDB on them beside this container, and then run 'quorate import influx URL' in this one",
+            volume.display()
+        ));
+    }
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let points =
+        Vec::from_iter(mounts.lines().filter_map(|it| it.split(' ').nth(4)).map(Path::new));
+    let is_mounted = |path: &Path| points.contains(&path);
+    if ["data", "meta", "wal"].iter().any(|it| is_mounted(&volume.join(it))) && !is_mounted(dir) {
+        tell(&format!(
+            "warning: InfluxDB's directories are mounted one by one, but {}",
+            place(dir)
+        ));
+    }
+}
+
+/// Says where the data goes.
+pub(super) fn place(dir: &Path) -> String {
+    format!(
+        "Quorate keeps all its data in {0}. Mount a volume at {0} or above it, or the data is lost with this container",
+        dir.display()
+    )
+}

@@ -1,0 +1,98 @@
+//! Tells Quorate's files from others in the same directories, and deletes them.
+//!
+//! Invariant: an entry is deleted only if a rule has claimed it, or if it is a directory that has nothing else.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+/// Says whose the entry at a path is.
+pub type Rule = fn(&Path) -> Owner;
+
+/// The owner of an entry of a directory.
+#[derive(Clone, Copy, Debug)]
+pub enum Owner {
+    /// Quorate has made the entry and everything in it.
+    Quorate,
+    /// Somebody else has made it.
+    Other,
+    /// It is a directory, and this rule decides about its entries.
+    Mixed(Rule),
+}
+
+impl Owner {
+    /// Quorate if the condition holds, and otherwise somebody else.
+    #[must_use]
+    pub const fn own_if(is_own: bool) -> Self {
+        if is_own { Self::Quorate } else { Self::Other }
+    }
+}
+
+/// The entries of some directories, by their owner.
+#[derive(Debug, Default)]
+pub struct Files {
+    /// Quorate's files and directories, in the order in which they are deleted.
+    pub own: Vec<PathBuf>,
+    /// The entries that stay.
+    pub others: Vec<PathBuf>,
+}
+
+impl Files {
+    /// Sorts the entries of a directory, which need not exist.
+    pub fn sort(directory: &Path, rule: &dyn Fn(&Path) -> Owner) -> io::Result<Self> {
+        let mut files = Self::default();
+        for path in entries(directory)? {
+            match rule(&path) {
+                Owner::Quorate => files.own.push(path),
+                Owner::Mixed(rule) if path.is_dir() => match Self::sort(&path, &rule)? {
+                    inner if inner.others.is_empty() && !path.is_symlink() => files.own.push(path),
+                    inner => files.append(inner),
+                },
+                Owner::Mixed(_) | Owner::Other => files.others.push(path),
+            }
+        }
+        Ok(files)
+    }
+
+    /// Adds files that are deleted after the present ones.
+    pub fn append(&mut self, later: Self) {
+        self.own.extend(later.own);
+        self.others.extend(later.others);
+    }
+
+    /// Deletes Quorate's files. It follows no link, and empties a directory on which a disk is mounted.
+    pub fn delete(&self) -> io::Result<()> {
+        for path in &self.own {
+            let is_directory = path.is_dir() && !path.is_symlink();
+            match if is_directory { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy && is_directory => {}
+                deleted => deleted.map_err(at(path))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The name of an entry, which for the draft of a file is the name of that file.
+#[must_use]
+pub fn final_name(path: &Path) -> &str {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    name.strip_suffix(".new").unwrap_or(name)
+}
+
+/// The sorted paths in a directory, which need not exist.
+pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths: Vec<_> = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
+    }
+    .map_err(at(directory))?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}

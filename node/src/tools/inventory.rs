@@ -1,0 +1,157 @@
+//! What the data directory of a stopped node holds, and which of its files are the node's.
+//!
+//! Invariants: taking an inventory writes nothing, and no node can open the directory while the inventory lives. A file that
+//! cannot be read counts as one that has points or hints.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+    sync::Arc,
+};
+
+use quorate_segment::lock::{Lock, Sharing};
+
+use super::files::{Files, Owner, entries, final_name};
+use crate::{
+    data::{DataError, Identity, checksummed_json},
+    disk::{Disk, Open, SystemDisk},
+    handoff::Stopped,
+    marks,
+    segment::{
+        Found, Reader,
+        header::{Header, Parsed},
+        name,
+    },
+};
+
+const IDENTITY: &str = "identity.json";
+const LOCK: &str = "LOCK";
+const QUARANTINE: &str = "quarantine";
+
+/// The content of a data directory.
+#[derive(Debug)]
+pub struct Inventory {
+    /// Its entries. The identity is deleted last, so that an interrupted deletion still knows that the node has left.
+    pub files: Files,
+    /// Whether its journal or a shard may have points.
+    pub has_points: bool,
+    /// Whether it may have hints that were not delivered.
+    pub has_hints: bool,
+    /// Whether its node has left its cluster, and so has handed on what the others lacked.
+    pub has_left: bool,
+    _lock: Option<Lock>,
+}
+
+impl Inventory {
+    /// Locks and reads a data directory, which need not exist. It is refused while its node runs.
+    pub fn take(data: &Path) -> Result<Self, DataError> {
+        let failed = |source| DataError::Io { path: data.to_owned(), source };
+        let lock = match File::open(data.join(LOCK)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            file => {
+                let lock = file.and_then(|it| Lock::of(it, Sharing::Exclusive)).map_err(failed)?;
+                Some(lock.ok_or_else(|| DataError::Locked(data.to_owned()))?)
+            }
+        };
+        // Names such as `version` say nothing in a directory that no node has opened.
+        let was_used = [LOCK, IDENTITY, "meta/data.mdb"].iter().any(|it| data.join(it).exists());
+        let rule = |path: &Path| match owner(path) {
+            Owner::Quorate if !was_used => Owner::Other,
+            owner => owner,
+        };
+        let mut files = Files::sort(data, &rule).map_err(failed)?;
+        files.own.sort_by_key(|path| (path.ends_with(LOCK), path.ends_with(IDENTITY)));
+        Ok(Self {
+            files,
+            has_points: shards_have_rows(&data.join("shards")).unwrap_or(true)
+                || journal_has_records(&data.join("journal")).unwrap_or(true),
+            has_hints: has_hints(&data.join("handoff")).unwrap_or(true),
+            has_left: Self::left(data),
+            _lock: lock,
+        })
+    }
+
+    /// Whether deleting the directory may lose acknowledged writes.
+    #[must_use]
+    pub const fn may_lose_writes(&self) -> bool {
+        (self.has_points || self.has_hints) && !self.has_left
+    }
+
+    /// Whether the node of a data directory has left its cluster.
+    #[must_use]
+    pub fn left(data: &Path) -> bool {
+        let bytes = fs::read(data.join(IDENTITY)).unwrap_or_default();
+        checksummed_json::decode(&bytes).is_ok_and(|identity: Identity| identity.left)
+    }
+
+    /// Whether a node would use this entry of its data directory.
+    #[must_use]
+    pub fn is_used(entry: &Path) -> bool {
+        !matches!(owner(entry), Owner::Other)
+    }
+}
+
+/// The owner of an entry at the top of a data directory.
+fn owner(path: &Path) -> Owner {
+    match final_name(path) {
+        LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
+        | "members.json" | "former" | "meta.damaged" => Owner::Quorate,
+        "meta" => Owner::Mixed(|it| {
+            Owner::own_if(matches!(final_name(it), "data.mdb" | "lock.mdb" | "lock"))
+        }),
+        "journal" => Owner::Mixed(|it| {
+            let file = final_name(it).trim_start_matches("spare-");
+            Owner::own_if(name::parse(file).is_some() || file == QUARANTINE)
+        }),
+        "handoff" => Owner::Mixed(|it| {
+            Owner::own_if(final_name(it).parse::<u64>().is_ok() || final_name(it) == marks::FILE)
+        }),
+        "shards" => Owner::Mixed(|it| Owner::own_if(is_of_a_shard(it))),
+        "stored" => {
+            Owner::Mixed(|it| Owner::own_if(is_of_a_shard(it) || final_name(it) == "verification"))
+        }
+        _ => Owner::Other,
+    }
+}
+
+/// Whether this is the directory of a shard, one of its markers, or a directory that was set aside.
+fn is_of_a_shard(path: &Path) -> bool {
+    let mut parts = final_name(path).split('.');
+    let has_id = parts.next().is_some_and(|id| id.parse::<u64>().is_ok());
+    let kinds = ["stored", "lacking", "damaged", "dropped", "incoming"];
+    has_id && parts.next_back().is_none_or(|kind| kinds.iter().any(|it| kind.starts_with(it)))
+}
+
+fn shards_have_rows(directory: &Path) -> io::Result<bool> {
+    for shard in entries(directory)?.iter().filter(|it| is_of_a_shard(it)) {
+        let is_dropped = shard.extension().is_some_and(|it| it == "dropped");
+        if !is_dropped && entries(shard)?.iter().any(|file| final_name(file) != "format") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn journal_has_records(directory: &Path) -> io::Result<bool> {
+    for path in entries(directory)?.iter().filter(|it| name::parse(final_name(it)).is_some()) {
+        let file = SystemDisk.open(path, Open::Read)?;
+        let is_empty = match Header::read(&*file)? {
+            Parsed::Header(header) => {
+                matches!(Reader::new(&*file, &header)?.next_found()?, Found::End { .. })
+            }
+            Parsed::Blank => true,
+            Parsed::Damaged | Parsed::Newer(_) => false,
+        };
+        if !is_empty {
+            return Ok(true);
+        }
+    }
+    Ok(!entries(&directory.join(QUARANTINE))?.is_empty())
+}
+
+fn has_hints(directory: &Path) -> io::Result<bool> {
+    let queues = Stopped::read(directory.to_owned(), Arc::new(SystemDisk))?;
+    let mut reports = queues.targets().into_iter().map(|target| queues.verify(target));
+    Ok(reports.any(|it| it.pending > 0 || it.aside > 0 || it.found > 0))
+}

@@ -1,0 +1,95 @@
+"""Sets hosts up by mistake, follows the refusals, and starts them afresh.
+
+Invariant: a refused command leaves every file as it was.
+"""
+
+import shutil
+import unittest
+from pathlib import Path
+
+from hosts import Host, main, wait_until
+
+
+def files(directory: Path) -> list[str]:
+    """The files under a directory."""
+    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if not path.is_dir())
+
+
+def stop(host: Host) -> None:
+    """Stops the node, if it still runs, and waits for its end."""
+    pid = int((host.dir / "node.pid").read_text())
+    host.attempt(f"kill {pid}")
+    wait_until("the stop", lambda: not host.succeeds(f"grep -q node /proc/{pid}/cmdline"))
+
+
+class Afresh(unittest.TestCase):
+    def test_a_mistaken_init_and_a_node_that_has_left(self) -> None:
+        n1, n2, n3 = (Host(self, name) for name in ["n1", "n2", "n3"])
+        self.assertIn("nothing to delete", n2.run("quorate reset"))
+        n1.run("quorate init --advertise n1")
+        for host, name in [(n2, "n1"), (n3, "n3")]:
+            host.run(f"quorate init --advertise {host.name} --name {name}; quorate db create empty")
+            # A terminal mixes the note into the output.
+            (host.home / "invite").write_text(n1.run(f"quorate invite {host.name} --advertise {host.name} 2>&1"))
+            host.refuses("quorate join invite", f"'quorate reset --dir {host.dir}'")
+            host.refuses("quorate init --advertise n4 --name other", "quorate reset")
+            host.refuses("quorate reset --yes --accept-loss", "the node is running")
+            stop(host)
+        strangers = ["certs/notes", "data/notes", "notes", "pki/copy/ca.key"]
+        for name in strangers:
+            (n2.dir / name).parent.mkdir(exist_ok=True)
+            (n2.dir / name).write_text("mine")
+        before, asked = files(n2.dir), n2.attempt("quorate reset")
+        self.assertIn(f"\n  {n2.dir}/data/journal\n", asked.stdout.split("These stay")[0])
+        self.assertRegex(asked.stderr, "(?s)the CA's key.*confirm with --yes")
+        self.assertEqual(files(n2.dir), before)
+        n2.run("quorate reset --yes")
+        self.assertEqual(files(n2.dir), strangers)
+        n3.run("quorate reset --yes; test ! -e quorate; quorate join invite")
+        n2.run("quorate join invite")
+
+        n1.run("quorate status --wait healthy --members 3; quorate db create d; echo 'm v=1 1' | quorate write d --consistency all")
+        n3.kill()
+        n3.refuses("quorate reset --yes", "holds points, and its node has not left")
+        n1.run("echo 'm v=2 2' | quorate write d")
+        wait_until("a hint", lambda: "n3" in n1.attempt("quorate hints ls").stdout)
+        for host in [n1, n2]:
+            stop(host)
+        self.assertIn("hints for other nodes", "".join(host.attempt("quorate reset --yes").stderr for host in [n1, n2]))
+        for host in [n1, n2, n3]:
+            (host.dir / "node.pid").write_text(str(host.start(["quorate/run"]).pid))
+        n1.run("quorate status --wait healthy --members 3; quorate status --wait drained; quorate node-ctl leave n3 --yes")
+        wait_until("the departure", lambda: '"left": true' in (n3.dir / "data/identity.json").read_text())
+        stop(n3)
+        (n3.home / "invite").write_text(n1.run("quorate invite n4 --advertise n3"))
+        n3.refuses("quorate join invite", "has left its cluster")
+        n3.run("quorate reset --yes; quorate join invite")
+        stop(n2)
+        self.assertIn("node-ctl remove", n2.run("quorate reset --yes --accept-loss 2>&1"))
+        self.assertEqual(files(n2.dir), strangers)
+
+    def test_only_the_files_of_a_node_are_deleted(self) -> None:
+        host = Host(self, "n1")
+        host.run("mkdir -p other/certs; touch other/certs/tls.key other/node.toml; quorate reset --yes --dir other")
+        self.assertEqual(len(files(host.home / "other")), 2)
+        host.env["QUORATE__DATA"] = str(disk := host.home / "disk")
+        host.run("quorate init --advertise n1; quorate db create d; echo 'm v=1' | quorate write d")
+        self.assertTrue((disk / "identity.json").exists())
+        stop(host)
+        shutil.move(host.dir / "pki", host.home / "safe")
+        host.run("ln -s ../safe quorate/pki; mkdir disk/shards/notes; touch disk/shards/notes/a disk/meta/meta.db")
+        host.refuses("quorate reset --yes", f"{disk} holds points")
+        host.run("quorate reset --yes --accept-loss; test -e quorate/pki/ca.key")
+        self.assertEqual(files(disk), ["meta/meta.db", "shards/notes/a"])
+
+    def test_names_that_cannot_work_are_refused(self) -> None:
+        host = Host(self, "n1")
+        host.refuses("quorate init --advertise n1.invalid", "does not resolve")
+        host.refuses("quorate init --advertise n1 --cluster prod.", "Go and Java")
+        host.run("quorate init --advertise 127.0.0.1; quorate invite n2 --advertise 127.0.0.1:7101")
+        host.refuses("quorate invite n3 --advertise n3", "only the loopback address 127.0.0.1:7100")
+        self.assertIn("works only on this host", host.run("quorate invite --client app 2>&1"))
+
+
+if __name__ == "__main__":
+    main()
