@@ -148,8 +148,9 @@ class Container(unittest.TestCase):
     def test_the_limit_of_an_lxc_container_is_seen(self) -> None:
         host = Host(self, "n1")
         (host.home / "meminfo").write_text("MemTotal:         524288 kB\n")
-        script = "mount --bind meminfo /proc/meminfo; quorate node --print-config"
-        self.assertIn("320", host.run(f"unshare --mount sh -ec '{script}'"))
+        script = "mount --bind meminfo /proc/meminfo; exec quorate container"
+        wait_healthy(host, host.start(["unshare", "--mount", "sh", "-ec", script], **OPEN))
+        self.assertEqual(json.loads(host.run("quorate status --json"))["nodes"][0]["memory_limit_bytes"], 320 << 20)
         unit = (ROOT / "node/deploy/quorate.service").read_text()
         self.assertNotIn("\nProcSubset=", unit)
         self.assertIn("\nBindReadOnlyPaths=-/proc/meminfo\n", unit)
@@ -199,8 +200,10 @@ class Container(unittest.TestCase):
         shutil.move(shared / "invitations/n1", shared / "own")
         self.assertEqual(start("n1").wait(90), 1)
         self.assertIn("are of a cluster with", hosts["n1"].log())
-        for name in ["n2", "n3"]:
-            start(name)
+        hosts["n3"].run("quorate certs ca --dir second; cat second/ca.crt >> $QUORATE_DIR/certs/ca.crt")
+        for name, process in {name: start(name) for name in ["n2", "n3"]}.items():
+            wait_healthy(hosts[name], process)
+        self.assertEqual((shared / "n3/quorate/certs/ca.crt").read_text().count("BEGIN"), 2)
         hosts["n1"].refuses("quorate container --advertise n1", "is dialling it")
         hosts["n2"].run("quorate invite n1 --advertise n1 --ca pki")
         shutil.move(shared / "own", shared / "invitations/n1")

@@ -116,8 +116,10 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     let (_lock, earlier) = host.lock()?;
     // The invitation may be deleted once the node is a member.
     let file = args.join.as_ref().filter(|file| file.exists() || !host.cluster_file().exists());
-    let (record, advertised) = if let Some(file) = file {
-        let invited = Invited::read(Some(file), env)?;
+    let invited = file.map(|file| Invited::read(Some(file), env)).transpose()?;
+    // Installing it again would take back the CAs that were added since.
+    let invited = invited.filter(|it| !host.cluster_file().exists() || !it.is_installed(host, env));
+    let (record, advertised) = if let Some(invited) = invited {
         (invited.accept(host, earlier, args.replace, env).await?, invited.advertised)
     } else {
         let advertised = advertised(args, host)?;

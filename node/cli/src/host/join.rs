@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_certs::{Invitation, IssueError};
+use quorate_certs::{Credentials, Invitation, IssueError};
 use quorate_client::{Client, ClientConfig, Env};
 
 use super::{
@@ -76,6 +76,13 @@ impl Invited {
             )));
         };
         Ok(Self { invitation, name, advertised })
+    }
+
+    /// Whether the host has the certificate of this invitation.
+    pub(super) fn is_installed(&self, host: &Host, env: &Env) -> bool {
+        let present = Credentials::load(&host.certs(), env.unix_time()).ok();
+        let both = present.zip(self.invitation.credentials(env.unix_time()).ok());
+        both.is_some_and(|(present, invited)| present.chain() == invited.chain())
     }
 
     /// Checks that this host may have the name, and installs the certificate.
