@@ -6,12 +6,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_certs::Invitation;
+use quorate_certs::{Credentials, Invitation, IssueError};
 use quorate_client::{Client, ClientConfig, Env};
 
 use super::{
     Host, Record,
     addresses::{Advertised, Place},
+    loopback,
 };
 use crate::{fail::Fail, output::Output};
 
@@ -57,6 +58,10 @@ impl Invited {
         let invitation = invitation.map_err(Fail::failed)?;
         let invitation = invitation
             .ok_or_else(|| Fail::usage("name the file that 'quorate invite' has made"))?;
+        Self::of(invitation, env)
+    }
+
+    pub(super) fn of(invitation: Invitation, env: &Env) -> Result<Self, Fail> {
         let name = invitation
             .credentials(env.unix_time())
             .map_err(Fail::failed)?
@@ -71,6 +76,13 @@ impl Invited {
             )));
         };
         Ok(Self { invitation, name, advertised })
+    }
+
+    /// Whether the host has the certificate of this invitation.
+    pub(super) fn is_installed(&self, host: &Host, env: &Env) -> bool {
+        let present = Credentials::load(&host.certs(), env.unix_time()).ok();
+        let both = present.zip(self.invitation.credentials(env.unix_time()).ok());
+        both.is_some_and(|(present, invited)| present.chain() == invited.chain())
     }
 
     /// Checks that this host may have the name, and installs the certificate.
@@ -89,8 +101,10 @@ impl Invited {
         });
         if record.name != self.name {
             return Err(Fail::failed(format!(
-                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed",
-                record.name, self.name
+                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed; {}",
+                record.name,
+                self.name,
+                host.afresh()
             )));
         }
         // Only a member writes the cluster file.
@@ -99,13 +113,19 @@ impl Invited {
                 .invitation(self.invitation.clone())
                 .env(env.clone())
                 .connect()
-                .await?;
+                .await
+                .map_err(|error| {
+                    loopback::explain(error, &self.invitation.seeds, &self.advertised)
+                })?;
             let checked = self.check_name(host, &client, replace).await;
             client.close().await;
             checked?;
         }
         host.save(&record)?;
-        self.invitation.install(&host.certs()).map_err(Fail::failed)?;
+        self.invitation.install(&host.certs()).map_err(|error| match error {
+            IssueError::OtherAuthority(_) => Fail::failed(format!("{error}; {}", host.afresh())),
+            other => Fail::failed(other),
+        })?;
         Ok(record)
     }
 
