@@ -93,6 +93,11 @@ impl Grid {
         if self.every == 0 {
             return (i64::MIN, i64::MAX);
         }
+        if self.zone.is_empty() {
+            let start = self.floor(time.into(), self.offset.into());
+            let end = start + i128::from(self.every);
+            return (start.try_into().unwrap_or(i64::MIN), end.try_into().unwrap_or(i64::MAX));
+        }
         let now = self.zone.partition_point(|(from, _)| *from <= time).saturating_sub(1);
         let (time, stretches) = (i128::from(time), self.zone.len().max(1));
         let start = (0..=now).rev().find_map(|index| {

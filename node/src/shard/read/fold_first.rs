@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::id::{Sequence, ShardId};
+use quorate_protocol::{
+    batch::EncodedBatch,
+    id::{Sequence, ShardId},
+};
 use tokio::time::{Instant, sleep};
 
 use super::{access::Access, scanner::Start, scope::Scope};
@@ -28,6 +31,8 @@ use crate::{
 
 /// Fresh batches are worth a fold if they exceed `fold_bytes` divided by this. Folding less would make runs too small.
 const UNFOLDED: u64 = 8;
+/// A row counts as at least this many bytes, because a read has work for it however well it compresses.
+const ROW_BYTES: usize = 32;
 /// How long a repair pauses while merges are behind, and how many times. The total stays well below the minute that
 /// callers wait.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -89,7 +94,8 @@ impl ShardStore {
 
 /// Whether a read that comes back to these batches is better off with a fold.
 pub(super) fn is_much(store: &Inner, entries: &[Arc<Entry>]) -> bool {
-    let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
+    let size = |it: &EncodedBatch| it.bytes().len().max(ROW_BYTES * it.header().rows as usize);
+    let bytes: usize = entries.iter().map(|entry| size(&entry.batch)).sum();
     bytes as u64 > store.config.fold_bytes / UNFOLDED
 }
 
@@ -98,13 +104,12 @@ fn is_fresh(slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     !slot.fresh().within(times.start, times.end, last).is_empty()
 }
 
-/// Like [`fold_for_read`], but only while those batches fill a whole fold, and the shard could take one now. Under a flood,
+/// Like [`fold_for_read`], but only while those batches are worth a fold, and the shard could take one now. Under a flood,
 /// a read would otherwise decode the whole backlog again for each few of its series.
 pub(super) fn fold_overdue(access: &Access, times: &Range<i64>, last: Sequence) -> bool {
     let Access { store, slot: Some(slot), .. } = access else { return false };
     let entries = slot.fresh().within(times.start, times.end, last);
-    let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
-    bytes as u64 >= store.config.fold_bytes
+    is_much(store, &entries)
         && slot.mergeable() < store.config.max_runs
         && fold_for_read(access, times, last)
 }

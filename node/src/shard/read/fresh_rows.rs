@@ -5,7 +5,7 @@
 //! series of every batch, 100,000 series would take fifteen times the memory.
 //!
 //! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
-//! memory. If the wanted rows are more, the read first performs the folds that are overdue. If they still are more, it gets
+//! memory. If the wanted rows are more, the read first performs the folds that are worthwhile. If they still are more, it gets
 //! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
 
 use std::{
@@ -28,7 +28,7 @@ use super::{
     fresh_index::{Found, FreshIndex, Round, Series, rows_of},
     fresh_join::{Source, join},
     fresh_pieces::{Piece, Pieces, time_range, within},
-    fresh_search::{Hit, search},
+    fresh_search::Search,
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
@@ -201,7 +201,9 @@ impl Collector {
 
     fn begin(&self, access: &Access, slot: &Slot, scope: &Scope) -> Result<Attempt, ShardError> {
         let (mut entries, index) = entries(slot, &scope.times, self.last)?;
-        let hits = search(access, scope, &mut entries);
+        let search = Search::new(scope).filter(|_| !entries.is_empty());
+        let named = search.as_ref().zip(scope.measurement.as_deref());
+        let searched = named.map(|(search, name)| search.take((access, name), &mut entries));
         let mut lease = access.store.reads().lease();
         let bytes = self.round.most.saturating_mul(SERIES_BYTES).saturating_sub(CACHE_BYTES);
         let round =
@@ -217,10 +219,11 @@ impl Collector {
         {
             found.next = Some(Round { after: Some(ceiling.clone()), ..round });
         }
-        let attempt = Attempt::new(access, scope, (found, hits), lease);
+        let mut attempt = Attempt::new(access, scope, (found, search), lease);
         if scope.after.is_some() || !scope.series.is_empty() {
             want_fold(access, &attempt.others);
         }
+        attempt.others.extend(searched.into_iter().flatten().rev());
         Ok(attempt)
     }
 }
@@ -231,8 +234,7 @@ struct Attempt {
     next: Option<Round>,
     /// The batches outside the index that are still to be added, with the next one last.
     others: Vec<Arc<Entry>>,
-    /// Likewise the hits of the search.
-    hits: Vec<Hit>,
+    search: Option<Search>,
     /// The wanted series of some lists, each with its position in the list and in `series`.
     lists: HashMap<u128, Arc<[(usize, usize)]>>,
     lease: Lease,
@@ -250,7 +252,7 @@ impl Attempt {
     fn new(
         access: &Access,
         scope: &Scope,
-        (found, mut hits): (Found, Vec<Hit>),
+        (found, search): (Found, Option<Search>),
         lease: Lease,
     ) -> Self {
         let Found { mut series, mut parts, mut others, next } = found;
@@ -269,22 +271,17 @@ impl Attempt {
             }
         }
         others.reverse();
-        hits.reverse();
         let (positions, own, lists) = Default::default();
-        Self { next, others, hits, lists, lease, sources, series, positions, own, bytes: 0 }
+        Self { next, others, search, lists, lease, sources, series, positions, own, bytes: 0 }
     }
 
     /// Adds the next batch outside the index, and returns whether there was one.
     fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
-        if let Some(Hit { version, measurement, positions }) = self.hits.pop() {
-            self.add((access, scope), (version, &measurement), Some(&positions));
-            return true;
-        }
         let Some(entry) = self.others.pop() else { return false };
         let (version, large) =
             (entry.batch.header().part.version, Entry::large(&access.store.config));
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
-            self.add((access, scope), (version, &measurement), None);
+            self.add((access, scope), version, &measurement);
         }
         true
     }
@@ -319,17 +316,16 @@ impl Attempt {
         FreshRows { sources, series, next, deletions: None, _lease: Some(lease) }
     }
 
-    /// Adds the wanted rows of a measurement, all of whose wanted series are `among` some positions if those are given. Returns
-    /// `None` if there are no such rows, or if the batch is invalid.
+    /// Adds the wanted rows of a measurement. Returns `None` if there are none, or if the batch is invalid.
     fn add(
         &mut self,
         (access, scope): (&Access, &Scope),
-        (version, measurement): (Version, &EncodedMeasurement),
-        among: Option<&[usize]>,
+        version: Version,
+        measurement: &EncodedMeasurement,
     ) -> Option<()> {
         let wanted = match self.lists.get(&measurement.list()) {
             Some(known) => Arc::clone(known),
-            None => self.wanted((access, scope), measurement, among)?,
+            None => self.wanted((access, scope), measurement)?,
         };
         let positions = Vec::from_iter(wanted.iter().map(|(position, _)| *position));
         let Excerpt { rows, times } = measurement.excerpt(&positions, &scope.times).ok()?;
@@ -354,9 +350,9 @@ impl Attempt {
         &mut self,
         (access, scope): (&Access, &Scope),
         measurement: &EncodedMeasurement,
-        among: Option<&[usize]>,
     ) -> Option<Arc<[(usize, usize)]>> {
-        let keys = match among {
+        let among = self.search.as_ref().and_then(|search| search.positions(measurement));
+        let keys = match &among {
             Some(positions) => {
                 let keys = measurement.keys(positions).ok()?.into_iter();
                 keys.map(|key| (series_hash(&key), key))
@@ -369,8 +365,9 @@ impl Attempt {
             let is_wanted = is_before(self.next.as_ref(), key)
                 && !access.time_slice.is_abandoned()
                 && scope.wants_hashed(key, || *hash);
-            is_wanted
-                .then(|| (among.map_or(at, |positions| positions[at]), self.position(*hash, key)))
+            is_wanted.then(|| {
+                (among.as_ref().map_or(at, |positions| positions[at]), self.position(*hash, key))
+            })
         });
         let wanted: Arc<[_]> = wanted.collect();
         self.own.extend(wanted.iter().map(|(_, series)| *series));

@@ -1,16 +1,15 @@
-//! Searches large fresh batches for the few series that a read names, without the [index](super::fresh_index).
+//! Searches fresh batches for the series that a read names, without the [index](super::fresh_index).
 //!
 //! The index costs work for every series of a batch. Under a flood of writes, a panel of one host would pay that for the whole
 //! backlog. A search reads one tag of each distinct list of series instead, and the read then decodes only the rows that it has found.
 //!
-//! Invariant: every series of a batch that the read wants is in the batch's hit, unless the batch is left to the index. A hit may
-//! have other series too.
+//! Invariant: a search finds every series of a batch that the read wants. It may find others too.
 
 use std::{collections::HashMap, sync::Arc};
 
+use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedMeasurement,
-    id::Version,
     point::key::{escape_tag, tags_of},
     select::Matcher,
 };
@@ -21,22 +20,20 @@ use crate::shard::write::fresh::Entry;
 /// With more series in a batch, a read is likely to have many pages, and those share their work through the index.
 const FEW: usize = 32;
 
-/// The series that a search has found in one batch.
-pub(super) struct Hit {
-    pub(super) version: Version,
-    pub(super) measurement: Arc<EncodedMeasurement>,
-    /// Ascending positions in its list of series.
-    pub(super) positions: Arc<[usize]>,
-}
-
 /// A test that all wanted series pass. Tags and values are escaped.
-enum Test {
+pub(super) enum Search {
     TagIn(Vec<u8>, Vec<Vec<u8>>),
     All(Vec<Self>),
     Any(Vec<Self>),
 }
 
-impl Test {
+impl Search {
+    /// The search for a read, unless the read does not name its series, or has too many conditions.
+    pub(super) fn new(scope: &Scope) -> Option<Self> {
+        let keys = Some(&scope.series[..]).filter(|keys| keys.len() <= FEW).and_then(Self::of_keys);
+        keys.or_else(|| Self::of(&scope.condition)).filter(|it| it.cost() <= FEW)
+    }
+
     /// Returns `None` if the condition names no values that its series must have.
     fn of(condition: &Matcher) -> Option<Self> {
         let escaped = |text: &[u8]| {
@@ -55,7 +52,7 @@ impl Test {
     }
 
     /// The test for a list of keys: each tag that they all have must have the value of one of them.
-    fn of_keys(keys: &[bytes::Bytes]) -> Option<Self> {
+    fn of_keys(keys: &[Bytes]) -> Option<Self> {
         Self::all(tags_of(keys.first()?).filter_map(|(tag, _)| {
             let value = |key: &[u8]| tags_of(key).find(|it| it.0 == tag).map(|it| it.1.to_vec());
             Self::tag_in(tag.to_vec(), keys.iter().map(|key| value(key).unwrap_or_default()))
@@ -74,7 +71,7 @@ impl Test {
     }
 
     /// The ascending positions of all series that pass, and of at most [`FEW`] others. Returns `None` if the series are invalid.
-    fn positions(&self, measurement: &EncodedMeasurement) -> Option<Vec<usize>> {
+    pub(super) fn positions(&self, measurement: &EncodedMeasurement) -> Option<Vec<usize>> {
         match self {
             Self::TagIn(tag, values) => measurement.having(tag, values).ok(),
             Self::All(parts) => {
@@ -104,38 +101,29 @@ impl Test {
             Self::All(parts) | Self::Any(parts) => parts.iter().map(Self::cost).sum(),
         }
     }
-}
 
-/// Takes the batches that a search can answer out of `entries`, and returns the hits among them.
-pub(super) fn search(access: &Access, scope: &Scope, entries: &mut Vec<Arc<Entry>>) -> Vec<Hit> {
-    let least = Entry::large(&access.store.config);
-    let is_large = |entry: &Arc<Entry>| entry.batch.bytes().len() >= least;
-    let Some(name) = scope.measurement.as_ref().filter(|_| entries.iter().any(is_large)) else {
-        return Vec::new();
-    };
-    let keys = Test::of_keys(&scope.series[..]).filter(|_| scope.series.len() <= FEW);
-    let Some(test) = keys.or_else(|| Test::of(&scope.condition)).filter(|it| it.cost() <= FEW)
-    else {
-        return Vec::new();
-    };
-    let (mut lists, mut hits, mut is_wide) = (HashMap::<_, Arc<[usize]>>::new(), Vec::new(), false);
-    entries.retain(|entry| {
-        if is_wide || !is_large(entry) || access.time_slice.is_abandoned() {
-            return true;
-        }
-        let Some(block) = entry.batch.block(name) else { return false };
-        if block.len() < least {
-            return true;
-        }
-        let Some(measurement) = entry.measurement(block, least) else { return false };
-        // An invalid batch is skipped. The fold will put it into quarantine.
-        let find = || test.positions(&measurement).unwrap_or_default().into();
-        let positions = Arc::clone(lists.entry(measurement.list()).or_insert_with(find));
-        is_wide = positions.len() > FEW;
-        if !is_wide && !positions.is_empty() {
-            hits.push(Hit { version: entry.batch.header().part.version, measurement, positions });
-        }
-        is_wide
-    });
-    hits
+    /// Takes the large batches with few wanted series out of `entries`, and returns those that have any.
+    pub(super) fn take(
+        &self,
+        (access, name): (&Access, &[u8]),
+        entries: &mut Vec<Arc<Entry>>,
+    ) -> Vec<Arc<Entry>> {
+        let large = Entry::large(&access.store.config);
+        let (mut counts, mut taken, mut is_wide) = (HashMap::new(), Vec::new(), false);
+        entries.retain(|entry| {
+            if is_wide || entry.batch.bytes().len() < large || access.time_slice.is_abandoned() {
+                return true;
+            }
+            let block = entry.batch.block(name).filter(|block| block.len() >= large);
+            let Some(measurement) = block.and_then(|block| entry.measurement(block, large)) else {
+                return true;
+            };
+            let count = || self.positions(&measurement).map_or(0, |found| found.len());
+            let count = *counts.entry(measurement.list()).or_insert_with(count);
+            is_wide = count > FEW;
+            taken.extend((!is_wide && count > 0).then(|| Arc::clone(entry)));
+            is_wide
+        });
+        taken
+    }
 }

@@ -193,7 +193,8 @@ impl EncodedMeasurement {
             for (key, at) in keys.iter_mut().zip(positions) {
                 // The index 0 stands for a series without the tag.
                 if let Some(index) = (*indices.get(*at).ok_or(NO_KEY)? as usize).checked_sub(1) {
-                    key.extend([&b","[..], tag, b"=", values.get(index).ok_or(NO_KEY)?].concat());
+                    let parts = [&b","[..], tag, b"=", values.get(index).ok_or(NO_KEY)?];
+                    parts.iter().for_each(|part| key.extend_from_slice(part));
                 }
             }
         }
