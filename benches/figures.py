@@ -3,7 +3,7 @@
 
     benches/figures.py WORKDIR [PART]...
 
-The parts are prometheus, lines, disk, queries and native; all of them take about 40 minutes. Needs curl, `influxd` and
+The parts are prometheus, lines, disk, queries, panels and native; all of them take about an hour. Needs curl, `influxd` and
 `victoria-metrics`. Every finished run is saved in benches/results/figures.json, so the same command continues an interrupted one.
 Delete that file to begin anew. QUORATE_BIN names a directory with the programs of this commit; otherwise they are built.
 
@@ -81,6 +81,11 @@ def queries(work: Path) -> Run:
     return {system: {state: it[state] for state in ("rest", "live")} for system, it in found.items()}
 
 
+def panels(work: Path) -> Run:
+    output("env", "-u", "SHRINK", HERE / "panels.sh", work, "http", "finished", "three", "three-finished", "vm", "influx")
+    return json.loads((work / "panels.json").read_text())
+
+
 def native(work: Path) -> Run:
     kept = ["rows", "rows_per_s", "ack_p50_ms", "ack_p99_ms", "wire_bytes_per_value"]
     command = ["env", "-u", "QUORATE_CONNECT", f"{os.environ['QUORATE_BIN']}/quorate", "bench", "write", "--values", "decimal", "--json"]
@@ -94,6 +99,7 @@ PARTS = {
     "lines": compare("long", 2_000_000, seconds=30),
     "disk": compare("rest", 1_000_000),
     "queries": queries,
+    "panels": panels,
     "native": native,
 }
 

@@ -119,10 +119,13 @@ class Server:
     def write(self, lines: bytes) -> None:
         self.send("/write?db=bench", lines)
 
-    def ask(self, question: Question) -> bytes:
+    def path(self, question: Question) -> str:
         if self.is_vm:
-            return self.send(f"{question.path}?{urlencode({**question.parameters, 'nocache': 1})}")
-        return self.send("/query?" + urlencode({"db": "bench", "epoch": "ms", "q": question.influxql}))
+            return f"{question.path}?{urlencode({**question.parameters, 'nocache': 1})}"
+        return "/query?" + urlencode({"db": "bench", "epoch": "ms", "q": question.influxql})
+
+    def ask(self, question: Question) -> bytes:
+        return self.send(self.path(question))
 
     def values(self, answer: bytes) -> list[float]:
         """All values of an answer, in ascending order."""

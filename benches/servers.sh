@@ -1,6 +1,6 @@
 # Builds Quorate, and starts and stops one server at a time. The benchmark scripts include this file, after they have set
 # `here` and `work`. QUORATE_BIN names a directory that has quorate, fleet, http_load and plots already.
-# NODE_CONFIG names a file of settings for the first node.
+# NODE_CONFIG names a file of settings for the nodes.
 [ -n "${QUORATE_BIN:-}" ] || (cd "$here/.." && cargo build --release -q -p quorate-benches --bins && cargo build --release -q -p quorate)
 bin=${QUORATE_BIN:-${CARGO_TARGET_DIR:-$here/../target}/release}
 
@@ -45,7 +45,7 @@ start() {
     [ "$1" != three ] || for members in 2 3; do
       "$bin/quorate" certs node --dir "$certs" --name n$members --san 127.0.0.1 > /dev/null
       "$bin/quorate" node --data "$dir/data$members" --listen 127.0.0.1:1850$members --certs "$certs/n$members" \
-        --join 127.0.0.1:18500 > "$dir/log$members" 2>&1 & node+=" $!"
+        --join 127.0.0.1:18500 ${NODE_CONFIG:+--config "$NODE_CONFIG"} > "$dir/log$members" 2>&1 & node+=" $!"
       "$bin/quorate" status --wait healthy --members $members "${cluster[@]}" > /dev/null
     done
     "$bin/quorate" db create bench --replication $members "${cluster[@]}" > /dev/null

@@ -72,6 +72,28 @@ def queries(saved: Run, cells: list[tuple[str, str]], has_memory: bool = False) 
     return table(["question", *systems.values()], rows)
 
 
+def panel_tables(runs: list[Run], peers: dict[str, str]) -> dict[str, str]:
+    """The tables of `panels.sh`, with the systems that were measured."""
+    own = {"http": "one node, open", "finished": "one node, finished", "three": "three nodes, open", "three-finished": "three nodes, finished"}
+    titles = own | {system: peers[system] for system in ("vm", "influx")}
+
+    def of(part: str, head: str, key: str | None = None, labels: dict[str, str] | None = None) -> str:
+        systems = [system for system in titles if part in runs[0].get(system, {})]
+        rows = labels or {name: name for system in systems for name in runs[0][system][part]}
+
+        def cell(system: str, name: str) -> str:
+            return median(runs, system, lambda it: it[part][name][key] if key else it[part][name])
+
+        return table([head, *map(titles.__getitem__, systems)], ([label, *(cell(it, name) for it in systems)] for name, label in rows.items()))
+
+    flood = {"rest_ms": "ms at rest", "flood_ms": "ms beside the flood", "rows_per_s": "rows/s of the flood"}
+    return {
+        "panels": of("panels", "question", "cpu_ms"),
+        "measurements": of("measurements", "statement", "cpu_ms"),
+        "flood": of("flood", "one host", labels=flood),
+    }
+
+
 def median_times(saved: Run) -> list[Run]:
     """The bars of the plot."""
     runs = saved["runs"]["queries"]
@@ -103,6 +125,7 @@ def write_tables(page: Path, saved: Run) -> None:
         "query times": queries(saved, [("rest", "ms"), ("live", "ms")]),
         "query costs": queries(saved, [("rest", "cpu_ms")], has_memory=True),
         "native": native(saved),
+        **panel_tables(saved["runs"]["panels"], names(saved)),
     }
     text = page.read_text()
     for name, part in parts.items():
