@@ -2,14 +2,20 @@
 //!
 //! Invariant: the expected answer was recorded from a Prometheus that had the same samples in its own storage.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
+use quorate_gateway::GatewayConfig;
 use quorate_protocol::id::NodeId;
-use quorate_tests::harness::{limit::real, process::Processes};
+use quorate_tests::harness::{
+    limit::{real, simulated},
+    process::Processes,
+};
+use tokio::time::sleep;
 
 use super::{
+    distance::{gateway, one_node},
     encoded::{STALE, field, sample, snappy, varint},
-    http::{Answer, Request, ask},
+    http::{Answer, Connection, Request, ask},
     process::{GatewayProcess, start_cluster},
 };
 
@@ -76,6 +82,27 @@ fn samples_are_read_back_within_the_level_the_limits_and_the_roles() {
         assert_eq!(digits(&ask(open.addr(), &recorded).await.unwrap()), RECORDED);
         let at_all = read("/api/v1/read?db=metrics&consistency=all", "a", CHUNKS);
         check_refused(open.addr(), at_all, 503, "").await;
+    });
+}
+
+#[test]
+fn a_stream_may_stay_unread_while_prometheus_waits_for_its_other_selectors() {
+    simulated(async {
+        let (cluster, client) = one_node(3710).await;
+        let config = GatewayConfig { body_timeout_ms: 1_000, ..GatewayConfig::default() };
+        let server = gateway(&client, config).await;
+        // The answer must exceed the buffers of the sockets.
+        let id = "x".repeat(8_000);
+        let line = |at| format!("up,job=a,id={at}{id} value=1 {START}\n");
+        let write = Request::new("POST /write?db=metrics&precision=ms")
+            .body(String::from_iter((0..800).map(line)));
+        assert_eq!(ask(server.addr(), &write).await.unwrap().status, 204);
+
+        let mut late = Connection::open(server.addr()).await.unwrap();
+        late.send(&read("/api/v1/read?db=metrics", "a", CHUNKS).bytes()).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        assert!(late.answer(true).await.unwrap().body.len() > 800 * id.len());
+        cluster.finish().await;
     });
 }
 

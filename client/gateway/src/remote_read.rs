@@ -102,6 +102,10 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
     let pace = request.pace.clone();
     let Asked { form, selectors, held } = receive(shared, request).await?;
     let source = Arc::new(shared.store.client().clone());
+    if form == Form::Chunks {
+        // Prometheus reads this stream only when those of its other selectors have begun, which a busy gateway delays.
+        pace.allow_late_reading();
+    }
     let is_unread = Arc::new(move || pace.is_unread());
     let pieces = respond(shared.engine.governor(), form, selectors, source, is_unread);
     let pieces = pieces.inspect(move |_| _ = held.bytes()).boxed();

@@ -11,7 +11,10 @@ use std::{
     io,
     mem::MaybeUninit,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -50,7 +53,11 @@ enum Phase {
 
 /// What a connection does, and since when.
 #[derive(Clone, Debug)]
-pub(crate) struct Pace(Arc<Mutex<(Phase, Instant)>>);
+pub(crate) struct Pace {
+    phase: Arc<Mutex<(Phase, Instant)>>,
+    /// Whether the client of the present request may read its answer late.
+    reads_late: Arc<AtomicBool>,
+}
 
 /// Notes that the answer is complete when it is dropped.
 pub(crate) struct Answering(Pace);
@@ -63,11 +70,15 @@ impl Drop for Answering {
 
 impl Pace {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new((Phase::Idle, Instant::now()))))
+        Self {
+            phase: Arc::new(Mutex::new((Phase::Idle, Instant::now()))),
+            reads_late: Arc::default(),
+        }
     }
 
     /// A head is complete. The result must be kept until the whole answer is there.
     pub(crate) fn begins(&self) -> Answering {
+        self.reads_late.store(false, Relaxed);
         self.set(Phase::Request);
         Answering(self.clone())
     }
@@ -77,17 +88,22 @@ impl Pace {
         self.set(Phase::Query);
     }
 
+    /// Lets the answer stay unread for as long as a query may take, because its client may first wait for other answers.
+    pub(crate) fn allow_late_reading(&self) {
+        self.reads_late.store(true, Relaxed);
+    }
+
     fn set(&self, phase: Phase) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (phase, Instant::now());
+        *self.phase.lock().unwrap_or_else(PoisonError::into_inner) = (phase, Instant::now());
     }
 
     fn get(&self) -> (Phase, Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.phase.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Enters the phase that `next` returns for the present one, if it returns any.
     fn change(&self, next: impl FnOnce(Phase) -> Option<Phase>) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.phase.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(phase) = next(state.0) {
             *state = (phase, Instant::now());
         }
@@ -143,6 +159,9 @@ impl Pace {
                 // Body, write and answer have limits of their own; this one is for a sender that does not read.
                 Phase::Request => config.body_timeout() + config.timeout() + config.head_timeout(),
                 Phase::Query => Duration::MAX,
+                Phase::Unread | Phase::Sending if self.reads_late.load(Relaxed) => {
+                    config.body_timeout().max(Duration::from_millis(config.query.timeout_ms))
+                }
                 Phase::Unread | Phase::Sending => config.body_timeout(),
             };
             let left = time_limit.saturating_sub(since.elapsed());
@@ -371,6 +390,21 @@ mod tests {
         tokio::select! {
             _ = stream.write_all(&[0; 65]) => panic!("nobody reads"),
             () = pace.overdue(&config) => assert_eq!(begun.elapsed(), config.body_timeout()),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_may_be_read_late_waits_as_long_as_a_query_may_take() {
+        let (config, pace) = (GatewayConfig::default(), Pace::new());
+        let late = Duration::from_millis(config.query.timeout_ms);
+        for (is_allowed, patience) in [(true, late), (false, config.body_timeout())] {
+            let (answering, begun) = (pace.begins(), Instant::now());
+            if is_allowed {
+                pace.allow_late_reading();
+            }
+            drop(answering);
+            pace.overdue(&config).await;
+            assert_eq!(begun.elapsed(), patience);
         }
     }
 
