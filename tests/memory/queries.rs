@@ -219,13 +219,23 @@ fn slices_are_as_large_as_memory_allows_and_select_only_their_own_series() {
     let source = Generated::new(10_000);
     for order in ["", " ORDER BY time DESC"] {
         let text = format!("SELECT mean(v) FROM many GROUP BY *{order}");
-        assert_eq!(run(&source, 8 << 20, &text, 1).1, [Ok(10_000)]);
+        assert_eq!(run(&source, 3 << 20, &text, 1).1, [Ok(10_000)]);
         let (reads, served) = (source.reads.swap(0, Relaxed), source.served.swap(0, Relaxed));
         let most = if order.is_empty() { 10_500 } else { 16_000 };
         assert!(
             (2..10).contains(&reads) && served < most,
             "{text}: {reads} reads of {served} series"
         );
+    }
+}
+
+#[test]
+fn a_group_that_nodes_have_reduced_takes_little_memory() {
+    let source = Generated::new(10_000);
+    for call in ["mean", "last"] {
+        let text = format!("SELECT {call}(v) FROM many GROUP BY *");
+        assert_eq!(run(&source, 9 << 20, &text, 1).1, [Ok(10_000)]);
+        assert_eq!(source.reads.swap(0, Relaxed), 1, "{text}");
     }
 }
 

@@ -59,9 +59,9 @@ pub(crate) async fn answer(
                 return answering.await;
             }
             // Encoding and compressing an answer count as work of the query.
-            let turns = shared.engine.governor().turns();
-            let answer = turns.run(pin!(answering)).await;
-            return answer.map(|body| body.map_stream(|pieces| turns.clone().stream(pieces)));
+            let scheduler = shared.engine.governor().scheduler();
+            let answer = scheduler.run(pin!(answering)).await;
+            return answer.map(|body| body.map_stream(|pieces| scheduler.clone().stream(pieces)));
         }
         Err(none) => {
             body::discard(headers, incoming, &shared.config).await;

@@ -129,7 +129,7 @@ pub(crate) struct KnownSeries {
     /// The number of batches, which get equal shares of the allowance.
     batches: usize,
     kept: Mutex<Kept>,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
 impl KnownSeries {
@@ -140,7 +140,7 @@ impl KnownSeries {
             batches => usize::from(batches),
         };
         let allowance = allowance.into();
-        Self { allowance, batches, kept: Mutex::default(), turns: Semaphore::new(batches) }
+        Self { allowance, batches, kept: Mutex::default(), permits: Semaphore::new(batches) }
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
@@ -153,7 +153,7 @@ impl KnownSeries {
     }
 
     /// Waits for the right to [`Self::take`] a batch. None if the request, of `bytes` bytes, must do without the cache.
-    pub(crate) async fn turn(&self, bytes: usize, wait: Duration) -> Option<SemaphorePermit<'_>> {
+    pub(crate) async fn permit(&self, bytes: usize, wait: Duration) -> Option<SemaphorePermit<'_>> {
         if bytes < MIN_REQUEST_BYTES {
             return None;
         }
@@ -163,7 +163,7 @@ impl KnownSeries {
             self.allowance.claim(0);
             return None;
         }
-        timeout(wait, self.turns.acquire()).await.ok()?.ok()
+        timeout(wait, self.permits.acquire()).await.ok()?.ok()
     }
 
     /// A cached batch, or an empty batch if there is none.

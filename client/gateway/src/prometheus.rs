@@ -100,7 +100,7 @@ async fn write_known(
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
     let known = &shared.known_series;
-    let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
+    let Some(permit) = known.permit(bytes.len(), wait).await else { return Ok(None) };
     // New series and encoded rows take about as much as their text, and a batch ends at its cost.
     let share =
         memory_budget.take_for_work(bytes.len().min(BatchLimits::within(memory_budget).cost))?;
@@ -109,7 +109,7 @@ async fn write_known(
         return Ok(None);
     };
     known.keep(mapping.take_cached());
-    drop((turn, share));
+    drop((permit, share));
     if !sent.arrive(&mut mapping.intake, deadline).await? {
         return Ok(None);
     }

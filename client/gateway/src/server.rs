@@ -274,11 +274,11 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
             let slot = match slot.and_then(|slot| Ok((slot, memory.open(memory_budget)?))) {
                 Ok(slot) => slot,
                 Err(refusal) => {
-                    if let Ok(turn) = Arc::clone(&dismissals).try_acquire_owned() {
+                    if let Ok(permit) = Arc::clone(&dismissals).try_acquire_owned() {
                         connections.spawn(async move {
                             let dismissing = service.dismiss(stream, peer, &refusal);
                             service.stop.run_until_cancelled(dismissing).await;
-                            drop(turn);
+                            drop(permit);
                         });
                     }
                     continue;

@@ -39,7 +39,7 @@ const TAGS: usize = 3;
 pub(crate) struct Usages {
     /// Each result with the moment until which it is reused.
     kept: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
-    turn: tokio::sync::Mutex<()>,
+    measuring: tokio::sync::Mutex<()>,
 }
 
 /// Answers for the database that `db` names, or else for the first one that the caller may read.
@@ -70,8 +70,8 @@ impl Usages {
         if let Some(known) = self.known(database.id) {
             return Ok(known);
         }
-        let _turn = self.turn.lock().await;
-        // The request that had the turn before may have been for the same database.
+        let _measuring = self.measuring.lock().await;
+        // The request that had the lock before may have been for the same database.
         if let Some(known) = self.known(database.id) {
             return Ok(known);
         }

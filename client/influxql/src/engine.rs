@@ -87,7 +87,7 @@ pub struct Engine {
     governor: Governor,
     /// Whether deletions keep to the policy of their context.
     deletes_in_policy: bool,
-    /// The turn to parse a long text.
+    /// The permit to parse a long text.
     parsing: Arc<Semaphore>,
     pub(crate) running: Running,
     pub(crate) started: SystemTime,
@@ -142,7 +142,7 @@ impl Engine {
         Self { server_statistics: Some(Arc::new(of_server)), ..self }
     }
 
-    /// The queries that are running or waiting for their turn, oldest first.
+    /// The queries that are running or waiting, oldest first.
     #[must_use]
     pub fn running_queries(&self) -> Vec<RunningQuery> {
         self.running.list()
@@ -191,13 +191,13 @@ impl Engine {
             Err(error) => return Err(error),
         }
         let (bytes, budget) = (text.len() + parameters.len(), self.governor.budget());
-        let turn = match bytes {
+        let permit = match bytes {
             ..LONG_BYTES => None,
             _ => Arc::clone(&self.parsing).acquire_owned().await.ok(),
         };
         let copies = budget.reserve(bytes).await?;
-        // A blocking thread goes on when its caller has gone, so it keeps the turn and the memory itself.
-        let input = Arc::new((text.to_owned(), parameters.to_owned(), turn, copies));
+        // A blocking thread goes on when its caller has gone, so it keeps the permit and the memory itself.
+        let input = Arc::new((text.to_owned(), parameters.to_owned(), permit, copies));
         let mut held = budget.hold();
         loop {
             let input = Arc::clone(&input);

@@ -90,7 +90,7 @@ pub enum Limit {
     Time,
     /// The queries that run at once.
     Running,
-    /// The queries that wait for their turn.
+    /// The queries that wait to run.
     Waiting,
 }
 
@@ -119,9 +119,9 @@ impl Limit {
             Self::TotalMemory => "all running queries together need too much memory",
             Self::Time => "the query took too long",
             Self::Running => {
-                "the query took too long, because it had to take turns with too many others"
+                "the query took too long, because it had to share its time with too many others"
             }
-            Self::Waiting => "too many queries are waiting for their turn",
+            Self::Waiting => "too many queries are waiting to run",
         }
     }
 

@@ -22,7 +22,6 @@ mod regroup;
 mod scan;
 mod shape;
 mod stage;
-mod tables;
 mod together;
 
 use std::{
@@ -43,7 +42,7 @@ use quorate_protocol::{
 };
 
 use self::{
-    piece::{Group, Run},
+    piece::{Group, Pieces, Run},
     stage::Staging,
     together::Together,
 };
@@ -82,17 +81,6 @@ pub(crate) fn select(
     started.try_flatten_stream().boxed()
 }
 
-/// Who reads an answer, which decides whether series may share a piece or a chunk.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reader {
-    /// It needs the exact bytes of each group, which only a piece of that group has.
-    Into,
-    /// It needs a chunk for each series.
-    Caller,
-    /// It takes chunks of many series.
-    Encoder,
-}
-
 /// The chunks of a statement, measurement by measurement.
 struct Answer {
     run: Arc<Run>,
@@ -105,9 +93,8 @@ struct Answer {
     zone: Option<chrono_tz::Tz>,
     /// The first chunk, which was computed to find out whether the plan holds.
     first: Option<Chunk>,
-    reader: Reader,
-    /// The series that remain of a chunk which the reader cannot take whole.
-    split: Box<dyn Iterator<Item = Chunk> + Send>,
+    /// Whether the reader takes chunks of many series.
+    shares_chunks: bool,
     /// The memory of the last chunk, which its reader has until it asks for the next.
     last: Option<Held>,
 }
@@ -143,7 +130,7 @@ impl Answer {
         let plan = Arc::new(plan(run, select, setting, &mut TagKeys::default()).await?);
         let measurements = plan.measurements().clone();
         let mut answer = Self::new(run, plan, measurements, select);
-        answer.reader = if context.shares_chunks { Reader::Encoder } else { Reader::Caller };
+        answer.shares_chunks = context.shares_chunks;
         answer.first = answer.next().await?;
         Ok(answer)
     }
@@ -164,8 +151,7 @@ impl Answer {
             series: None,
             zone,
             first: None,
-            reader: Reader::Into,
-            split: Box::new(std::iter::empty()),
+            shares_chunks: false,
             last: None,
         }
     }
@@ -178,13 +164,13 @@ impl Answer {
     }
 
     async fn next(&mut self) -> Result<Option<Chunk>, Error> {
-        if let Some(first) = self.first.take().or_else(|| self.split.next()) {
+        if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
         self.last = None;
         loop {
             if let Some((name, stage)) = &mut self.current
-                && let Some((piece, later)) = stage.next_groups(self.reader != Reader::Into).await?
+                && let Some(mut piece) = stage.next().await?
             {
                 let known = self.series.take().filter(|(group, _)| *group == piece.group);
                 let continues = known.is_some();
@@ -200,19 +186,15 @@ impl Answer {
                 };
                 let series = known.map_or_else(describe, |(_, series)| series);
                 self.series = Some((Arc::clone(&piece.group), Arc::clone(&series)));
+                let later = piece.later.take().unwrap_or_default();
                 let (frame, held) = piece.into_frame();
                 self.last = Some(held);
                 let (times, columns) = (Some(frame.times), frame.columns);
-                let chunk = Chunk { series, continues, times, columns, later };
-                if self.reader == Reader::Encoder || chunk.later.len() == 0 {
-                    return Ok(Some(chunk));
-                }
-                self.split = Box::new(chunk.split());
-                return Ok(self.split.next());
+                return Ok(Some(Chunk { series, continues, times, columns, later }));
             }
             (self.current, self.series) = (None, None);
             let Some(name) = self.measurements.next() else { return Ok(None) };
-            let stage = Staging::new(self.plan.tree(&name)?, 0, &self.run);
+            let stage = Staging::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.run);
             self.current = Some((name, stage));
             self.run.budget.pause().await;
         }

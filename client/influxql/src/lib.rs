@@ -60,7 +60,7 @@ pub use self::{
     column::Column,
     engine::{Context, Engine},
     error::{Error, Limit},
-    limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Turns},
+    limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Scheduler, Turns},
     loss::Loss,
     result::{Chunk, Chunks, LaterSeries, Series},
     rights::{Need, Role},

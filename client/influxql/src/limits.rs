@@ -12,12 +12,12 @@ mod budget;
 mod governor;
 mod pool;
 mod reads;
-mod turns;
+mod scheduler;
 
 pub use self::{
     budget::{Budget, Held},
     governor::Governor,
-    turns::Turns,
+    scheduler::{Scheduler, Turns},
 };
 use crate::error::{Error, Limit};
 
@@ -45,7 +45,7 @@ pub struct Limits {
     pub total_memory_bytes: u64,
     /// How long a query may take, in milliseconds, including its waits and the sending of its answer. Default 120,000.
     pub timeout_ms: u64,
-    /// How many queries that have taken more than a second run at once. Default 32. If there are more, they take turns.
+    /// How many queries that have taken more than a second run at once. Default 32. If there are more, they alternate.
     /// A query whose client does not read its answer does not count.
     pub max_running: u64,
     /// How many queries may be open beyond `max_running`. Default: derived from `memory`. Further ones are refused at

@@ -12,7 +12,7 @@ mod math;
 mod transform;
 
 pub(crate) use self::{
-    aggregate::{Aggregate, Aggregator, Stamp},
+    aggregate::{Aggregate, Aggregator, Cells, Reduction, Stamp},
     expression::Expression,
     fill::{Fill, fill},
     math::Math,

@@ -108,21 +108,4 @@ impl Chunk {
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
-
-    /// A chunk for each series.
-    pub(crate) fn split(self) -> impl Iterator<Item = Self> {
-        (0..=self.later.len()).map(move |number| {
-            let (mut series, before) = (Arc::clone(&self.series), number.checked_sub(1));
-            before.inspect(|before| self.later.describe(*before, Arc::make_mut(&mut series)));
-            let start = before.and_then(|before| self.later.start(before)).unwrap_or(0);
-            let rows = start..self.later.start(number).unwrap_or(self.len());
-            Self {
-                series,
-                continues: self.continues && number == 0,
-                times: self.times.as_ref().map(|times| times[rows.clone()].to_vec()),
-                columns: self.columns.iter().map(|column| column.slice(rows.clone())).collect(),
-                later: LaterSeries::default(),
-            }
-        })
-    }
 }

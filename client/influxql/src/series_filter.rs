@@ -17,15 +17,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::{
     StreamExt, TryFutureExt, TryStreamExt,
-    future::BoxFuture,
     stream::{self, Peekable},
 };
 use quorate_client::{
-    Batch, Level, Query,
+    Query,
     read::{Rows, SeriesWindows},
 };
 use quorate_protocol::{
-    map::ClusterMap,
     point::key::{tags_of, unescape_tag},
     select::{Condition, Grid, Listed},
 };
@@ -33,7 +31,7 @@ use quorate_protocol::{
 use crate::{
     error::Error,
     limits::{Budget, Held},
-    source::{Items, Source},
+    source::{self, Items, Source, forward},
 };
 
 /// The bytes that this file adds to a request, and what a value or a test takes there beside its text.
@@ -102,13 +100,7 @@ enum Share {
 }
 
 impl Source for Filtered {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.source.map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.source.confirm(level)
-    }
+    forward!(|it| &*it.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let read = |source: &dyn Source, query| source.rows(query);
@@ -122,16 +114,6 @@ impl Source for Filtered {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         self.clone().names(query, listed).try_flatten_stream().boxed()
-    }
-
-    fn write<'a>(
-        &'a self,
-        database: &'a str,
-        policy: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        self.source.write(database, policy, level, batch)
     }
 }
 

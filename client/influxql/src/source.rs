@@ -14,7 +14,7 @@ use quorate_client::{
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
-    map::{ClusterMap, Database, Policy},
+    map::{ClusterMap, Database, Group, Policy},
     select::{Grid, Grouping, Listed},
 };
 
@@ -94,6 +94,45 @@ pub trait Source: Send + Sync + 'static {
     fn skip_failed(&self, _measurement: &[u8], error: Error) -> Result<(), Error> {
         Err(error)
     }
+}
+
+/// Implements these methods of [`Source`] for a wrapper, by passing each call to the source that `$inner` gives. A wrapper
+/// names each of them, because most methods would let a read bypass it.
+macro_rules! forward {
+    ($inner:expr => $($method:ident),+) => { $(forward!(@$method $inner);)+ };
+    (@map $it:expr) => { forward!($it, map() -> Arc<quorate_client::ClusterMap>); };
+    (@confirm $it:expr) => { forward!($it, confirm(level: quorate_client::Level) -> source::Done<'_>); };
+    (@rows $it:expr) => { forward!($it, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
+    (@windows $it:expr) => { forward!($it, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };
+    (@groups $it:expr) => { forward!($it, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
+    (@list $it:expr) => { forward!($it, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
+    (@within $it:expr) => { forward!($it, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
+    (@narrowed $it:expr) => { forward!($it, narrowed(keys: source::Keys) -> Option<Arc<dyn Source>>); };
+    (@copies $it:expr) => { forward!($it, copies(measurement: &[u8]) -> bool); };
+    (@skip_failed $it:expr) => { forward!($it, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
+    (@write $it:expr) => {
+        forward!($it, write<'a>(database: &'a str, policy: &'a str, level: quorate_client::Level, batch: &'a quorate_client::Batch)
+            -> source::Done<'a>);
+    };
+    ($inner:expr, $method:ident $(<$life:lifetime>)? ($($name:ident: $kind:ty),*) -> $result:ty) => {
+        fn $method $(<$life>)? (&$($life)? self, $($name: $kind),*) -> $result {
+            let inner: fn(&Self) -> &dyn Source = $inner;
+            inner(self).$method($($name),*)
+        }
+    };
+}
+pub(crate) use forward;
+
+/// The outcome of a call that returns nothing.
+pub(crate) type Done<'a> = BoxFuture<'a, Result<(), Error>>;
+
+/// The shard groups that overlap the times of a query, in order.
+pub(crate) fn shard_groups<'m>(map: &'m ClusterMap, query: &Query) -> &'m [Arc<Group>] {
+    let found =
+        database(map, Some(&query.database)).and_then(|it| policy(it, query.policy.as_deref()));
+    let groups = found.map_or(&[][..], |policy| &policy.groups);
+    let groups = &groups[..groups.partition_point(|group| group.start < query.to)];
+    &groups[groups.partition_point(|group| group.end <= query.from)..]
 }
 
 /// The rows of a query that has a pick or no grid, and otherwise its windows, each with the key of its series.

@@ -17,7 +17,7 @@ use quorate_client::{
 };
 use quorate_influxql::{
     Bound, Context, Engine, Error, Limits, parse_commands,
-    source::{Items, Source},
+    source::{Items, Keys, Source},
 };
 use quorate_protocol::{id::NodeId, map::Wish};
 use quorate_tests::harness::{
@@ -97,6 +97,10 @@ impl Source for Asked {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         Source::list(&self.client, query, listed)
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        self.client.narrowed(keys)
     }
 
     fn write<'a>(
@@ -275,6 +279,24 @@ fn a_read_that_overflows_within_a_table_continues_in_portions() {
                 assert!(asked.sent.lock().unwrap().tables > 6, "{:?}", asked.sent);
             }
         }
+    });
+}
+
+#[test]
+fn the_limit_of_series_counts_each_series_of_all_shards_once() {
+    super::in_world_of(6_316, HOUR, async |world| {
+        // Each of three shards has 20 hosts, and shares ten of them with the next.
+        let points = (0..60).map(|it| report(it / 20 * 10 + it % 20, it / 20 * 60, 1));
+        world.write_all(&points.collect::<Vec<_>>()).await;
+        let asked = Asked::new(&world.client, Some(AMPLE));
+        let most = |max_series| Limits { max_series, ..Limits::default() };
+        for (tail, series) in [("", 40), ("GROUP BY rack", 40), ("GROUP BY rack SLIMIT 2", 20)] {
+            let text = format!("SELECT mean(n) FROM cpu {tail}");
+            asked.lines(&text, most(series)).await.unwrap();
+            let error = asked.lines(&text, most(series - 1)).await.unwrap_err();
+            assert!(error.contains("query.max_series"), "{text}: {error}");
+        }
+        assert_eq!(asked.sent.lock().unwrap().series, 0);
     });
 }
 

@@ -43,7 +43,7 @@ pub(super) type Done = watch::Sender<i64>;
 pub(super) struct Slots {
     beginning: Semaphore,
     running: Semaphore,
-    /// Work that can wait takes turns here.
+    /// Work that can wait queues here.
     idle: Semaphore,
 }
 

@@ -1,6 +1,6 @@
 //! Goes through a request, from resource to scope to metric to data point.
 //!
-//! Invariants: nothing is decoded before its turn, and of what has been passed only the tags above the next data point
+//! Invariants: nothing is decoded before it is reached, and of what has been passed only the tags above the next data point
 //! are kept. A tag of a scope counts before one of its resource.
 
 use std::borrow::Cow;

@@ -1,7 +1,7 @@
 //! Remote write requests, as they stand in the body: `prometheus.WriteRequest` (1.0) and
 //! `io.prometheus.write.v2.Request` (2.0).
 //!
-//! Invariant: a series is read when its turn comes, in place. Beside the labels of one series only the places of the
+//! Invariant: a series is read when it is reached, in place. Beside the labels of one series only the places of the
 //! symbols of 2.0 are kept, four bytes for each, and a symbol has at least two.
 
 use super::labels::{Fault, Labels};

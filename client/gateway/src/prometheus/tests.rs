@@ -312,19 +312,19 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
 async fn further_requests_wait_a_moment_for_what_is_learnt() {
     let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
     // Small requests share batches with other requests, so they do not use the cache.
-    assert!(kept.turn(1_000, wait).await.is_none());
-    let (begun, mut turns) = (Instant::now(), Vec::new());
-    while turns.len() < 10
-        && let Some(turn) = kept.turn(1 << 20, wait).await
+    assert!(kept.permit(1_000, wait).await.is_none());
+    let (begun, mut permits) = (Instant::now(), Vec::new());
+    while permits.len() < 10
+        && let Some(permit) = kept.permit(1 << 20, wait).await
     {
-        turns.push(turn);
+        permits.push(permit);
     }
-    assert_eq!((turns.len(), begun.elapsed()), (4, wait));
+    assert_eq!((permits.len(), begun.elapsed()), (4, wait));
     let answered = async {
         tokio::time::sleep(wait / 2).await;
-        drop(turns.pop());
+        drop(permits.pop());
     };
-    assert!(tokio::join!(kept.turn(1 << 20, wait), answered).0.is_some());
+    assert!(tokio::join!(kept.permit(1 << 20, wait), answered).0.is_some());
 }
 
 #[test]

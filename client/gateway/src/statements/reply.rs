@@ -134,7 +134,7 @@ impl Reply {
                 state => match (self.waiting.next(), state) {
                     (None, _) => return Some(Ok(self.encoder.finish().into())),
                     (Some(statement), State::Ready) => {
-                        // Statements that each end within their turn would never yield.
+                        // Statements that each end within one step would never yield.
                         if replace(&mut self.has_begun, true) {
                             yield_now().await;
                         }

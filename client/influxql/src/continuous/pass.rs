@@ -36,7 +36,7 @@ use super::{
 use crate::{
     Context, Engine, Held, Run,
     error::Error,
-    source::{self, Items, Source},
+    source::{self, Items, Source, forward},
 };
 
 /// While results are compared, they take this many times the size of their batch.
@@ -453,41 +453,7 @@ impl Running {
 }
 
 impl Source for Running {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.client().map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.client().confirm(level)
-    }
-
-    fn rows(&self, query: quorate_client::Query) -> Items<(Bytes, Rows)> {
-        self.client().rows(query)
-    }
-
-    fn windows(&self, query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows> {
-        self.client().windows(query, grid)
-    }
-
-    fn groups(&self, query: quorate_client::Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.client().groups(query, grouping)
-    }
-
-    fn list(&self, query: quorate_client::Query, listed: Listed) -> Items<Bytes> {
-        Source::list(self.client(), query, listed)
-    }
-
-    fn within(
-        &self,
-        query: &quorate_client::Query,
-        bytes: usize,
-    ) -> Option<(Arc<dyn Source>, usize)> {
-        self.client().within(query, bytes)
-    }
-
-    fn narrowed(&self, keys: source::Keys) -> Option<Arc<dyn Source>> {
-        self.client().narrowed(keys)
-    }
+    forward!(|it| it.client() => map, confirm, rows, windows, groups, list, within, narrowed);
 
     fn write<'a>(
         &'a self,

@@ -1,25 +1,28 @@
-//! Takes in rows in any order, and gives them out by group: sorted by time, or reduced.
+//! Takes in rows in any order, and gives them out by group: sorted by time, or reduced. What nodes have reduced already
+//! stays in flat columns of cells.
 //!
 //! Invariants: a reduced row is not kept, so the memory of an aggregate grows with its windows and not with its input.
 //! A buffer's new size is counted before the buffer grows, and the memory for sorting before the sort begins.
 
-use std::{collections::BTreeMap, mem::take, sync::Arc};
+use std::{collections::BTreeMap, mem::take, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::aggregate::FieldWindows;
+use quorate_protocol::{
+    aggregate::FieldWindows,
+    select::{Grid, Table},
+};
 
 use super::{
     group::{self, Key},
     output::{Order, Output},
-    piece::{Group, Groups, MayShare, Piece, Run},
-    tables::Cells,
+    piece::{Group, Piece, Run, Sharing},
 };
 use crate::{
-    column::{Column, Frame},
+    column::Frame,
     error::Error,
     limits::{Budget, Held},
-    operator::Aggregator,
-    plan::tree::{Reduction, Slot, Work},
+    operator::{Aggregator, Cells, Reduction},
+    plan::tree::{Scan, Slot, Work},
     result::LaterSeries,
 };
 
@@ -37,6 +40,8 @@ const SHARED_BYTES: usize = 256 << 10;
 
 pub(super) struct Collector {
     work: Arc<Work>,
+    /// Whether nodes reduce the input.
+    has_cells: bool,
     groups: BTreeMap<Key, Box<State>>,
     /// The group that is being given out.
     output: Option<(Group, Output)>,
@@ -48,8 +53,8 @@ pub(super) enum Input<'a> {
     Rows(Frame),
     /// The partial aggregates of one series. Its fields ascend by id, and the slots say which reduction reads which.
     Partials(&'a [Slot], &'a [FieldWindows]),
-    /// The same for many series.
-    Cells(&'a [Slot], Cells<'a>),
+    /// The same for many series: some cells of a table.
+    Table(&'a [Slot], &'a Table, Range<usize>),
 }
 
 /// The memory of a collector.
@@ -63,20 +68,34 @@ struct Reservation {
     can_repeat: bool,
 }
 
-/// What is known of one group. Only the member that the work needs is used.
-#[derive(Default)]
+/// What is known of one group.
 struct State {
-    rows: Frame,
-    aggregators: Vec<Aggregator>,
-    /// The size of the members above.
+    content: Content,
+    /// The size of the content.
     bytes: usize,
 }
 
+enum Content {
+    Rows(Frame),
+    Aggregators(Vec<Aggregator>),
+    Cells(Cells),
+}
+
 impl Collector {
-    pub(super) fn new(work: Work, run: &Arc<Run>, can_repeat: bool) -> Self {
-        let headroom =
-            Reservation { run: Arc::clone(run), bytes: 0, held: run.budget.hold(), can_repeat };
-        Self { work: Arc::new(work), groups: BTreeMap::new(), output: None, headroom }
+    /// A collector for rows that cannot be read again.
+    pub(super) fn new(work: Work, run: &Arc<Run>) -> Self {
+        let (held, run) = (run.budget.hold(), Arc::clone(run));
+        let headroom = Reservation { run, bytes: 0, held, can_repeat: false };
+        let (work, groups) = (Arc::new(work), BTreeMap::new());
+        Self { work, has_cells: false, groups, output: None, headroom }
+    }
+
+    pub(super) fn for_scan(scan: &Scan, run: &Arc<Run>) -> Self {
+        let mut collector = Self::new(scan.work.clone(), run);
+        collector.headroom.can_repeat = true;
+        collector.has_cells = (scan.partials.is_some() || scan.query.pick.is_some())
+            && matches!(&scan.work, Work::Reduce { beside, .. } if beside.is_empty());
+        collector
     }
 
     pub(super) fn groups(&self) -> usize {
@@ -123,29 +142,35 @@ impl Collector {
         let (headroom, work) = (&mut self.headroom, &*self.work);
         // Copying a known key in vain costs less than searching twice for a new one.
         let state = self.groups.entry(key.into()).or_insert_with(|| {
-            let state = State::new(work);
+            let state = State::new(work, self.has_cells);
             headroom.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
             Box::new(state)
         });
-        let fits = match (work, input) {
-            (Work::Sort { keep }, Input::Rows(frame)) => {
-                state.append(frame, *keep, headroom, is_divisible).await?
+        let mut room = Room { all: headroom, group: &mut state.bytes, is_divisible };
+        let fits = match (work, &mut state.content, input) {
+            (Work::Sort { keep }, Content::Rows(rows), Input::Rows(frame)) => {
+                room.append(rows, frame, *keep).await?
             }
-            (Work::Sort { .. }, _) => true,
-            (Work::Reduce { reductions, beside, .. }, input) => {
-                let beside = match &input {
-                    Input::Rows(frame) => frame.columns.get(beside.clone()).unwrap_or_default(),
-                    Input::Partials(..) | Input::Cells(..) => &[],
-                };
-                let beside = Vec::from_iter(beside);
-                state.reduce(reductions, (&input, &beside), headroom, is_divisible).await?
+            (
+                Work::Reduce { reductions, beside, .. },
+                Content::Aggregators(all),
+                Input::Rows(frame),
+            ) => room.reduce(all, reductions, &frame, beside.clone()).await?,
+            (Work::Reduce { reductions, grid, .. }, Content::Cells(cells), input) => {
+                room.merge(cells, reductions, grid.as_deref(), &input).await?
             }
+            _ => true,
         };
         Ok(fits && headroom.make(0, is_divisible).await?)
     }
 
-    /// Takes out the next rows of the group that comes first in the answer.
-    pub(super) async fn pop(&mut self) -> Result<Option<Piece>, Error> {
+    /// Takes out the next rows of the group that comes first in the answer, or many groups if they may share a piece.
+    pub(super) async fn pop(&mut self, sharing: Option<&Sharing>) -> Result<Option<Piece>, Error> {
+        if let (None, Some(sharing)) = (&self.output, sharing)
+            && let Some(piece) = self.pop_many(sharing)?
+        {
+            return Ok(Some(piece));
+        }
         if self.output.is_none() {
             self.output = self.finish_first().await?;
         }
@@ -159,16 +184,12 @@ impl Collector {
         Ok(Some(Piece { ends_group, ..piece }))
     }
 
-    /// Takes out the next groups of a reduction in one piece, as long as they are small and `may_share` it. With one row in
+    /// Takes out the next groups of a reduction in one piece, as long as they are small and may share it. With one row in
     /// each group, a piece for each would be most of the work of a query.
-    pub(super) fn take_groups(&mut self, may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
+    fn pop_many(&mut self, sharing: &Sharing) -> Result<Option<Piece>, Error> {
         let Reservation { run, bytes, held, .. } = &mut self.headroom;
-        let Work::Reduce { reductions, .. } = &*self.work else { return Ok(None) };
-        if run.descending || self.output.is_some() {
-            return Ok(None);
-        }
-        let (mut frames, mut later) =
-            (vec![Frame::default(); reductions.len()], LaterSeries::default());
+        let Work::Reduce { .. } = &*self.work else { return Ok(None) };
+        let (mut frames, mut later) = (Vec::new(), LaterSeries::default());
         let (mut first, mut room) = (None, run.text_at_once().min(SHARED_BYTES).min(*bytes));
         // The results take at most about as much as their states. If memory is short, each group waits for its own instead.
         let mut shared = run.budget.hold();
@@ -181,12 +202,8 @@ impl Collector {
             let (key, state) = entry.remove_entry();
             (room, *bytes) = (left, *bytes - size);
             let start = frames.first().map_or(0, Frame::len);
-            for ((frame, aggregator), it) in
-                frames.iter_mut().zip(state.aggregators).zip(reductions)
-            {
-                *frame = aggregator.finish_onto(take(frame), it.stamp)?;
-            }
-            if !may_share(&frames, start) {
+            state.content.finish_onto(&mut frames, &self.work, None)?;
+            if !sharing.allows(&frames, start) {
                 let own = frames.iter_mut().map(|frame| frame.split_off(start)).collect();
                 self.output = Some((group::values_of(key), Output::new(own, Order::Forward, None)));
                 break;
@@ -199,7 +216,7 @@ impl Collector {
         held.force(*bytes + self.output.as_ref().map_or(0, |(_, output)| output.bytes()));
         let Some(group) = first else { return Ok(None) };
         shared.force(frames.iter().map(Frame::bytes).sum::<usize>() + later.bytes());
-        Ok(Some((Piece { group, frames, ends_group: true, held: shared }, later)))
+        Ok(Some(Piece { group, frames, ends_group: true, later: Some(later), held: shared }))
     }
 
     /// Gives out no more rows of the present group if it begins with these values.
@@ -214,11 +231,12 @@ impl Collector {
         let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
         let Some((key, state)) = next else { return Ok(None) };
         let Reservation { bytes, held, .. } = &mut self.headroom;
-        held.reserve(*bytes + state.finishing_bytes()).await?;
+        held.reserve(*bytes + state.content.finishing_bytes()).await?;
         *bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         let size = state.bytes;
-        let output =
-            held.compute(size, move |budget| state.finish(&work, descending, budget)).await??;
+        let output = held
+            .compute(size, move |budget| state.content.finish(&work, descending, budget))
+            .await??;
         held.reserve(*bytes + output.bytes()).await?;
         Ok(Some((group::values_of(key), output)))
     }
@@ -247,55 +265,48 @@ impl Reservation {
         }
         Ok(true)
     }
-
-    /// Notes that a part of a group has changed its size.
-    const fn resize(&mut self, group: &mut usize, before: usize, after: usize) {
-        self.bytes = self.bytes + after - before;
-        *group = *group + after - before;
-    }
 }
 
-impl State {
-    fn new(work: &Work) -> Self {
-        let Work::Reduce { reductions, grid, beside } = work else { return Self::default() };
-        let aggregators = reductions
-            .iter()
-            .map(|it| Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len()));
-        let aggregators = Vec::from_iter(aggregators);
-        Self {
-            bytes: aggregators.iter().map(Aggregator::bytes).sum(),
-            aggregators,
-            ..Self::default()
-        }
+/// The memory of a collector while one group grows. Its methods return false if a divisible input should be divided.
+struct Room<'a> {
+    all: &'a mut Reservation,
+    /// The size of the group.
+    group: &'a mut usize,
+    is_divisible: bool,
+}
+
+impl Room<'_> {
+    /// Notes that a part of the group has changed its size.
+    const fn resize(&mut self, before: usize, after: usize) {
+        self.all.bytes = self.all.bytes + after - before;
+        *self.group = *self.group + after - before;
     }
 
     /// Keeps rows for sorting. Of many more than `keep`, it keeps only the first.
     async fn append(
         &mut self,
+        rows: &mut Frame,
         frame: Frame,
         keep: Option<usize>,
-        headroom: &mut Reservation,
-        is_divisible: bool,
     ) -> Result<bool, Error> {
-        let (len, text) = (self.rows.len() + frame.len(), frame.text_bytes());
+        let (len, text) = (rows.len() + frame.len(), frame.text_bytes());
         let keep = keep.filter(|keep| len / 2 > keep.saturating_add(SPARE_ROWS));
-        let copy = keep.map_or(0, |_| self.bytes + frame.bytes());
-        let growth = frame.slot_bytes() + self.rows.growth(frame.len()).max(len * SORT_BYTES);
-        if !headroom.make(text + growth + copy, is_divisible).await? {
+        let copy = keep.map_or(0, |_| *self.group + frame.bytes());
+        let growth = frame.slot_bytes() + rows.growth(frame.len()).max(len * SORT_BYTES);
+        if !self.all.make(text + growth + copy, self.is_divisible).await? {
             return Ok(false);
         }
-        let before = self.rows.slot_bytes();
-        self.rows.append(frame);
-        headroom.resize(&mut self.bytes, before, self.rows.slot_bytes() + text);
+        let before = rows.slot_bytes();
+        rows.append(frame);
+        self.resize(before, rows.slot_bytes() + text);
         if let Some(keep) = keep {
-            let (mut rows, descending, before) =
-                (take(&mut self.rows), headroom.run.descending, self.bytes);
+            let (mut all, descending, before) = (take(rows), self.all.run.descending, *self.group);
             let first = move |_: &Budget| {
-                rows.keep_first(keep, descending);
-                rows
+                all.keep_first(keep, descending);
+                all
             };
-            self.rows = headroom.held.compute(before, first).await?;
-            headroom.resize(&mut self.bytes, before, self.rows.bytes());
+            *rows = self.all.held.compute(before, first).await?;
+            self.resize(before, rows.bytes());
         }
         Ok(true)
     }
@@ -303,76 +314,174 @@ impl State {
     /// Feeds each aggregator from its column.
     async fn reduce(
         &mut self,
+        aggregators: &mut [Aggregator],
         reductions: &[Reduction],
-        (input, beside): (&Input<'_>, &[&Column]),
-        headroom: &mut Reservation,
-        is_divisible: bool,
+        frame: &Frame,
+        beside: Range<usize>,
     ) -> Result<bool, Error> {
-        for (number, (aggregator, it)) in self.aggregators.iter_mut().zip(reductions).enumerate() {
-            let before = aggregator.bytes();
-            match input {
-                Input::Rows(frame) => {
-                    let Some(column) = frame.columns.get(it.column) else { continue };
-                    if !headroom.make(aggregator.growth(&frame.times), is_divisible).await? {
-                        return Ok(false);
-                    }
-                    aggregator.push(&frame.times, column, beside);
-                }
-                Input::Partials(slots, fields) => {
-                    let Some(Slot::Field(id, _)) = slots.get(it.column) else { continue };
-                    let Ok(at) = fields.binary_search_by_key(id, |it| it.field) else { continue };
-                    let windows = &fields[at].windows;
-                    if !headroom
-                        .make(aggregator.growth_by_windows(windows.len()), is_divisible)
-                        .await?
-                    {
-                        return Ok(false);
-                    }
-                    windows.iter().for_each(|(start, it)| aggregator.push_partial(*start, it));
-                }
-                Input::Cells(slots, cells) => {
-                    let Some(Slot::Field(id, _)) = slots.get(it.column) else { continue };
-                    if !headroom
-                        .make(aggregator.growth_by_windows(cells.len()), is_divisible)
-                        .await?
-                    {
-                        return Ok(false);
-                    }
-                    cells.feed(*id, it.aggregate, aggregator);
-                }
+        let beside = Vec::from_iter(frame.columns.get(beside).unwrap_or_default());
+        for (number, (aggregator, it)) in aggregators.iter_mut().zip(reductions).enumerate() {
+            let Some(column) = frame.columns.get(it.column) else { continue };
+            if !self.all.make(aggregator.growth(&frame.times), self.is_divisible).await? {
+                return Ok(false);
             }
-            headroom.resize(&mut self.bytes, before, aggregator.bytes());
+            let before = aggregator.bytes();
+            aggregator.push(&frame.times, column, &beside);
+            self.resize(before, aggregator.bytes());
             if number % 4 == 3 {
-                headroom.run.budget.pause().await;
+                self.all.run.budget.pause().await;
             }
         }
         Ok(true)
     }
 
-    /// The memory that [`Self::finish`] takes beside that of the state.
+    /// Adds what nodes have reduced to the cells of each reduction.
+    async fn merge(
+        &mut self,
+        cells: &mut Cells,
+        reductions: &[Reduction],
+        grid: Option<&Grid>,
+        input: &Input<'_>,
+    ) -> Result<bool, Error> {
+        let more = reductions.iter().map(|it| input.add_to(None, it, grid)).sum();
+        if !self.all.make(cells.growth(more), self.is_divisible).await? {
+            return Ok(false);
+        }
+        cells.reserve(more);
+        for (number, it) in reductions.iter().enumerate() {
+            input.add_to(Some((&mut *cells, number)), it, grid);
+            self.resize(*self.group, cells.bytes());
+            if number % 16 == 15 {
+                self.all.run.budget.pause().await;
+            }
+        }
+        if cells.is_merge_due() {
+            if !self.all.make(cells.merging_bytes(), self.is_divisible).await? {
+                return Ok(false);
+            }
+            let mut all = take(cells);
+            let merged = move |_: &Budget| {
+                all.merge();
+                all
+            };
+            *cells = self.all.held.compute(*self.group, merged).await?;
+            self.resize(*self.group, cells.bytes());
+        }
+        Ok(true)
+    }
+}
+
+impl Input<'_> {
+    /// Returns the most cells that the input has for a reduction, and adds them to a `target` under its number.
+    fn add_to(
+        &self,
+        mut target: Option<(&mut Cells, usize)>,
+        it: &Reduction,
+        grid: Option<&Grid>,
+    ) -> usize {
+        let id = |slots: &[Slot]| match slots.get(it.column) {
+            Some(Slot::Field(id, _)) => Some(*id),
+            _ => None,
+        };
+        match self {
+            Self::Rows(frame) => {
+                let Some(column) = frame.columns.get(it.column) else { return 0 };
+                if let Some((cells, number)) = target {
+                    let whole = Grid::WHOLE;
+                    cells.add_rows((number, it), grid.unwrap_or(&whole), &frame.times, column);
+                }
+                column.present.count()
+            }
+            Self::Partials(slots, fields) => {
+                let at =
+                    id(slots).and_then(|id| fields.binary_search_by_key(&id, |it| it.field).ok());
+                let windows = at.map_or(&[][..], |at| &fields[at].windows);
+                if let Some((cells, number)) = target {
+                    cells.add_partials((number, it), windows);
+                }
+                windows.len()
+            }
+            Self::Table(slots, table, range) => {
+                let (id, fields) = (id(slots), table.fields());
+                let fields = &fields[fields.partition_point(|it| Some(it.field) < id)..];
+                let own = fields.iter().take_while(|it| Some(it.field) == id);
+                let added = own.map(|field| {
+                    if let Some((cells, number)) = &mut target {
+                        cells.add_table((*number, it), (table.starts(), field), range.clone());
+                    }
+                    range.clone().filter(|cell| field.count(*cell) > 0).count()
+                });
+                added.sum()
+            }
+        }
+    }
+}
+
+impl State {
+    fn new(work: &Work, has_cells: bool) -> Self {
+        match work {
+            Work::Sort { .. } => Self { content: Content::Rows(Frame::default()), bytes: 0 },
+            _ if has_cells => Self { content: Content::Cells(Cells::default()), bytes: 0 },
+            Work::Reduce { reductions, grid, beside } => {
+                let new = |it: &Reduction| {
+                    Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len())
+                };
+                let all = Vec::from_iter(reductions.iter().map(new));
+                Self {
+                    bytes: all.iter().map(Aggregator::bytes).sum(),
+                    content: Content::Aggregators(all),
+                }
+            }
+        }
+    }
+}
+
+impl Content {
+    /// The memory that [`Self::finish`] takes beside that of the content.
     fn finishing_bytes(&self) -> usize {
-        self.rows.len() * SORT_BYTES
-            + self.aggregators.iter().map(Aggregator::result_bytes).sum::<usize>()
+        match self {
+            Self::Rows(rows) => rows.len() * SORT_BYTES,
+            Self::Aggregators(all) => all.iter().map(Aggregator::result_bytes).sum(),
+            Self::Cells(cells) => cells.result_bytes(),
+        }
     }
 
     fn finish(self, work: &Work, descending: bool, budget: &Budget) -> Result<Output, Error> {
-        match work {
-            Work::Sort { keep } => {
-                let order = self.rows.order(descending).map_or(Order::Forward, Order::Listed);
-                Ok(Output::new(vec![self.rows], order, *keep))
+        match (work, self) {
+            (Work::Sort { keep }, Self::Rows(rows)) => {
+                let order = rows.order(descending).map_or(Order::Forward, Order::Listed);
+                Ok(Output::new(vec![rows], order, *keep))
             }
-            Work::Reduce { reductions, .. } => {
-                let results =
-                    self.aggregators.into_iter().zip(reductions).map(|(aggregator, it)| {
-                        if budget.has_ended() {
-                            Err(Error::Interrupted)
-                        } else {
-                            Ok(aggregator.finish(it.stamp)?)
-                        }
-                    });
+            (_, content) => {
+                let mut frames = Vec::new();
+                content.finish_onto(&mut frames, work, Some(budget))?;
                 let order = if descending { Order::Backward } else { Order::Forward };
-                Ok(Output::new(results.collect::<Result<_, Error>>()?, order, None))
+                Ok(Output::new(frames, order, None))
             }
         }
+    }
+
+    /// Appends the result of each reduction to its frame. With a budget, it stops when that one's query has ended.
+    fn finish_onto(
+        self,
+        frames: &mut Vec<Frame>,
+        work: &Work,
+        budget: Option<&Budget>,
+    ) -> Result<(), Error> {
+        let Work::Reduce { reductions, grid, .. } = work else { return Ok(()) };
+        frames.resize_with(reductions.len(), Frame::default);
+        match self {
+            Self::Rows(_) => {}
+            Self::Cells(cells) => cells.finish_onto(frames, reductions, grid.is_some())?,
+            Self::Aggregators(all) => {
+                for ((frame, aggregator), it) in frames.iter_mut().zip(all).zip(reductions) {
+                    if budget.is_some_and(Budget::has_ended) {
+                        return Err(Error::Interrupted);
+                    }
+                    *frame = aggregator.finish_onto(take(frame), it.stamp)?;
+                }
+            }
+        }
+        Ok(())
     }
 }

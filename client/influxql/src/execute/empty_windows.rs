@@ -3,6 +3,8 @@
 //! Invariant: a long gap is filled a piece at a time, so it takes no memory. Only a gap that `fill(linear)` draws a line
 //! through is filled at once.
 
+use quorate_protocol::select::Grid;
+
 use crate::{
     column::Frame,
     error::{Error, Limit},
@@ -28,7 +30,15 @@ pub(super) struct Position {
 pub(super) fn is_complete(Filling { grid, earliest, latest, .. }: &Filling, times: &[i64]) -> bool {
     earliest.is_none_or(|earliest| times.first() == Some(&earliest))
         && times.last() == Some(latest)
-        && times.is_sorted_by(|one, next| grid.bounds(*one).1 == *next)
+        && times.is_sorted_by(|one, next| {
+            are_neighbours(grid, *one, *next) || grid.bounds(*one).1 == *next
+        })
+}
+
+/// A quick test for the starts of two windows. A change of the clock can hide neighbours from it, but leaves no two
+/// windows that are together as short as a usual one.
+const fn are_neighbours(grid: &Grid, one: i64, other: i64) -> bool {
+    one.abs_diff(other) == grid.every()
 }
 
 #[derive(Default)]
@@ -95,7 +105,12 @@ impl Filler {
         let (end, mut is_on_line) = (starts.len() + position.wanted, false);
         loop {
             let row = self.rows.times.get(self.returned).copied();
-            let empty = self.next_window(filling, position.descending).filter(|start| match row {
+            let follows = |(at, row)| are_neighbours(&filling.grid, at, row);
+            let empty = match self.cursor.zip(row).is_some_and(follows) {
+                true => None,
+                false => self.next_window(filling, position.descending),
+            };
+            let empty = empty.filter(|start| match row {
                 Some(row) if position.descending => *start > row,
                 Some(row) => *start < row,
                 None => position.is_last && (!position.descending || filling.earliest.is_some()),

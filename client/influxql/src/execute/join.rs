@@ -78,22 +78,6 @@ impl Join {
         self.queues.get(pipeline).filter(|queue| !queue.has_ended).map(|queue| queue.times().len())
     }
 
-    /// Whether all rows of the group have been joined.
-    pub(super) fn has_ended(&self) -> bool {
-        self.queues.iter().all(|queue| queue.has_ended && queue.times().is_empty())
-    }
-
-    /// Whether joining would only put the rows of these frames from `start` on side by side.
-    pub(super) fn is_trivial(&self, frames: &[Frame], start: usize) -> bool {
-        let fills = matches!(self.fill, Fill::Previous | Fill::Value(_));
-        let times = frames.first().and_then(|frame| frame.times.get(start..)).unwrap_or_default();
-        let fits = |frame: &Frame| {
-            frame.times.get(start..) == Some(times)
-                && (!fills || frame.columns.iter().all(|column| column.present.is_all()))
-        };
-        !times.is_empty() && frames.iter().all(fits)
-    }
-
     /// Adds the next rows of a pipeline.
     pub(super) fn push(&mut self, pipeline: usize, frame: Frame, is_last: bool) {
         let Some(queue) = self.queues.get_mut(pipeline) else { return };

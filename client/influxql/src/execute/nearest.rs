@@ -9,17 +9,16 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{
-    Batch, ClusterMap, Level, Query,
+    ClusterMap, Query,
     read::{Condition, Grid, Listed, Rows, Selector, SeriesWindows},
 };
 use quorate_protocol::{id::FieldId, schema::FieldType};
 
 use crate::{
-    error::Error,
     plan::tree::{Scan, Slot, Work},
-    source::{self, Items, Source},
+    source::{self, Items, Source, forward},
 };
 
 /// The groups of the first stretch. The newest group is often one that was made ahead of time.
@@ -106,11 +105,7 @@ fn fixes(condition: &Condition, tag: &str) -> bool {
 
 /// The stretches of a query's times, the nearest first.
 fn stretches(map: &ClusterMap, query: &Query, newest_first: bool) -> Vec<Range<i64>> {
-    let policy = source::database(map, Some(&query.database))
-        .and_then(|database| source::policy(database, query.policy.as_deref()));
-    let groups = policy.map_or(&[][..], |policy| &policy.groups);
-    let groups = &groups[..groups.partition_point(|group| group.start < query.to)];
-    let groups = &groups[groups.partition_point(|group| group.end <= query.from)..];
+    let groups = source::shard_groups(map, query);
     let (mut left, mut found) = (query.from..query.to, Vec::new());
     let (mut length, mut passed) = (FIRST, FIRST);
     // A few more shards cost less than another round trip.
@@ -130,13 +125,7 @@ fn stretches(map: &ClusterMap, query: &Query, newest_first: bool) -> Vec<Range<i
 }
 
 impl Source for Nearest {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.source.map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.source.confirm(level)
-    }
+    forward!(|it| &*it.source => map, confirm, windows, list, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let stretches = stretches(&self.map(), &query, self.newest_first);
@@ -163,23 +152,5 @@ impl Source for Nearest {
             }
         });
         rows.boxed()
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.source.windows(query, grid)
-    }
-
-    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        self.source.list(query, listed)
-    }
-
-    fn write<'a>(
-        &'a self,
-        database: &'a str,
-        policy: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        self.source.write(database, policy, level, batch)
     }
 }

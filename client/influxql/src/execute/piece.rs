@@ -10,11 +10,12 @@ use std::sync::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::together::Together;
+use super::{empty_windows::is_complete, together::Together};
 use crate::{
     column::Frame,
     error::Error,
     limits::{Budget, Held},
+    plan::tree::Filling,
     result::{CHUNK_ROWS, LaterSeries},
     source::Source,
 };
@@ -70,13 +71,15 @@ impl Run {
     }
 }
 
-/// Some rows of one group.
+/// Some rows of one group, or many whole groups.
 pub(super) struct Piece {
     pub(super) group: Group,
     /// One frame of rows, or the result of each reduction.
     pub(super) frames: Vec<Frame>,
     /// Set if the group is known to have no further piece.
     pub(super) ends_group: bool,
+    /// Set if the piece has whole groups that need no filling and no joining. These follow the first one.
+    pub(super) later: Option<LaterSeries>,
     pub(super) held: Held,
 }
 
@@ -87,7 +90,7 @@ impl Piece {
         budget: &Budget,
     ) -> Result<Self, Error> {
         let held = budget.reserve(frames.iter().map(Frame::bytes).sum()).await?;
-        Ok(Self { group, frames, ends_group: false, held })
+        Ok(Self { group, frames, ends_group: false, later: None, held })
     }
 
     /// The times of a piece of rows.
@@ -101,21 +104,31 @@ impl Piece {
     }
 }
 
-/// Whole groups whose rows follow each other in the frames of one piece. The piece names the first group.
-pub(super) type Groups = (Piece, LaterSeries);
+/// Lets a scan put many groups into one piece, if its statement would pass their rows on unchanged.
+pub(super) struct Sharing {
+    /// The windows that a group must have.
+    pub(super) filling: Option<Filling>,
+    pub(super) replaces_nulls: bool,
+}
 
-/// Says whether a group may share a piece with others. It gets the frames so far, and the row at which the group begins.
-pub(super) type MayShare<'a> = &'a (dyn Fn(&[Frame], usize) -> bool + Sync);
+impl Sharing {
+    /// Whether a group may share a piece. Its rows are those from `start` on.
+    pub(super) fn allows(&self, frames: &[Frame], start: usize) -> bool {
+        let times = frames.first().and_then(|frame| frame.times.get(start..)).unwrap_or_default();
+        let fits = |frame: &Frame| {
+            frame.times.get(start..) == Some(times)
+                && (!self.replaces_nulls || frame.columns.iter().all(|it| it.present.is_all()))
+        };
+        !times.is_empty()
+            && frames.iter().all(fits)
+            && self.filling.as_ref().is_none_or(|filling| is_complete(filling, times))
+    }
+}
 
 /// A running node.
 pub(super) trait Pieces: Send {
     /// The next piece. After the last, every call returns `None`.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>>;
-
-    /// The next groups, if they are small, ready, and `may_share` a piece. This never reads.
-    fn take_groups(&mut self, _may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
-        Ok(None)
-    }
 
     /// Says that no more rows are needed of the group that begins with these values. Some may still come.
     fn skip(&mut self, group: &[Bytes]);

@@ -11,8 +11,8 @@ use crate::{
     column::Frame,
     error::Error,
     limits::Budget,
-    operator::{Aggregator, Overflow, Transformer},
-    plan::tree::{Reduction, Step},
+    operator::{Aggregator, Overflow, Reduction, Transformer},
+    plan::tree::Step,
 };
 
 /// What the steps of a pipeline remember of the current group.

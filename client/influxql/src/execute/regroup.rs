@@ -34,7 +34,7 @@ impl Pieces for Regrouping {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
         Box::pin(async move {
             loop {
-                if let Some(piece) = self.collector.pop().await? {
+                if let Some(piece) = self.collector.pop(None).await? {
                     // A merge collects a group in several rounds.
                     return Ok(Some(Piece { ends_group: false, ..piece }));
                 }
@@ -62,10 +62,10 @@ impl Regrouping {
         run: &Arc<Run>,
     ) -> Self {
         let feeds = feeds.into_iter().map(|feed| match feed {
-            Feed::Scan(scan) => Peeked::new(Scanning::new(scan, run)),
+            Feed::Scan(scan) => Peeked::new(Scanning::new(scan, None, run)),
             Feed::Subquery(stage, shape) => Peeked::new(Subquery {
                 run: Arc::clone(run),
-                stage: Staging::new(*stage, shape.slots.len(), run),
+                stage: Staging::new(*stage, shape.slots.len(), false, run),
                 shape,
             }),
         });
@@ -78,7 +78,7 @@ impl Regrouping {
             feeds,
             dimensions,
             merges,
-            collector: Collector::new(work, run, false),
+            collector: Collector::new(work, run),
         }
     }
 

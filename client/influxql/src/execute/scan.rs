@@ -19,17 +19,16 @@ use quorate_protocol::select::{Condition, Grid, Grouping, Listed, Table};
 use super::{
     collect::{Collector, Input},
     group::{self, Grouper, Key},
-    piece::{Groups, MayShare, Piece, Pieces, Run},
+    piece::{Piece, Pieces, Run, Sharing},
     portions::{Listing, Overflow, Portion, Portions},
     shape,
-    tables::Cells,
 };
 use crate::{
     ast::Page,
     error::{Error, Limit},
     limits::{Budget, Held},
     plan::tree::{Scan, Slot, Work},
-    source::{Items, Source, by_series},
+    source::{self, Items, Keys, Source, by_series},
 };
 
 /// How often a read is tried while other queries have the memory for it.
@@ -43,6 +42,13 @@ pub(super) struct Scanning {
     collector: Collector,
     /// What remains to be read; `None` before the first read.
     portions: Option<Portions>,
+    sharing: Option<Sharing>,
+    /// Whether the last piece has left its group unfinished.
+    is_within_group: bool,
+    /// The reads so far have had at most so many different series.
+    most_series: u64,
+    /// The least and the greatest group of `SLIMIT` and `SOFFSET`.
+    page: Option<(Key, Key)>,
     /// The memory of the listed groups.
     held: Held,
 }
@@ -51,9 +57,11 @@ impl Pieces for Scanning {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
         Box::pin(async move {
             loop {
-                if let Some(mut piece) = self.collector.pop().await? {
-                    piece.ends_group &=
-                        !self.portions.as_ref().is_some_and(Portions::is_within_group);
+                let is_cut = self.portions.as_ref().is_some_and(Portions::is_within_group);
+                let sharing = self.sharing.as_ref().filter(|_| !is_cut && !self.is_within_group);
+                if let Some(mut piece) = self.collector.pop(sharing).await? {
+                    piece.ends_group &= !is_cut;
+                    self.is_within_group = !piece.ends_group;
                     return Ok(Some(piece));
                 }
                 // This future is made for every group, so it does not contain the large one of a read.
@@ -65,13 +73,6 @@ impl Pieces for Scanning {
         })
     }
 
-    fn take_groups(&mut self, may_share: MayShare<'_>) -> Result<Option<Groups>, Error> {
-        if self.portions.as_ref().is_some_and(Portions::is_within_group) {
-            return Ok(None);
-        }
-        self.collector.take_groups(may_share)
-    }
-
     fn skip(&mut self, group: &[Bytes]) {
         self.collector.skip(group);
         self.portions.iter_mut().for_each(|portions| portions.skip(&group::key_of(group)));
@@ -79,15 +80,17 @@ impl Pieces for Scanning {
 }
 
 impl Scanning {
-    pub(super) fn new(scan: Box<Scan>, run: &Arc<Run>) -> Self {
-        let (grouper, collector) =
-            (Grouper::new(&scan.dimensions), Collector::new(scan.work.clone(), run, true));
+    pub(super) fn new(scan: Box<Scan>, sharing: Option<Sharing>, run: &Arc<Run>) -> Self {
         Self {
             run: Arc::clone(run),
             source: scan.source(Arc::clone(&run.source), &run.budget),
+            grouper: Grouper::new(&scan.dimensions),
+            collector: Collector::for_scan(&scan, run),
             scan,
-            grouper,
-            collector,
+            sharing,
+            is_within_group: false,
+            most_series: 0,
+            page: None,
             portions: None,
             held: run.budget.hold(),
         }
@@ -150,6 +153,7 @@ impl Scanning {
         let greater = if groups.len() > wanted { groups.pop_last() } else { None };
         let less = (0..offset).map_while(|_| groups.pop_first()).last();
         let (before, after) = if self.run.descending { (greater, less) } else { (less, greater) };
+        self.page = groups.first().cloned().zip(groups.last().cloned());
         Ok(Listing { before, groups, after })
     }
 
@@ -171,23 +175,48 @@ impl Scanning {
         Ok(Listing { before: self.collector.last().cloned(), groups, after: None })
     }
 
-    /// Adds the groups of the series from the key `from` on, and keeps the `most` least ones.
-    async fn list(
-        &mut self,
-        groups: &mut BTreeSet<Key>,
-        from: &[u8],
-        most: usize,
-    ) -> Result<(), Error> {
+    /// The keys of the scan's series, from the index. Those up to `after` are left out if the source can do that.
+    fn keys(&self, after: &[u8]) -> Items<Bytes> {
         let query = Query {
             pick: None,
             limit_per_series: None,
             newest_first: false,
             ..self.scan.query.clone()
         };
-        let mut keys = self.run.reader(&*self.source).list(query, Listed::Series);
+        let later = self.source.narrowed(Keys::After(Bytes::copy_from_slice(after)));
+        self.run.reader(&**later.as_ref().unwrap_or(&self.source)).list(query, Listed::Series)
+    }
+
+    /// Notes that a read has had at most so many series. Shards and portions may have the same ones, so the index decides
+    /// once they could be too many.
+    async fn count_series(&mut self, more: u64) -> Result<(), Error> {
+        let (limits, most) = (self.run.budget.limits(), self.most_series.saturating_add(more));
+        if (self.most_series..most).contains(&limits.max_series) {
+            let (mut keys, mut count) = (self.keys(&[]), 0);
+            while let Some(series) = keys.try_next().await? {
+                let is_read = self.page.as_ref().is_none_or(|(first, last)| {
+                    (&first[..]..=&last[..]).contains(&self.grouper.of(&series))
+                });
+                count += u64::from(is_read);
+                limits.check(Limit::Series, count)?;
+                self.run.budget.pause().await;
+            }
+        }
+        self.most_series = most;
+        Ok(())
+    }
+
+    /// Adds the groups of the series after the key `from`, and keeps the `most` least ones.
+    async fn list(
+        &mut self,
+        groups: &mut BTreeSet<Key>,
+        from: &[u8],
+        most: usize,
+    ) -> Result<(), Error> {
+        let mut keys = self.keys(from);
         while let Some(series) = keys.try_next().await? {
             self.run.budget.pause().await;
-            if series[..] < *from
+            if series[..] <= *from
                 || !shape::selects(&self.scan.selector, &series, &self.run.budget).await?
             {
                 continue;
@@ -278,6 +307,8 @@ impl Scanning {
         let (slots, limits) = (&scan.shape.slots, run.budget.limits());
         let mut seen = Seen { portion, earliest: i64::MAX, latest: i64::MIN };
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
+        // A table counts the series of its shard so far. These are the greatest of those counts, and their sum.
+        let (mut greatest, mut sum, mut overflow) = (0_u64, 0_u64, None);
         while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
             if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
@@ -294,6 +325,8 @@ impl Scanning {
             let fits = match item {
                 Reduced::Groups(table) => {
                     limits.check(Limit::Series, table.series)?;
+                    (greatest, sum) =
+                        (greatest.max(table.series), sum.saturating_add(table.series));
                     let fits = seen.add_table(&table, slots, collector, &run.budget).await?;
                     limits.check(Limit::Series, collector.groups() as u64)?;
                     fits
@@ -312,10 +345,19 @@ impl Scanning {
             if !fits {
                 let Seen { earliest, latest, .. } = seen;
                 let seen = Overflow { groups: collector.groups(), earliest, latest };
-                return Ok(Some((seen, Bytes::copy_from_slice(&place))));
+                overflow = Some((seen, Bytes::copy_from_slice(&place)));
+                break;
             }
         }
-        Ok(None)
+        drop(items);
+        if sum > greatest {
+            let map = self.source.map();
+            let groups = source::shard_groups(&map, &self.scan.query).iter();
+            let shards: usize = groups.map(|group| group.shards.len()).sum();
+            sum = sum.min(greatest.saturating_mul(shards.max(1) as u64));
+        }
+        self.count_series(sum.saturating_add(count)).await?;
+        Ok(overflow)
     }
 }
 
@@ -348,11 +390,17 @@ impl Seen<'_> {
     ) -> Result<bool, Error> {
         for (group, cells) in table.groups() {
             budget.pause().await;
-            if let Some(cells) = Cells::new(table, cells.clone()).filter(|_| self.wants(group)) {
-                let is_divisible = self.is_divisible_with(cells.times());
-                if !collector.add(group, Input::Cells(slots, cells), is_divisible).await? {
-                    return Ok(false);
-                }
+            // A group without a value does not exist for the answer.
+            let has_value = |cell: &usize| table.fields().iter().any(|it| it.count(*cell) > 0);
+            let ends = cells.clone().find(has_value).zip(cells.clone().rfind(has_value));
+            let Some((first, last)) = ends.filter(|_| self.wants(group)) else { continue };
+            let is_divisible =
+                self.is_divisible_with((table.starts()[first], table.starts()[last]));
+            if !collector
+                .add(group, Input::Table(slots, table, first..last + 1), is_divisible)
+                .await?
+            {
+                return Ok(false);
             }
         }
         Ok(true)

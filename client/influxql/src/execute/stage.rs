@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    empty_windows::{Position, is_complete},
+    empty_windows::Position,
     join::Join,
-    piece::{Group, Groups, Peeked, Piece, Pieces, Run},
+    piece::{Group, Peeked, Piece, Pieces, Run, Sharing},
     pipeline::Memory,
     regroup::Regrouping,
     scan::Scanning,
@@ -20,7 +20,7 @@ use crate::{
     column::Frame,
     error::Error,
     limits::Held,
-    operator::Expression,
+    operator::{Expression, Fill},
     plan::tree::{Node, Part, Pipeline, Stage, Step},
     result::LaterSeries,
 };
@@ -53,6 +53,17 @@ impl Pieces for Staging {
                         None => continue,
                     }
                 }
+                for branch in &mut self.branches {
+                    branch.load().await?;
+                }
+                let head = self.branches.first_mut().filter(|_| self.current.is_none());
+                if let Some(many) = head.and_then(|it| it.head.take_if(|it| it.later.is_some())) {
+                    let mut piece =
+                        self.computed(many.group, Frame::join(many.frames, false)).await?;
+                    let bytes = many.later.as_ref().map_or(0, LaterSeries::bytes);
+                    piece.held.reserve(piece.held.bytes() + bytes).await?;
+                    return Ok(Some(Piece { later: many.later, ..piece }));
+                }
                 if !self.advance().await? {
                     return Ok(None);
                 }
@@ -66,14 +77,13 @@ impl Pieces for Staging {
 }
 
 impl Staging {
-    /// `width` is the number of columns that the reader will make of each row.
-    pub(super) fn new(
-        Stage { branches, pipelines, fill, columns, rows, series }: Stage,
-        width: usize,
-        run: &Arc<Run>,
-    ) -> Self {
+    /// `width` is the number of columns that the reader will make of each row, and `may_share` says whether it takes pieces
+    /// of many groups.
+    pub(super) fn new(stage: Stage, width: usize, may_share: bool, run: &Arc<Run>) -> Self {
+        let mut sharing = sharing(&stage).filter(|_| may_share && !run.descending);
+        let Stage { branches, pipelines, fill, columns, rows, series } = stage;
         let branches = branches.into_iter().map(|branch| match branch {
-            Node::Scan(scan) => Peeked::new(Scanning::new(scan, run)),
+            Node::Scan(scan) => Peeked::new(Scanning::new(scan, sharing.take(), run)),
             Node::Regroup(regroup) => Peeked::new(Regrouping::new(regroup, run)),
         });
         let (branches, join) =
@@ -84,41 +94,8 @@ impl Staging {
         Self { run, branches, pipelines, join, held, columns, rows, series, current: None }
     }
 
-    /// Like [`Pieces::next`], but if they `may_share` it, many small groups come in one piece, provided that the pipelines
-    /// and the join would not change them.
-    pub(super) async fn next_groups(&mut self, may_share: bool) -> Result<Option<Groups>, Error> {
-        let groups = if may_share { self.unchanged_groups()? } else { None };
-        let Some((Piece { group, frames, held: _held, .. }, later)) = groups else {
-            return Ok(self.next().await?.map(|piece| (piece, LaterSeries::default())));
-        };
-        let mut piece = self.computed(group, Frame::join(frames, false)).await?;
-        piece.held.reserve(piece.held.bytes() + later.bytes()).await?;
-        Ok(Some((piece, later)))
-    }
-
-    fn unchanged_groups(&mut self) -> Result<Option<Groups>, Error> {
-        let Self { branches, pipelines, join, rows, series, .. } = self;
-        let [Peeked { pieces, head: None, .. }] = &mut branches[..] else { return Ok(None) };
-        let is_direct = |(number, (pipeline, _)): (usize, &(Pipeline, _))| {
-            matches!(pipeline.part, Part::Frame(it) if it == number)
-                && pipeline.steps.iter().all(|step| matches!(step, Step::Fill(_)))
-        };
-        let is_paged = [*rows, *series] != [Page::default(); 2];
-        if is_paged || !join.has_ended() || !pipelines.iter().enumerate().all(is_direct) {
-            return Ok(None);
-        }
-        pieces.take_groups(&|frames, start| {
-            let mut steps = pipelines.iter().flat_map(|(pipeline, _)| &pipeline.steps);
-            let is_filled = |step: &Step| matches!(step, Step::Fill(it) if is_complete(it, &frames[0].times[start..]));
-            frames.len() == pipelines.len() && join.is_trivial(frames, start) && steps.all(is_filled)
-        })
-    }
-
     /// Moves one step on when nothing can be joined. Returns false at the end.
     async fn advance(&mut self) -> Result<bool, Error> {
-        for branch in &mut self.branches {
-            branch.load().await?;
-        }
         let Some((group, page)) = self.current.clone() else { return Ok(self.begin_group()) };
         if page.limit == Some(0) {
             self.run.budget.pause().await;
@@ -212,6 +189,22 @@ impl Staging {
         };
         Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).await
     }
+}
+
+/// Which groups the stage would pass on unchanged, if any.
+fn sharing(Stage { branches, pipelines, fill, rows, series, .. }: &Stage) -> Option<Sharing> {
+    let mut filling = None;
+    for (number, pipeline) in pipelines.iter().enumerate() {
+        match (pipeline.part, &pipeline.steps[..]) {
+            (Part::Frame(frame), []) if frame == number => {}
+            // The calls of one branch have the same windows.
+            (Part::Frame(frame), [Step::Fill(it)]) if frame == number => filling = Some(it),
+            _ => return None,
+        }
+    }
+    let replaces_nulls = matches!(fill, Fill::Previous | Fill::Value(_));
+    (branches.len() == 1 && [*rows, *series] == [Page::default(); 2])
+        .then(|| Sharing { filling: filling.cloned(), replaces_nulls })
 }
 
 /// Counts off `len` entries of a list, and returns which of them belong to the page.

@@ -121,7 +121,7 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
         "SELECT v, a FROM m WHERE v > w GROUP BY a, b",
         "SELECT difference(v), cumulative_sum(w) FROM m GROUP BY a",
         "SELECT integral(v), integral(w) FROM m WHERE time >= 0 GROUP BY time(7s), a",
-        "SELECT mean(v), max(w) FROM m WHERE time >= 0 GROUP BY time(2s), a fill(linear)",
+        "SELECT mean(v), max(w), last(v) FROM m WHERE time >= 0 GROUP BY time(2s), a fill(linear)",
         "SELECT median(v), difference(sum(w)) FROM m GROUP BY time(3s) fill(0)",
         "SELECT top(v, 2), b FROM m GROUP BY time(4s)",
         "SELECT v FROM m, m",

@@ -12,6 +12,7 @@ mod directory;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Write},
+    ops::RangeBounds,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -19,19 +20,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use quorate_client::{
-    Batch, ClusterMap, Level, Query,
+    ClusterMap, Query,
     read::{Grid, Listed, Partial, Reduced, Rows, SeriesWindows},
 };
-use quorate_protocol::{map::Schema, point::Value, schema::FieldType, select::Grouping};
+use quorate_protocol::{
+    aggregate::FieldWindows, map::Schema, point::Value, schema::FieldType, select::Grouping,
+};
 use tokio::sync::Mutex;
 
 use self::directory::Directory;
 use crate::{
     error::Error,
     limits::{Budget, Held},
-    source::{self, Items, Keys, Source},
+    source::{self, Items, Keys, Source, forward},
 };
 
 /// The least number of measurements that share reads.
@@ -79,43 +82,50 @@ struct Question {
     reached: usize,
     /// The waiting answers, by step. The steps count the measurements in the order of the statement's answer.
     answers: BTreeMap<usize, Answer>,
-    /// The memory of the waiting answers.
-    bytes: usize,
-    _held: Held,
-}
-
-struct Answer {
-    items: Vec<Item>,
+    /// The memory of the text and the waiting answers.
     held: Held,
 }
 
-enum Item {
-    Rows((Bytes, Rows)),
-    Windows(SeriesWindows),
+#[derive(Default)]
+struct Answer {
+    items: Vec<Reduced>,
+    bytes: usize,
 }
 
-impl Item {
-    const fn key(&self) -> &Bytes {
-        match self {
-            Self::Rows((key, _)) | Self::Windows(SeriesWindows { key, .. }) => key,
+impl Question {
+    /// Takes out the answers of some steps, and returns the last of them.
+    fn take(&mut self, steps: impl RangeBounds<usize> + Clone) -> Option<Answer> {
+        let mut last = None;
+        while let Some(step) = self.answers.range(steps.clone()).next().map(|(step, _)| *step) {
+            last = self.answers.remove(&step);
+            self.held.force(self.held.bytes() - last.as_ref()?.bytes);
         }
+        last
     }
 
-    /// The memory of the item, in buffers that may have doubled.
-    fn bytes(&self) -> usize {
-        let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
-        let window = |(_, it): &(i64, Partial)| {
-            size_of::<(i64, Partial)>() + text(&it.first.1) + text(&it.last.1)
-        };
-        let contents = match self {
-            Self::Rows((_, rows)) => rows.approximate_bytes(),
-            Self::Windows(series) => {
-                let fields = series.fields.iter();
-                fields.map(|it| OVERHEAD + it.windows.iter().map(window).sum::<usize>()).sum()
-            }
-        };
-        self.key().len() + 2 * (OVERHEAD + contents)
+    /// Adds an item to the answer of a step. Without an item, it only notes that the step has an answer.
+    fn add(&mut self, step: usize, item: Option<Reduced>, bytes: usize) -> Result<(), Error> {
+        self.held.set(self.held.bytes() + bytes)?;
+        let answer = self.answers.entry(step).or_default();
+        answer.items.extend(item);
+        answer.bytes += bytes;
+        Ok(())
     }
+}
+
+/// The memory of the answer for one series, in buffers that may have doubled.
+fn bytes_of(item: &Reduced) -> usize {
+    let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
+    let window = |(_, it): &(i64, Partial)| {
+        size_of::<(i64, Partial)>() + text(&it.first.1) + text(&it.last.1)
+    };
+    let field = |it: &FieldWindows| OVERHEAD + it.windows.iter().map(window).sum::<usize>();
+    let contents = match item {
+        Reduced::Rows(_, rows) => rows.approximate_bytes(),
+        Reduced::Windows(series) => series.fields.iter().map(field).sum(),
+        Reduced::Groups(table) => table.bytes(),
+    };
+    2 * (size_of::<Reduced>() + contents)
 }
 
 /// A text that fails to grow beyond [`QUESTION_BYTES`].
@@ -138,7 +148,7 @@ impl Together {
         Self(Arc::new(Shared { source, budget, descending, is_on, state }))
     }
 
-    /// Says that some of these ascending measurements will now be read in turn, and forgets the waiting answers.
+    /// Says that some of these ascending measurements will now be read one after the other, and forgets the waiting answers.
     pub(super) async fn begin(&self, names: impl ExactSizeIterator<Item = &Bytes> + Clone) {
         let Shared { source, is_on, state, .. } = &*self.0;
         let pays = names.len() >= MANY && source.narrowed(Keys::Series(Vec::new())).is_some();
@@ -153,7 +163,7 @@ impl Together {
         &self,
         (query, grid): (Query, Option<Grid>),
         alone: fn(&dyn Source, Query, Grid) -> Items<T>,
-        open: fn(Item) -> Option<T>,
+        open: fn(Reduced) -> Option<T>,
     ) -> Items<T> {
         if !self.0.is_on.load(Relaxed) {
             return alone(&*self.0.source, query, grid.unwrap_or(Grid::WHOLE));
@@ -163,7 +173,11 @@ impl Together {
             let answer =
                 shared.answer(&mut *shared.state.lock().await, &query, grid.as_ref()).await;
             match shared.unless_failed(answer).await {
-                Some(Answer { items, held }) => counted(items.into_iter().filter_map(open), held),
+                Some(Answer { items, bytes }) => {
+                    let mut held = shared.budget.hold();
+                    held.force(bytes);
+                    counted(items.into_iter().filter_map(open), held)
+                }
                 None => alone(&*shared.source, query, grid.unwrap_or(Grid::WHOLE)),
             }
         };
@@ -190,7 +204,7 @@ impl Shared {
         grid: Option<&Grid>,
     ) -> Result<Option<Answer>, Error> {
         let Some(at) = state.directory.position(query) else { return Ok(None) };
-        let step = self.turned(state, at);
+        let step = self.mirrored(state, at);
         for field in &query.fields {
             if !state.fields.contains(field) {
                 state.held.set(state.held.bytes() + 2 * size_of::<Bytes>())?;
@@ -205,11 +219,7 @@ impl Shared {
         if query.limit.is_some() || write!(text, "{wide:?}{grid:?}{own:?}").is_err() {
             return Ok(None);
         }
-        for question in &mut state.questions {
-            while let Some(passed) = question.answers.first_entry().filter(|it| *it.key() < step) {
-                question.bytes -= passed.remove().held.bytes();
-            }
-        }
+        state.questions.iter_mut().for_each(|question| _ = question.take(..step));
         let Some(known) = state.questions.iter().rposition(|it| it.text == text.0) else {
             return self.note(state, text.0, step).map(|()| None);
         };
@@ -219,14 +229,13 @@ impl Shared {
             question.reached = step;
             Box::pin(self.read_ahead(state, &mut question, (wide, grid))).await?;
         }
-        let answer = question.answers.remove(&step);
-        question.bytes -= answer.as_ref().map_or(0, |answer| answer.held.bytes());
+        let answer = question.take(step..=step);
         state.questions.push(question);
         Ok(answer)
     }
 
-    /// Turns the position of a measurement among the ascending names into its step, or the other way round.
-    fn turned(&self, state: &State, at: usize) -> usize {
+    /// The step for the position of a measurement among the ascending names, or the position for a step.
+    fn mirrored(&self, state: &State, at: usize) -> usize {
         if self.descending { state.directory.names().len() - 1 - at } else { at }
     }
 
@@ -235,10 +244,10 @@ impl Shared {
         if state.questions.len() == QUESTIONS {
             state.questions.remove(0);
         }
-        let mut _held = self.budget.hold();
-        _held.set(OVERHEAD + text.capacity())?;
+        let mut held = self.budget.hold();
+        held.set(OVERHEAD + text.capacity())?;
         let answers = BTreeMap::new();
-        state.questions.push(Question { text, asked: 1, reached: step, answers, bytes: 0, _held });
+        state.questions.push(Question { text, asked: 1, reached: step, answers, held });
         Ok(())
     }
 
@@ -257,37 +266,23 @@ impl Shared {
         else {
             return Ok(());
         };
-        let mut items = match grid {
-            Some(grid) => source.windows(query, grid.clone()).map_ok(Item::Windows).boxed(),
-            None => source.rows(query).map_ok(Item::Rows).boxed(),
-        };
-        for step in steps {
-            let mut held = self.budget.hold();
-            held.set(OVERHEAD)?;
-            question.bytes += OVERHEAD;
-            question.answers.insert(step, Answer { items: Vec::new(), held });
-        }
-        let others: usize = state.questions.iter().map(|it| it.bytes).sum();
+        let mut items = source::by_series(&*source, query, grid.cloned());
+        steps.into_iter().try_for_each(|step| question.add(step, None, OVERHEAD))?;
+        let others: usize = state.questions.iter().map(|it| it.held.bytes()).sum();
         let room = (self.budget.most_bytes() / SHARE).saturating_sub(others);
-        while let Some(item) = items.try_next().await? {
-            let bytes = item.bytes();
-            if question.bytes + bytes > room {
+        while let Some((key, item)) = items.try_next().await? {
+            let bytes = key.len() + bytes_of(&item);
+            if question.held.bytes() + bytes > room {
                 // The answers are larger than was hoped. Those that are not whole are read again, and alone at first.
-                let unfinished = series.range(item.key().clone()..);
-                for answer in unfinished.filter_map(|(_, step)| question.answers.remove(step)) {
-                    question.bytes -= answer.held.bytes();
-                }
+                series.range(key..).for_each(|(_, step)| _ = question.take(*step..=*step));
                 question.asked = question.answers.len() / AHEAD;
                 let whole = question.answers.keys().next_back().copied();
                 let count = series.len().min(AHEAD);
                 question.reached = whole.unwrap_or(question.reached + count);
                 return Ok(());
             }
-            if let Some(answer) = series.get(item.key()).and_then(|it| question.answers.get_mut(it))
-            {
-                answer.held.set(answer.held.bytes() + bytes)?;
-                answer.items.push(item);
-                question.bytes += bytes;
+            if let Some(step) = series.get(&key) {
+                question.add(*step, Some(item), bytes)?;
             }
             self.budget.pause().await;
         }
@@ -304,7 +299,7 @@ impl Shared {
     ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
         let (map, first) = (self.source.map(), question.reached);
         let schema = schema_of(&map, query)?;
-        let at = self.turned(state, first);
+        let at = self.mirrored(state, first);
         state.directory.load(&*self.source, query, at).await?;
         let (mut series, mut steps, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
         let State { directory, fields, .. } = &*state;
@@ -315,7 +310,7 @@ impl Shared {
         // A question that few measurements ask must not look through all the others each time.
         let most = question.asked.saturating_mul(AHEAD);
         for step in (first..directory.names().len()).take(most.saturating_mul(AHEAD)) {
-            let at = self.turned(state, step);
+            let at = self.mirrored(state, step);
             let Some(keys) = directory.keys(query, at) else { continue };
             if !named(schema, &directory.names()[at], fields).eq(own.iter().copied()) {
                 continue;
@@ -373,21 +368,16 @@ fn counted<T: Send + 'static>(
 }
 
 impl Source for Together {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.0.source.map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.0.source.confirm(level)
-    }
+    forward!(|it| &*it.0.source => map, confirm, narrowed, write, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        let open = |item| if let Item::Rows(rows) = item { Some(rows) } else { None };
+        let open =
+            |item| if let Reduced::Rows(key, rows) = item { Some((key, rows)) } else { None };
         self.read((query, None), |source, query, _| source.rows(query), open)
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let open = |item| if let Item::Windows(windows) = item { Some(windows) } else { None };
+        let open = |item| if let Reduced::Windows(it) = item { Some(it) } else { None };
         self.read((query, Some(grid)), |source, query, grid| source.windows(query, grid), open)
     }
 
@@ -418,23 +408,5 @@ impl Source for Together {
             shared.unless_failed(names).await.unwrap_or_else(|| shared.source.list(query, listed))
         };
         started.flatten_stream().boxed()
-    }
-
-    fn write<'a>(
-        &'a self,
-        database: &'a str,
-        policy: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        self.0.source.write(database, policy, level, batch)
-    }
-
-    fn copies(&self, measurement: &[u8]) -> bool {
-        self.0.source.copies(measurement)
-    }
-
-    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
-        self.0.source.skip_failed(measurement, error)
     }
 }

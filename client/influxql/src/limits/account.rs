@@ -135,7 +135,7 @@ impl Account {
     /// Prepares for the first item or write, after which the query can take long. Returns false if the query has no room
     /// for that, and has to start again.
     pub(super) fn commit(&mut self) -> bool {
-        if self.phase == Phase::Repeatable && self.make_way() {
+        if self.make_way() && self.phase == Phase::Repeatable {
             self.phase = Phase::Committed;
             self.trim(self.peak);
         }

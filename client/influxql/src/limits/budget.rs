@@ -25,7 +25,7 @@ use super::{
 use crate::error::{Error, Limit};
 
 /// How long a query may compute before it lets other tasks run. Writes share the runtime with it.
-const TURN: Duration = Duration::from_millis(1);
+const STEP: Duration = Duration::from_millis(1);
 
 /// How often a holder that waits for more memory asks again.
 const RETRY: Duration = Duration::from_millis(20);
@@ -50,15 +50,15 @@ struct Shared {
     series: AtomicU64,
     rows: AtomicU64,
     began: Instant,
-    /// When the present turn ends, in microseconds after `began`.
-    turn_end: AtomicU64,
+    /// When the present step ends, in microseconds after `began`.
+    step_end: AtomicU64,
 }
 
 impl Budget {
     pub(super) fn new(pools: Arc<Pools>, account: Account) -> Self {
         let [series, rows] = [0; 2].map(AtomicU64::new);
-        let (account, turn_end) = (Mutex::new(account), AtomicU64::new(TURN.as_micros() as u64));
-        Self(Arc::new(Shared { pools, account, series, rows, began: Instant::now(), turn_end }))
+        let (account, step_end) = (Mutex::new(account), AtomicU64::new(STEP.as_micros() as u64));
+        Self(Arc::new(Shared { pools, account, series, rows, began: Instant::now(), step_end }))
     }
 
     /// The limits of the query.
@@ -93,12 +93,12 @@ impl Budget {
         self.limits().check(Limit::Rows, add(&self.0.rows, rows))
     }
 
-    /// Lets other tasks run if the query has had a whole turn. Every long loop calls this, because a query can only
+    /// Lets other tasks run if the query has computed for a whole step. Every long loop calls this, because a query can only
     /// be timed out or dropped while it waits.
     pub async fn pause(&self) {
-        if self.age().as_micros() as u64 >= self.0.turn_end.load(Relaxed) {
+        if self.age().as_micros() as u64 >= self.0.step_end.load(Relaxed) {
             yield_now().await;
-            self.0.turn_end.store((self.age() + TURN).as_micros() as u64, Relaxed);
+            self.0.step_end.store((self.age() + STEP).as_micros() as u64, Relaxed);
         }
     }
 
@@ -146,7 +146,7 @@ impl Budget {
         usize::try_from(self.0.pools.most()).unwrap_or(usize::MAX)
     }
 
-    pub(super) fn age(&self) -> Duration {
+    fn age(&self) -> Duration {
         self.0.began.elapsed()
     }
 

@@ -1,15 +1,14 @@
-//! Starts queries, shares memory and places among them, and ends them when their time is over or their reader has gone.
+//! Starts queries, shares memory among them, and ends them when their time is over or their reader has gone.
 //!
-//! A query starts with a little memory from a pool in which no query stays long, and without a place. A cheap query
-//! needs no more, so it never waits for an expensive one. A query that lacks memory before it has had any effect is
-//! dropped, and starts again when the memory is free. A query that is older than [`CHEAP`] needs one of the
-//! `max_running` places. It gets one only when its reader asks for an item, and loses it after [`LEASE`].
+//! A query starts with a little memory from a pool in which no query stays long. A cheap query needs no more, so it never
+//! waits for an expensive one. A query that lacks memory before it has had any effect is dropped, and starts again when the
+//! memory is free.
 //!
-//! Invariant: a query computes in the task of its reader, so its items cross no thread. A watchdog ends its leases, and
-//! drops it at its time limit. A reader that stops reading therefore keeps only counted memory, and only until then.
+//! Invariant: a query computes in the task of its reader, so its items cross no thread. A watchdog drops it at its time
+//! limit. A reader that stops reading therefore keeps only counted memory, and only until then.
 
 use std::{
-    future::{pending, poll_fn},
+    future::pending,
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll, ready},
@@ -20,25 +19,20 @@ use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinHandle,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 use super::{
-    Budget, Limits, Turns,
+    Budget, Limits, Scheduler,
     account::{Account, Need, Phase},
     lock,
     pool::{Class, Pools},
+    scheduler::{LEASE, Lease, YOUNG},
 };
 use crate::{
     error::{Error, Limit},
     source::Items,
 };
-
-/// How long a query counts as cheap.
-const CHEAP: Duration = Duration::from_secs(1);
-
-/// How long a query keeps a place at most before it queues for one again.
-const LEASE: Duration = Duration::from_millis(250);
 
 /// The memory with which a query starts, unless its allowance is very small.
 const FIRST_BYTES: u64 = 256 << 10;
@@ -53,24 +47,20 @@ struct Shared {
     /// One permit for each query that runs or waits.
     admitted: Arc<Semaphore>,
     admissions: usize,
-    places: Arc<Semaphore>,
-    turns: Turns,
+    scheduler: Scheduler,
 }
 
 impl Governor {
     /// A governor for queries on the current runtime.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
-        let permits = |count: u64| {
-            Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS as u64) as usize))
-        };
+        let permits = |count: u64| count.min(Semaphore::MAX_PERMITS as u64) as usize;
         let running = limits.max_running.max(1);
-        let admitted = permits(running.saturating_add(limits.max_waiting));
+        let admissions = permits(running.saturating_add(limits.max_waiting));
         Self(Arc::new(Shared {
-            admissions: admitted.available_permits(),
-            admitted,
-            places: permits(running),
-            turns: Turns::new(),
+            admitted: Arc::new(Semaphore::new(admissions)),
+            admissions,
+            scheduler: Scheduler::new(permits(running)),
             pools: Arc::new(Pools::new(limits)),
         }))
     }
@@ -81,10 +71,16 @@ impl Governor {
         &self.0.pools.limits
     }
 
-    /// The turns in which a server reads and encodes the answers of its queries, so that they leave a thread to writes.
+    /// The scheduler of the queries. A server also encodes their answers through it.
     #[must_use]
-    pub fn turns(&self) -> &Turns {
-        &self.0.turns
+    pub fn scheduler(&self) -> &Scheduler {
+        &self.0.scheduler
+    }
+
+    /// The earlier name of [`Self::scheduler`].
+    #[must_use]
+    pub fn turns(&self) -> &Scheduler {
+        self.scheduler()
     }
 
     /// An account for what a request holds outside its queries, such as its statements or its encoded answer. It has
@@ -135,13 +131,13 @@ impl Shared {
         let limits = self.pools.limits.clone();
         let admission = Arc::clone(&self.admitted).try_acquire_owned();
         let admission = admission.map_err(|_| limits.exceeded(Limit::Waiting))?;
-        let standing = Arc::<Mutex<Standing>>::default();
-        let items = self.start(query, Arc::clone(&standing)).flatten_stream().boxed();
+        let awaited = Arc::new(Mutex::new(Limit::TotalMemory));
+        let items = self.start(query, Arc::clone(&awaited)).flatten_stream().boxed();
         let query = Arc::new(Mutex::new(Query::Open { items, _admission: admission }));
         let watched = Arc::clone(&query);
         let watchdog = tokio::spawn(async move {
-            let _ = timeout(Duration::from_millis(limits.timeout_ms), end_leases(&standing)).await;
-            let late = limits.exceeded(lock(&standing).limit());
+            sleep(Duration::from_millis(limits.timeout_ms)).await;
+            let late = limits.exceeded(*lock(&awaited));
             if let query @ Query::Open { .. } = &mut *lock(&watched) {
                 *query = Query::Ended(Some(late));
             }
@@ -153,7 +149,7 @@ impl Shared {
     async fn start<T: Send + 'static>(
         self: Arc<Self>,
         mut query: impl FnMut(Budget) -> Items<T>,
-        standing: Arc<Mutex<Standing>>,
+        awaited: Arc<Mutex<Limit>>,
     ) -> Items<T> {
         let (arrival, pools) = (Instant::now(), &self.pools);
         let bytes = FIRST_BYTES.min(pools.allowance() / 4);
@@ -161,12 +157,13 @@ impl Shared {
         loop {
             let account = Account::admitted(Arc::clone(pools), need, arrival).await;
             let budget = Budget::new(Arc::clone(pools), account);
-            lock(&standing).budget = Some(budget.clone());
+            *lock(&awaited) = Limit::Time;
             let mut attempt = Attempt {
                 items: stream::empty().boxed(),
                 budget: budget.clone(),
-                places: Arc::clone(&self.places),
-                standing: Arc::clone(&standing),
+                scheduler: self.scheduler.clone(),
+                lease: Lease::new(),
+                awaited: Arc::clone(&awaited),
             };
             attempt.items = query(budget.clone());
             let first = tokio::select! {
@@ -198,11 +195,12 @@ impl Shared {
     }
 }
 
-/// Returns when a query that is no longer cheap keeps new queries from starting, and can start again itself.
+/// Returns when a query that is no longer young keeps new queries from starting, and can start again itself.
 async fn is_in_the_way(budget: &Budget) {
-    sleep(CHEAP).await;
-    while !budget.account().make_way() && budget.account().phase == Phase::Repeatable {
-        if budget.pools().of(Class::Starting).has_queue() {
+    sleep(YOUNG).await;
+    while !budget.account().make_way() {
+        let can_repeat = budget.account().phase == Phase::Repeatable;
+        if can_repeat && budget.pools().of(Class::Starting).has_queue() {
             return;
         }
         sleep(LEASE).await;
@@ -210,76 +208,26 @@ async fn is_in_the_way(budget: &Budget) {
     pending().await
 }
 
-/// Takes the place from a query again and again, once it is no longer cheap.
-async fn end_leases(standing: &Mutex<Standing>) {
-    sleep(CHEAP).await;
-    loop {
-        lock(standing).end_lease();
-        sleep(LEASE).await;
-    }
-}
-
-/// What a query shares with its watchdog.
-#[derive(Default)]
-struct Standing {
-    /// `None` while the query waits for the memory to start.
-    budget: Option<Budget>,
-    place: Option<OwnedSemaphorePermit>,
-    needs_place: bool,
-    waits_for_place: bool,
-}
-
-impl Standing {
-    fn end_lease(&mut self) {
-        if let Some(budget) = self.budget.as_ref().filter(|budget| budget.age() >= CHEAP) {
-            budget.account().make_way();
-            (self.place, self.needs_place) = (None, true);
-        }
-    }
-
-    /// The limit to name if the query's time is over now.
-    const fn limit(&self) -> Limit {
-        match self.budget {
-            None => Limit::TotalMemory,
-            Some(_) if self.waits_for_place => Limit::Running,
-            Some(_) => Limit::Time,
-        }
-    }
-}
-
 /// One run of a query.
 struct Attempt<T> {
     items: Items<T>,
     budget: Budget,
-    places: Arc<Semaphore>,
-    standing: Arc<Mutex<Standing>>,
+    scheduler: Scheduler,
+    lease: Lease,
+    /// The limit that the watchdog names if the query's time is over now.
+    awaited: Arc<Mutex<Limit>>,
 }
 
 impl<T> Attempt<T> {
     async fn next(&mut self) -> Option<Result<T, Error>> {
         self.budget.pause().await;
-        loop {
-            let step = poll_fn(|context| {
-                if lock(&self.standing).needs_place {
-                    return Poll::Ready(None);
-                }
-                self.items.poll_next_unpin(context).map(Some)
-            });
-            if let Some(item) = step.await {
-                return item;
-            }
-            lock(&self.standing).waits_for_place = true;
-            let place = Arc::clone(&self.places).acquire_owned().await.ok();
-            let mut standing = lock(&self.standing);
-            (standing.place, standing.needs_place, standing.waits_for_place) =
-                (place, false, false);
-        }
+        self.scheduler.next(&mut self.items, &mut self.lease, &self.awaited).await
     }
 }
 
 impl<T> Drop for Attempt<T> {
     fn drop(&mut self) {
-        *lock(&self.standing) = Standing::default();
+        *lock(&self.awaited) = Limit::TotalMemory;
         self.budget.account().close();
     }
 }

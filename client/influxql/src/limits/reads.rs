@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, future::BoxFuture, stream};
 use quorate_client::{
-    Batch, ClusterMap, Level, Query,
+    Batch, Level, Query,
     read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 
 use super::{Budget, pool::Class};
 use crate::{
     error::Error,
-    source::{Items, Keys, Source},
+    source::{self, Items, Keys, Source, forward},
 };
 
 impl Budget {
@@ -67,13 +67,7 @@ impl Counted {
 }
 
 impl Source for Counted {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.source.map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.source.confirm(level)
-    }
+    forward!(|it| &*it.source => map, confirm, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.read(query, |source, query| source.rows(query))
@@ -106,13 +100,5 @@ impl Source for Counted {
             self.budget.commit()?;
             self.source.write(database, policy, level, batch).await
         })
-    }
-
-    fn copies(&self, measurement: &[u8]) -> bool {
-        self.source.copies(measurement)
-    }
-
-    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
-        self.source.skip_failed(measurement, error)
     }
 }

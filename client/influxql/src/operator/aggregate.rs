@@ -1,6 +1,6 @@
 //! Aggregates and selectors: one call of a function, for one group of series, over windows of time.
 //!
-//! Invariant: the result does not depend on the order in which rows and partials arrive, apart from the rounding
+//! Invariant: the result does not depend on the order in which rows arrive, apart from the rounding
 //! of floats, and from which of several rows with the same time and value is selected. So the series of a group
 //! can be read one after another. Only `integral` needs its rows in order.
 
@@ -12,12 +12,12 @@ use std::{
 };
 
 use quorate_protocol::{
-    aggregate::Partial,
     point::Value,
     schema::FieldType,
     select::{Grid, Selector},
 };
 
+pub(crate) use self::cells::Cells;
 use self::{
     frequency::Tally,
     integral::Integral,
@@ -28,6 +28,7 @@ use self::{
 use super::{Overflow, is_number};
 use crate::column::{Column, Frame, capacity_bytes, growth};
 
+mod cells;
 mod frequency;
 mod integral;
 mod ranked;
@@ -117,7 +118,7 @@ impl Aggregate {
         )
     }
 
-    /// Whether [`Aggregator::push_partial`] can take the place of rows. A partial has no columns beside its
+    /// Whether [`Cells`] can take the place of rows. A partial has no columns beside its
     /// values, and does not know the times of its smallest and its largest value.
     #[must_use]
     pub(crate) const fn takes_partials(self) -> bool {
@@ -152,6 +153,15 @@ pub(crate) enum Stamp {
     Window(i64),
     /// The time of the selected row.
     Point,
+}
+
+/// One aggregate or selector of a statement.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reduction {
+    pub(crate) aggregate: Aggregate,
+    pub(crate) column: usize,
+    pub(crate) kind: FieldType,
+    pub(crate) stamp: Stamp,
 }
 
 /// Computes one [`Aggregate`] for one group of series.
@@ -216,13 +226,6 @@ impl Aggregator {
         }
     }
 
-    /// Takes in what a node computed for one series, in the window that begins at `start`.
-    /// The function must [take partials](Aggregate::takes_partials).
-    pub(crate) fn push_partial(&mut self, start: i64, partial: &Partial) {
-        let start = if self.grid.is_some() { start } else { i64::MIN };
-        self.reducer.add_partial(start, partial);
-    }
-
     /// How much memory the open windows hold.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
@@ -244,11 +247,6 @@ impl Aggregator {
             Some((window.start, rows))
         });
         self.reducer.growth(windows.unwrap_or(1).min(times.len() as u64) as usize, &mut runs)
-    }
-
-    /// Like [`Self::growth`], for the partials of so many windows.
-    pub(crate) fn growth_by_windows(&self, windows: usize) -> usize {
-        self.reducer.growth(windows, &mut std::iter::empty())
     }
 
     /// The most memory that [`Self::finish`] takes beside [`Self::bytes`].
@@ -365,8 +363,6 @@ impl<T: IntoIterator<Item = Option<Value>>> Beside for T {}
 trait Reducer: Debug + Send + Sync {
     fn add(&mut self, window: &Range<i64>, run: &Run<'_>);
 
-    fn add_partial(&mut self, _start: i64, _partial: &Partial) {}
-
     fn bytes(&self) -> usize;
 
     /// What buffers may newly take for rows in at most so many windows. `runs` has the start of each window, and the
@@ -386,8 +382,6 @@ trait State: Clone + Debug + Send + Sync + 'static {
     const GROWS: bool = false;
 
     fn add(&mut self, run: &Run<'_>);
-
-    fn add_partial(&mut self, _partial: &Partial) {}
 
     /// The memory that the state holds outside itself. This is asked often, so it must not visit the values.
     fn bytes(&self) -> usize {
@@ -446,14 +440,6 @@ fn windows(empty: impl State) -> Box<dyn Reducer> {
 }
 
 impl<S: State> Windows<S> {
-    fn change(&mut self, start: i64, change: impl FnOnce(&mut S)) {
-        let state = self.state(start);
-        let before = state.bytes();
-        change(state);
-        let after = state.bytes();
-        self.held = (self.held + after).saturating_sub(before);
-    }
-
     fn state(&mut self, start: i64) -> &mut S {
         let found = match self.states.last() {
             _ if self.states.get(self.next).is_some_and(|(it, _)| *it == start) => Some(self.next),
@@ -479,11 +465,11 @@ impl<S: State> Windows<S> {
 
 impl<S: State> Reducer for Windows<S> {
     fn add(&mut self, window: &Range<i64>, run: &Run<'_>) {
-        self.change(window.start, |state| state.add(run));
-    }
-
-    fn add_partial(&mut self, start: i64, partial: &Partial) {
-        self.change(start, |state| state.add_partial(partial));
+        let state = self.state(window.start);
+        let before = state.bytes();
+        state.add(run);
+        let after = state.bytes();
+        self.held = (self.held + after).saturating_sub(before);
     }
 
     fn bytes(&self) -> usize {

@@ -21,12 +21,12 @@ use super::{
     resolve::Plan,
     scope::Role,
     time::{ALWAYS, intersect},
-    tree::{Filling, Node, Part, Pipeline, Reduction, Stage, Step, Work},
+    tree::{Filling, Node, Part, Pipeline, Stage, Step, Work},
 };
 use crate::{
     ast::{self, Page},
     error::Error,
-    operator::{Aggregate, Fill, Stamp},
+    operator::{Aggregate, Fill, Reduction, Stamp},
 };
 
 /// What is asked of a statement, or of its sources.

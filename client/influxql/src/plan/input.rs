@@ -34,12 +34,12 @@ use super::{
     resolve::Plan,
     scope::{Origin, Role, Scope, Variable, find},
     tables,
-    tree::{Feed, Node, Reduction, Regroup, Scan, Shape, Slot, Work},
+    tree::{Feed, Node, Regroup, Scan, Shape, Slot, Work},
 };
 use crate::{
     ast::{Cast, Expr, Page},
     error::Error,
-    operator::{Aggregate, Expression, Stamp},
+    operator::{Aggregate, Expression, Reduction, Stamp},
 };
 
 /// In a condition, this name stands for the measurement.
@@ -302,7 +302,9 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
                 };
                 if let Some(selector) = common_selector(reductions).filter(pays) {
                     scan.query.pick = Some(Pick { selector, fields, grid });
-                } else if reductions.iter().all(|it| it.aggregate.takes_partials()) {
+                } else if beside.is_empty()
+                    && reductions.iter().all(|it| it.aggregate.takes_partials())
+                {
                     scan.partials = Some(grid);
                 }
             }

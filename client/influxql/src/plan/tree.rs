@@ -20,7 +20,7 @@ use crate::{
     ast::Page,
     execute::nearest,
     limits::Budget,
-    operator::{Aggregate, Expression, Fill, Stamp, Transform},
+    operator::{Expression, Fill, Reduction, Transform},
     source::Source,
 };
 
@@ -69,7 +69,7 @@ pub(crate) enum Step {
 }
 
 /// Adds a row for each empty window.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Filling {
     pub(crate) fill: Fill,
     pub(crate) grid: Arc<Grid>,
@@ -166,13 +166,4 @@ pub(crate) enum Work {
     Sort { keep: Option<usize> },
     /// The rows are reduced, to one frame for each reduction. The columns `beside` stay with the rows that are selected.
     Reduce { reductions: Vec<Reduction>, grid: Option<Arc<Grid>>, beside: Range<usize> },
-}
-
-/// One aggregate or selector.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Reduction {
-    pub(crate) aggregate: Aggregate,
-    pub(crate) column: usize,
-    pub(crate) kind: FieldType,
-    pub(crate) stamp: Stamp,
 }

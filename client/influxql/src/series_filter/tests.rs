@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use quorate_client::Point;
+use quorate_client::{Batch, Level, Point};
 use quorate_protocol::point::Value;
 
 use super::*;
@@ -26,13 +26,7 @@ fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
 }
 
 impl Source for Strict {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.memory.map()
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        self.memory.confirm(level)
-    }
+    forward!(|it| &it.memory => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         query.check().unwrap();
@@ -47,16 +41,6 @@ impl Source for Strict {
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         query.check().unwrap();
         counted(self.memory.list(query, listed), &self.keys)
-    }
-
-    fn write<'a>(
-        &'a self,
-        database: &'a str,
-        policy: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        self.memory.write(database, policy, level, batch)
     }
 }
 

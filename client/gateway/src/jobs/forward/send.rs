@@ -1,4 +1,4 @@
-//! The task that sends the batches of one queue, each to one of its destinations in turn.
+//! The task that sends the batches of one queue, each to the next of its destinations.
 //!
 //! Invariants: a batch stays in its queue until it has arrived or is dropped. It is dropped only if all destinations have
 //! refused it in a request of its own, so one sender's batch never costs another's. The lines of all requests and the open
@@ -118,7 +118,7 @@ impl Sender {
         let (mut backoff, mut attempts, mut refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
         // So many of the next batches are sent alone. A destination that may be down gets one, which holds little memory.
         let mut alone = 1;
-        for turn in (0..count).cycle() {
+        for at in (0..count).cycle() {
             if queue.is_empty() {
                 if timeout(KEPT_FOR, queue.filled()).await.is_err() {
                     self.links.iter_mut().for_each(|link| link.open = None);
@@ -128,7 +128,7 @@ impl Sender {
             }
             // The box keeps an idle task small.
             let Sent { batches, result, .. } =
-                Box::pin(self.send(turn, if alone > 0 { 1 } else { usize::MAX })).await;
+                Box::pin(self.send(at, if alone > 0 { 1 } else { usize::MAX })).await;
             match result {
                 Ok(incomplete) => {
                     report.failure(self.queue, None);
@@ -136,7 +136,7 @@ impl Sender {
                     queue.remove(batches);
                 }
                 Err(Failure { why, may_pass, .. }) => {
-                    let url = without_login(&self.links[turn].url);
+                    let url = without_login(&self.links[at].url);
                     report.failure(self.queue, Some(format!("{url}: {why}")));
                     attempts += 1;
                     refusals = if may_pass || batches > 1 { 0 } else { refusals + 1 };
@@ -162,23 +162,23 @@ impl Sender {
     }
 
     /// Sends at most so many batches. If the destination cannot read unsigned integers, it gets them in the other spelling.
-    async fn send(&mut self, turn: usize, batches: usize) -> Sent {
-        let spelling = self.links[turn].spelling;
-        let sent = self.request(turn, batches, spelling).await;
+    async fn send(&mut self, at: usize, batches: usize) -> Sent {
+        let spelling = self.links[at].spelling;
+        let sent = self.request(at, batches, spelling).await;
         let is_unread = |it: &Failure| it.status == Some(StatusCode::BAD_REQUEST);
         if !sent.has_unsigned || !sent.result.as_ref().is_err_and(is_unread) {
             return sent;
         }
         let other =
             if spelling == Spelling::Signed { Spelling::Unsigned } else { Spelling::Signed };
-        let again = self.request(turn, sent.batches, other).await;
+        let again = self.request(at, sent.batches, other).await;
         if again.result.is_ok() {
-            self.links[turn].spelling = other;
+            self.links[at].spelling = other;
         }
         again
     }
 
-    async fn request(&mut self, turn: usize, batches: usize, spelling: Spelling) -> Sent {
+    async fn request(&mut self, at: usize, batches: usize, spelling: Spelling) -> Sent {
         let Self { senders, target, queue, place, links } = self;
         let waiting = &target.queues[*queue];
         let render = |batches| {
@@ -204,7 +204,7 @@ impl Sender {
         }
         // Sending frees memory, so it goes on even if requests have left none.
         let _share = senders.budget.take_within(bytes, senders.budget.total());
-        let link = &mut links[turn];
+        let link = &mut links[at];
         let (mut destination, memory) = match link.open.take() {
             Some((destination, memory)) => (destination, Some(memory)),
             None => (Destination::new(&link.url, place), None),

@@ -11,9 +11,9 @@ use std::{
 };
 
 use quorate_protocol::{
-    aggregate::Partial,
     point::{Value, ValueRef},
     schema::FieldType,
+    select::Selector,
 };
 
 use super::{Output, Run, State, table_bytes, table_growth, tree_bytes};
@@ -35,8 +35,19 @@ pub(super) enum Order {
 /// What an [`Order`] looks at first, and what it looks at to break a tie.
 type Score = (u64, u64);
 
+impl From<Selector> for Order {
+    fn from(selector: Selector) -> Self {
+        match selector {
+            Selector::Min => Self::Smallest,
+            Selector::Max => Self::Largest,
+            Selector::First => Self::Earliest,
+            Selector::Last => Self::Latest,
+        }
+    }
+}
+
 impl Order {
-    fn score(self, time: i64, rank: u64) -> Score {
+    pub(super) fn score(self, time: i64, rank: u64) -> Score {
         let lateness = time.abs_diff(i64::MIN);
         match self {
             Self::Smallest => (!rank, !lateness),
@@ -127,21 +138,6 @@ impl State for Best {
             if self.is_beaten_by(score, run.column.value(row).as_ref()) {
                 self.kept = Some((score, Row::of(run, row)));
             }
-        }
-    }
-
-    fn add_partial(&mut self, partial: &Partial) {
-        let (time, value) = match self.order {
-            Order::Smallest => (partial.first.0, &partial.min),
-            Order::Largest => (partial.first.0, &partial.max),
-            Order::Earliest => (partial.first.0, &partial.first.1),
-            Order::Latest | Order::Random => (partial.last.0, &partial.last.1),
-        };
-        let rank = if let Key::Rank(rank) = Key::from(value.clone()) { rank } else { 0 };
-        let score = self.order.score(time, rank);
-        if self.is_beaten_by(score, Some(value)) {
-            let value = Some(value.as_ref().to_value());
-            self.kept = Some((score, Row { time, value, beside: Vec::new() }));
         }
     }
 

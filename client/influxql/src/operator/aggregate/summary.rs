@@ -3,15 +3,11 @@
 //! Invariant: sums of integers are exact until they are given out, and sums of floats carry their rounding error
 //! along, as those of nodes do. So a result hardly ever shows whether it was computed from rows or from partials.
 
-use quorate_protocol::{
-    aggregate::{Partial, Sum},
-    batch::Values,
-    point::Value,
-};
+use quorate_protocol::{aggregate::Sum, batch::Values, point::Value, schema::FieldType};
 
 use super::{Aggregate, Output, Run, State};
 use crate::operator::{
-    finite, fitted,
+    Overflow, finite, fitted,
     key::{Key, difference, each_float, each_rank},
 };
 
@@ -27,15 +23,6 @@ impl Total {
     pub(super) const fn new(function: Aggregate) -> Self {
         Self { function, count: 0, sum: Sum::None }
     }
-
-    fn merge(&mut self, count: u64, sum: Sum) {
-        if self.count == 0 {
-            self.sum = sum;
-        } else {
-            self.sum.merge(sum);
-        }
-        self.count = self.count.saturating_add(count);
-    }
 }
 
 impl State for Total {
@@ -48,20 +35,32 @@ impl State for Total {
             Values::Unsigned(slots) => exact_sum(&slots[rows]),
             Values::Boolean(_) | Values::String(_) => Sum::None,
         };
-        self.merge(run.rows.len() as u64, sum);
-    }
-
-    fn add_partial(&mut self, partial: &Partial) {
-        self.merge(partial.count, partial.sum);
+        if self.count == 0 {
+            self.sum = sum;
+        } else {
+            self.sum.merge(sum);
+        }
+        self.count += run.rows.len() as u64;
     }
 
     fn emit(self, output: &mut Output) {
-        output.checked(match (self.function, self.sum) {
-            (Aggregate::Count, _) => Ok(Some(Value::Integer(self.count.cast_signed()))),
-            (Aggregate::Sum, Sum::Integer(sum)) => fitted(sum, output.input, "sum()").map(Some),
-            (Aggregate::Sum, sum) => Ok(sum.to_f64().map(Value::Float)),
-            (_, sum) => Ok(sum.to_f64().map(|sum| Value::Float(sum / self.count as f64))),
-        });
+        output.checked(total(self.function, output.input, self.count, self.sum));
+    }
+}
+
+/// The result of `count`, `sum` or `mean` for values of this type.
+#[inline]
+pub(super) fn total(
+    function: Aggregate,
+    input: FieldType,
+    count: u64,
+    sum: Sum,
+) -> Result<Option<Value>, Overflow> {
+    match (function, sum) {
+        (Aggregate::Count, _) => Ok(Some(Value::Integer(count.cast_signed()))),
+        (Aggregate::Sum, Sum::Integer(sum)) => fitted(sum, input, "sum()").map(Some),
+        (Aggregate::Sum, sum) => Ok(sum.to_f64().map(Value::Float)),
+        (_, sum) => Ok(sum.to_f64().map(|sum| Value::Float(sum / count as f64))),
     }
 }
 
@@ -91,23 +90,11 @@ impl Default for Spread {
     }
 }
 
-impl Spread {
-    fn widen(&mut self, rank: u64) {
-        (self.min, self.max) = (self.min.min(rank), self.max.max(rank));
-    }
-}
-
 impl State for Spread {
     fn add(&mut self, run: &Run<'_>) {
-        each_rank(&run.column.values, run.rows.clone(), |_, rank| self.widen(rank));
-    }
-
-    fn add_partial(&mut self, partial: &Partial) {
-        for end in [&partial.min, &partial.max] {
-            if let Key::Rank(rank) = Key::from(end.clone()) {
-                self.widen(rank);
-            }
-        }
+        each_rank(&run.column.values, run.rows.clone(), |_, rank| {
+            (self.min, self.max) = (self.min.min(rank), self.max.max(rank));
+        });
     }
 
     fn emit(self, output: &mut Output) {

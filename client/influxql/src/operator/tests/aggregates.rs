@@ -8,7 +8,7 @@ use quorate_protocol::{aggregate::Partial, point::Value, select::Grid};
 use super::{frame, full, numbers, seeded, sparse, texts};
 use crate::{
     column::{Column, Frame},
-    operator::{Aggregate, Aggregator, Stamp},
+    operator::{Aggregate, Aggregator, Cells, Reduction, Stamp},
 };
 
 const GRID: Grid = Grid::new(10, 0);
@@ -96,13 +96,20 @@ proptest! {
                 prop_assert!(is_close, "{aggregate:?} at {start}: {got:?}, not {wanted:?}");
             }
             if aggregate.takes_partials() {
-                let mut aggregator = Aggregator::new(aggregate, kind, Some(GRID.into()), 0);
-                for (start, points) in &windows {
-                    for (time, value) in points {
-                        aggregator.push_partial(*start, &Partial::one(*time, typed(*value)));
+                // One call gets partials and the other one rows, and both in the order of the input.
+                let it = Reduction { aggregate, column: 0, kind, stamp: Stamp::Window(0) };
+                let (mut cells, mut frames) = (Cells::default(), [Frame::default(), Frame::default()]);
+                for rows in rows.chunks(piece) {
+                    let partial = |(time, value): &(i64, Option<i64>)| Some((GRID.bounds(*time).0, Partial::one(*time, typed((*value)?))));
+                    cells.add_partials((0, &it), &Vec::from_iter(rows.iter().filter_map(partial)));
+                    let (times, values): (Vec<_>, Vec<_>) = rows.iter().copied().unzip();
+                    cells.add_rows((1, &it), &GRID, &times, &sparse(&values).cast(kind));
+                    if cells.is_merge_due() {
+                        cells.merge();
                     }
                 }
-                prop_assert_eq!(aggregator.finish(Stamp::Window(0)).unwrap(), result);
+                cells.finish_onto(&mut frames, &[it, it], true).unwrap();
+                prop_assert_eq!(frames, [result.clone(), result]);
             }
         }
     }

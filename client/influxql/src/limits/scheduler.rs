@@ -1,0 +1,166 @@
+//! Decides which queries compute, so that they leave a thread to writes, and long ones let cheap ones pass.
+//!
+//! | Work that | needs one of | and keeps it |
+//! |---|---|---|
+//! | is older than [`YOUNG`] | the `max_running` places | for [`LEASE`], also while it waits for nodes |
+//! | has computed for more than [`CHEAP`] | as many permits as there are threads for queries | for one step |
+//! | computes | the runtime's threads but one, or its only one | for one step |
+//!
+//! Invariants: a step ends whenever the work waits. Work that waits here is not in the runtime's queue, so a write waits for
+//! at most one step of one query, and a cheap query for at most one step of the expensive ones. A query asks for a place only
+//! when its reader asks for an item, and the place comes back by itself.
+
+use std::{
+    future::poll_fn,
+    mem::replace,
+    pin::pin,
+    sync::{Arc, Mutex},
+    task::Poll,
+    time::Duration,
+};
+
+use futures_util::{Stream, StreamExt, stream};
+use tokio::{
+    runtime::Handle,
+    sync::Semaphore,
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+use super::lock;
+use crate::error::Limit;
+
+/// How long work may compute before cheaper work goes first.
+const CHEAP: Duration = Duration::from_millis(20);
+
+/// How long a query runs without a place.
+pub(super) const YOUNG: Duration = Duration::from_secs(1);
+
+/// How long a query keeps a place before it queues for one again.
+pub(super) const LEASE: Duration = Duration::from_millis(250);
+
+/// Shares the processor among all queries of a [`Governor`](super::Governor).
+#[derive(Clone, Debug)]
+pub struct Scheduler(Arc<Queues>);
+
+/// The earlier name of [`Scheduler`].
+pub type Turns = Scheduler;
+
+#[derive(Debug)]
+struct Queues {
+    places: Arc<Semaphore>,
+    expensive: Semaphore,
+    threads: Semaphore,
+}
+
+/// How long a query may go on before it queues for a place.
+pub(super) struct Lease {
+    end: Instant,
+    /// The task that keeps the place until then. Dropping it gives the place back at once.
+    keeper: JoinSet<()>,
+}
+
+impl Lease {
+    /// The lease of a query that starts now.
+    pub(super) fn new() -> Self {
+        Self { end: Instant::now() + YOUNG, keeper: JoinSet::new() }
+    }
+}
+
+impl Scheduler {
+    /// A scheduler for the current runtime.
+    pub(super) fn new(places: usize) -> Self {
+        let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        let [expensive, threads] = [threads.saturating_sub(1).max(1); 2].map(Semaphore::new);
+        Self(Arc::new(Queues { places: Arc::new(Semaphore::new(places)), expensive, threads }))
+    }
+
+    /// Runs `work` step by step. A server runs all work of a request in this way, including the encoding of its answer.
+    pub async fn run<F: Future>(&self, work: F) -> F::Output {
+        self.continue_after(&mut Duration::default(), work).await
+    }
+
+    /// Computes the items of a stream step by step.
+    pub fn stream<S: Stream + Unpin>(self, items: S) -> impl Stream<Item = S::Item> {
+        stream::unfold((self, items, Duration::ZERO), |(own, mut items, mut spent)| async move {
+            let item = own.continue_after(&mut spent, items.next()).await?;
+            Some((item, (own, items, spent)))
+        })
+    }
+
+    /// Runs work that has computed for the time `spent` already, and adds to that.
+    async fn continue_after<F: Future>(&self, spent: &mut Duration, work: F) -> F::Output {
+        let mut work = pin!(work);
+        loop {
+            let first = if *spent > CHEAP { Some(self.0.expensive.acquire().await) } else { None };
+            let (thread, began) = (self.0.threads.acquire().await, Instant::now());
+            let step = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
+            *spent += began.elapsed();
+            drop((thread, first));
+            if let Poll::Ready(output) = step {
+                return output;
+            }
+            // `work` has the waker of this task, and wakes it when it can go on.
+            let mut woken = false;
+            poll_fn(|_| if replace(&mut woken, true) { Poll::Ready(()) } else { Poll::Pending })
+                .await;
+        }
+    }
+
+    /// The next item of a query, which computes only during its leases. `awaited` says whether it waits for a place.
+    pub(super) async fn next<S: Stream + Unpin>(
+        &self,
+        items: &mut S,
+        lease: &mut Lease,
+        awaited: &Mutex<Limit>,
+    ) -> Option<S::Item> {
+        loop {
+            let step = poll_fn(|context| match Instant::now() < lease.end {
+                true => items.poll_next_unpin(context).map(Some),
+                false => Poll::Ready(None),
+            });
+            if let Some(item) = step.await {
+                return item;
+            }
+            (*lock(awaited), lease.keeper) = (Limit::Running, JoinSet::new());
+            let place = Arc::clone(&self.0.places).acquire_owned().await;
+            let end = Instant::now() + LEASE;
+            (*lock(awaited), lease.end) = (Limit::Time, end);
+            lease.keeper.spawn(async move {
+                sleep_until(end).await;
+                drop(place);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    use tokio::task::yield_now;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn queries_leave_a_thread_free_and_one_that_waits_holds_up_no_other() {
+        let (scheduler, computing) = (Scheduler::new(1), Arc::new(AtomicUsize::new(0)));
+        let waiting = scheduler.clone();
+        let waiting = tokio::spawn(async move { waiting.run(std::future::pending::<()>()).await });
+        let mut queries = JoinSet::new();
+        for _ in 0..8 {
+            let (scheduler, computing) = (scheduler.clone(), Arc::clone(&computing));
+            let work = async move {
+                for _ in 0..20 {
+                    assert_eq!(computing.fetch_add(1, SeqCst), 0);
+                    std::thread::sleep(Duration::from_micros(50));
+                    computing.fetch_sub(1, SeqCst);
+                    yield_now().await;
+                }
+            };
+            queries.spawn(async move { scheduler.run(work).await });
+        }
+        assert_eq!(queries.join_all().await.len(), 8);
+        waiting.abort();
+    }
+}

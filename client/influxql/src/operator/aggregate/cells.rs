@@ -1,0 +1,292 @@
+//! Merges what nodes have reduced for one group: the columns of tables, partial aggregates, and picked rows.
+//!
+//! All calls of the group share one flat vector, in which each call has a run of cells that ascends by window. New cells are
+//! appended, and are merged with the others whenever the vector has doubled. Tables mostly arrive in order, and need no merge.
+//!
+//! Invariants: the result is that of an [`Aggregator`](super::Aggregator) for the rows behind the cells, apart from the rounding
+//! of floats. The cells of a window are merged in the order in which they arrived.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    aggregate::{Partial, Sum},
+    batch::Values,
+    point::Value,
+    schema::FieldType,
+    select::{FieldCells, Grid, Selector},
+};
+
+use super::{Aggregate, Reduction, Stamp, selector::Order, summary::total};
+use crate::{
+    column::{BUFFER_BYTES, Column, Frame, capacity_bytes},
+    operator::{
+        Overflow,
+        key::{Key, difference},
+    },
+};
+
+/// A reduction that [takes partials](Aggregate::takes_partials), and its position among those of the group.
+pub(crate) type Call<'a> = (usize, &'a Reduction);
+
+#[derive(Debug, Default)]
+pub(crate) struct Cells {
+    cells: Vec<Cell>,
+    /// How many of the first cells ascend by their places.
+    merged: usize,
+    text_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Cell {
+    /// The position of the call, and the start of the window.
+    place: (usize, i64),
+    summary: Summary,
+}
+
+/// All that a function needs to know of some values.
+#[derive(Debug)]
+enum Summary {
+    /// The count, and the two parts of the sum.
+    Floats(u64, f64, f64),
+    /// The count, and the bytes of the sum. An `i128` would make every cell larger by its alignment.
+    Integers(u64, [u8; 16]),
+    /// The time and the rank of the selected value.
+    Selected(Order, i64, u64),
+    Text(Order, i64, Box<Bytes>),
+    /// The least and the greatest rank.
+    Spread(u64, u64),
+}
+
+impl Cells {
+    pub(crate) const fn bytes(&self) -> usize {
+        capacity_bytes(&self.cells) + self.text_bytes
+    }
+
+    /// The memory that [`Self::reserve`] newly takes. The copies of texts come on top.
+    pub(crate) fn growth(&self, cells: usize) -> usize {
+        self.capacity_for(cells).unwrap_or(0) * size_of::<Cell>()
+    }
+
+    /// Makes room for so many further cells.
+    pub(crate) fn reserve(&mut self, cells: usize) {
+        if let Some(capacity) = self.capacity_for(cells) {
+            self.cells.reserve_exact(capacity - self.cells.len());
+        }
+    }
+
+    fn capacity_for(&self, more: usize) -> Option<usize> {
+        let (needed, capacity) = (self.cells.len() + more, self.cells.capacity());
+        (needed > capacity).then(|| needed.max(capacity + capacity / 2))
+    }
+
+    /// Adds some cells of a table's field. `starts` are those of the whole table.
+    pub(crate) fn add_table(
+        &mut self,
+        call: Call<'_>,
+        (starts, field): (&[i64], &FieldCells),
+        cells: Range<usize>,
+    ) {
+        for cell in cells {
+            let selected = |selector| field.selected(selector, cell);
+            self.add(call, starts[cell], (field.count(cell), field.sum(cell)), selected);
+        }
+    }
+
+    /// Adds the windows of one series. A partial does not know the times of its smallest and its largest value.
+    pub(crate) fn add_partials(&mut self, call: Call<'_>, windows: &[(i64, Partial)]) {
+        for (start, it) in windows {
+            self.add(call, *start, (it.count, it.sum), |selector| {
+                Some(match selector {
+                    Selector::Min => (it.first.0, it.min.clone()),
+                    Selector::Max => (it.first.0, it.max.clone()),
+                    Selector::First => it.first.clone(),
+                    Selector::Last => it.last.clone(),
+                })
+            });
+        }
+    }
+
+    /// Adds rows, and skips those whose value is null.
+    pub(crate) fn add_rows(&mut self, call: Call<'_>, grid: &Grid, times: &[i64], column: &Column) {
+        for (row, time) in times.iter().enumerate() {
+            if let Some(value) = column.value(row) {
+                let (start, sum) = (grid.bounds(*time).0, Sum::of(value.as_ref()));
+                self.add(call, start, (1, sum), |_| Some((*time, value.clone())));
+            }
+        }
+    }
+
+    #[inline]
+    fn add(
+        &mut self,
+        (number, it): Call<'_>,
+        start: i64,
+        (count, sum): (u64, Sum),
+        selected: impl Fn(Selector) -> Option<(i64, Value)>,
+    ) {
+        let key = |selector: Selector| {
+            let (time, value) = selected(selector)?;
+            let value = match value.field_type() == it.kind {
+                true => value,
+                false => Column::constant(&value, 1).cast(it.kind).value(0)?,
+            };
+            Some((time, Key::from(value)))
+        };
+        let summary = match *it.aggregate.selectors() {
+            _ if count == 0 => return,
+            [] if it.aggregate == Aggregate::Count => Summary::Integers(count, [0; 16]),
+            [] => match (sum, it.kind == FieldType::Float) {
+                (Sum::Float { high, low }, true) => Summary::Floats(count, high, low),
+                (Sum::Integer(sum), true) => Summary::Floats(count, sum as f64, 0.0),
+                (Sum::Integer(sum), false) => Summary::Integers(count, sum.to_le_bytes()),
+                (Sum::Float { high, .. }, false) => {
+                    Summary::Integers(count, (high as i128).to_le_bytes())
+                }
+                (Sum::None, _) => return,
+            },
+            [selector] => match key(selector) {
+                Some((time, Key::Rank(rank))) => Summary::Selected(selector.into(), time, rank),
+                // A copy does not keep the page of the read alive.
+                Some((time, Key::Text(text))) => {
+                    Summary::Text(selector.into(), time, Box::new(Bytes::copy_from_slice(&text)))
+                }
+                None => return,
+            },
+            _ => match (key(Selector::Min), key(Selector::Max)) {
+                (Some((_, Key::Rank(min))), Some((_, Key::Rank(max)))) => Summary::Spread(min, max),
+                _ => return,
+            },
+        };
+        let place = (number, start);
+        if self.merged == self.cells.len() && self.cells.last().is_none_or(|it| it.place < place) {
+            self.merged += 1;
+        }
+        self.text_bytes += summary.text_bytes();
+        self.cells.push(Cell { place, summary });
+    }
+
+    /// Whether so many cells wait for [`Self::merge`] that it is worth its time.
+    pub(crate) const fn is_merge_due(&self) -> bool {
+        self.cells.len() > self.merged && self.cells.len() >= 2 * self.merged
+    }
+
+    /// The memory that [`Self::merge`] takes beside [`Self::bytes`].
+    pub(crate) fn merging_bytes(&self) -> usize {
+        if self.merged < self.cells.len() { size_of_val(&self.cells[..]) } else { 0 }
+    }
+
+    /// Leaves one cell for each call and window.
+    pub(crate) fn merge(&mut self) {
+        if self.merged == self.cells.len() {
+            return;
+        }
+        // The cells are a few ascending runs, which this sort only merges.
+        self.cells.sort_by_key(|cell| cell.place);
+        self.cells.dedup_by(|later, kept| {
+            let is_same = later.place == kept.place;
+            if is_same {
+                kept.summary.merge(&mut later.summary);
+                self.text_bytes -= later.summary.text_bytes();
+            }
+            is_same
+        });
+        self.merged = self.cells.len();
+    }
+
+    /// The most memory that [`Self::finish_onto`] takes beside [`Self::bytes`].
+    pub(crate) fn result_bytes(&self) -> usize {
+        let slot = if self.text_bytes > 0 { size_of::<Bytes>() } else { 8 };
+        self.merging_bytes() + 3 * self.cells.len() * (8 + slot)
+    }
+
+    /// Appends the result of each reduction to its frame, by ascending time.
+    pub(crate) fn finish_onto(
+        mut self,
+        frames: &mut [Frame],
+        reductions: &[Reduction],
+        has_grid: bool,
+    ) -> Result<(), Overflow> {
+        self.merge();
+        let mut rest = &self.cells[..];
+        for (number, (frame, it)) in frames.iter_mut().zip(reductions).enumerate() {
+            let cells;
+            (cells, rest) = rest.split_at(rest.partition_point(|cell| cell.place.0 == number));
+            if frame.columns.is_empty() {
+                let kind = it.aggregate.result(it.kind).unwrap_or(it.kind);
+                frame.columns = vec![Values::with_capacity(kind, cells.len()).into()];
+            }
+            frame.times.extend(cells.iter().map(|cell| match (it.stamp, &cell.summary) {
+                (Stamp::Point, Summary::Selected(_, time, _) | Summary::Text(_, time, _)) => *time,
+                (Stamp::Window(time), _) if !has_grid => time,
+                _ => cell.place.1,
+            }));
+            let column = &mut frame.columns[0];
+            for cell in cells {
+                match (cell.summary.value(it)?, &mut column.values) {
+                    (Some(Value::Float(value)), Values::Float(slots)) => {
+                        slots.push(value);
+                        column.present.push(true);
+                    }
+                    (value, _) => column.push(value),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Summary {
+    fn text_bytes(&self) -> usize {
+        if let Self::Text(.., text) = self { 2 * BUFFER_BYTES + text.len() } else { 0 }
+    }
+
+    /// Takes in a later summary of the same call and window, and leaves in that one what is no longer needed.
+    fn merge(&mut self, later: &mut Self) {
+        let is_beaten = match (&mut *self, &*later) {
+            (Self::Floats(count, high, low), Self::Floats(more, other, rest)) => {
+                let mut sum = Sum::Float { high: *high, low: *low };
+                sum.merge(Sum::Float { high: *other, low: *rest });
+                if let Sum::Float { high, low } = sum {
+                    *self = Self::Floats(count.saturating_add(*more), high, low);
+                }
+                false
+            }
+            (Self::Integers(count, sum), Self::Integers(more, other)) => {
+                let all = i128::from_le_bytes(*sum).saturating_add(i128::from_le_bytes(*other));
+                (*count, *sum) = (count.saturating_add(*more), all.to_le_bytes());
+                false
+            }
+            (Self::Spread(min, max), Self::Spread(least, greatest)) => {
+                (*min, *max) = ((*min).min(*least), (*max).max(*greatest));
+                false
+            }
+            (Self::Selected(order, time, rank), Self::Selected(_, at, other)) => {
+                order.score(*at, *other) > order.score(*time, *rank)
+            }
+            (Self::Text(order, time, text), Self::Text(_, at, other)) => {
+                (order.score(*at, 0), other) > (order.score(*time, 0), &*text)
+            }
+            _ => false,
+        };
+        if is_beaten {
+            std::mem::swap(self, later);
+        }
+    }
+
+    #[inline]
+    fn value(&self, it: &Reduction) -> Result<Option<Value>, Overflow> {
+        let ranked = |rank: u64| Key::Rank(rank).value(it.kind);
+        match *self {
+            Self::Floats(count, high, low) => {
+                total(it.aggregate, it.kind, count, Sum::Float { high, low })
+            }
+            Self::Integers(count, sum) => {
+                total(it.aggregate, it.kind, count, Sum::Integer(i128::from_le_bytes(sum)))
+            }
+            Self::Selected(.., rank) => Ok(Some(ranked(rank))),
+            Self::Text(.., ref text) => Ok(Some(Value::String(Bytes::clone(text)))),
+            Self::Spread(min, max) => difference(&ranked(min), &ranked(max), "spread()"),
+        }
+    }
+}
