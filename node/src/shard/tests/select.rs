@@ -10,7 +10,7 @@ use quorate_protocol::{
     point::Value,
     rows::Rows,
     select::{
-        Comparison, Condition, Content, Evaluator, Grid, Grouping, Output, Pick, Reducer,
+        Comparison, Condition, Evaluator, Grid, Grouping, Output, Pick, Reducer,
         Selection, Selector, SeriesAnswer,
     },
 };
