@@ -88,11 +88,13 @@ mod library {
 mod membership {
     mod changed_addresses;
     mod copied_directories;
+    pub(crate) mod directions;
     mod founding;
     mod killed_members;
     mod leaving;
     mod lost_majority;
     mod restored_directories;
+    mod restored_history;
     mod votes;
 }
 
@@ -128,10 +130,11 @@ mod overload {
     pub(crate) mod stopped_node;
 }
 
-/// Seeded sequences of faults, simulated in `events` and with processes in `chaos`.
+/// Seeded sequences of faults, simulated in `events` and `network`, and with processes in `chaos`.
 mod random_faults {
     mod chaos;
     mod events;
+    mod network;
     pub(crate) mod workload;
 }
 

@@ -29,6 +29,7 @@ mod hints;
 mod image;
 mod local;
 mod moves;
+mod reach;
 mod recovery;
 mod repair;
 mod restore;
@@ -66,6 +67,7 @@ pub use self::{
     hints::HintStream,
     image::{ImageDownload, ImageUpload},
     local::{PeerUsage, Usage},
+    reach::{Dialler, Direction},
     repair::{RepairRange, RepairReport},
     restore::{Restore, RestoredShard},
     shards::{BucketDigest, DigestRange},
@@ -100,6 +102,14 @@ impl<'a> Admin<'a> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         self.core.reached(deadline).await?;
         cluster::propose(self.core, change, deadline).await.map(|proposed| proposed.outcome)
+    }
+
+    /// How often the client has fetched its whole map again, because the nodes may have been restored from copies. When
+    /// this number changes, whatever was remembered by the index of a map is out of date, and the index may have gone back.
+    /// [`Client::watch`](crate::Client::watch) reports each such map.
+    #[must_use]
+    pub fn map_reloads(self) -> u64 {
+        self.core.topology.reloads()
     }
 
     /// Sends a request with a small answer to one node, on a shared lane.

@@ -23,5 +23,9 @@ pub(crate) async fn run(core: Arc<Core>) {
         () = core.cancel.cancelled() => return,
         () = seeds::find(&core) => {}
     }
-    follow::follow(core).await;
+    tokio::select! {
+        biased;
+        () = follow::follow(Arc::clone(&core)) => {}
+        () = core.keep_verifying() => {}
+    }
 }

@@ -7,6 +7,7 @@ mod any_node;
 pub(crate) mod backlog;
 mod connection_check;
 mod health;
+mod lineage;
 pub(crate) mod metadata_requests;
 mod refusals;
 mod shard_finder;
@@ -15,7 +16,7 @@ pub(crate) mod topology;
 pub(crate) mod versions;
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, OnceLock, Weak,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -28,8 +29,9 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog, connection_check::ClientGreeter, metadata_requests::MetadataRequests,
-    refusals::Refusals, subscribers::Subscribers, topology::Topology, versions::Versions,
+    backlog::Backlog, connection_check::ClientGreeter, lineage::Lineage,
+    metadata_requests::MetadataRequests, refusals::Refusals, subscribers::Subscribers,
+    topology::Topology, versions::Versions,
 };
 use crate::{config::ClientConfig, error::Error};
 
@@ -38,6 +40,8 @@ pub(crate) struct Core {
     pub(crate) config: ClientConfig,
     pub(crate) pool: Pool,
     pub(crate) topology: Arc<Topology>,
+    /// The processes of nodes whose updates apply to the map.
+    lineage: Lineage,
     /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
     /// The seeds that belong to another cluster.
@@ -63,12 +67,24 @@ pub(crate) struct Core {
 
 impl Core {
     /// Creates the state of a client, and starts to dial its seeds.
-    pub(crate) fn new(dialer: Dialer, seeds: Vec<String>, config: ClientConfig) -> Self {
+    pub(crate) fn new(dialer: Dialer, seeds: Vec<String>, config: ClientConfig) -> Arc<Self> {
+        Arc::new_cyclic(|core| Self::assemble(core.clone(), dialer, seeds, config))
+    }
+
+    fn assemble(
+        core: Weak<Self>,
+        dialer: Dialer,
+        seeds: Vec<String>,
+        config: ClientConfig,
+    ) -> Self {
         let env = dialer.env().clone();
         let versions = Arc::new(Versions::new(Arc::clone(&env.clock), config.max_clock_skew));
         let topology = Arc::new(Topology::new());
-        let greeter =
-            ClientGreeter { versions: Arc::clone(&versions), topology: Arc::clone(&topology) };
+        let greeter = ClientGreeter {
+            versions: Arc::clone(&versions),
+            topology: Arc::clone(&topology),
+            core,
+        };
         let dialer = dialer.with_greeter(Arc::new(greeter)).redialling_after_pauses();
         let pool = Pool::new(Arc::new(dialer));
         pool.seed(seeds.iter().cloned());
@@ -78,6 +94,7 @@ impl Core {
             env,
             pool,
             topology,
+            lineage: Lineage::default(),
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),

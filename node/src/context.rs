@@ -26,7 +26,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     clock::Clocks,
     config::NodeConfig,
-    meta::Meta,
+    meta::{Meta, links::Links},
     routing::{RoutingTable, Snapshot},
 };
 
@@ -45,6 +45,7 @@ pub(crate) struct Context {
     /// The map that requests are checked against. It follows the map of `meta`.
     pub(crate) routing: RoutingTable,
     pub(crate) pool: Arc<Pool>,
+    pub(crate) links: Arc<Links>,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,

@@ -1,6 +1,7 @@
 //! Membership: which nodes belong to the cluster, where they are, and which cluster this node belongs to.
 //!
 //! - `contact` and `addresses` keep members in touch, and `joiners` tracks the nodes that are joining.
+//! - `directions` deals with links that work in one direction, and `probes` finds out who reaches whom.
 //! - `duplicates` detects two processes of one node, and `second_cluster` a cluster that was founded twice.
 //! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
 //! - `catch_up` brings lost metadata back, and `cluster_file` outlives the data directory.
@@ -12,10 +13,12 @@ pub(crate) mod addresses;
 pub(crate) mod catch_up;
 pub(crate) mod cluster_file;
 pub(crate) mod contact;
+pub(crate) mod directions;
 pub(crate) mod duplicates;
 pub(crate) mod joiners;
 mod log_order;
 pub(crate) mod new_id;
+mod probes;
 pub(crate) mod recovery;
 pub(crate) mod refused_recovery;
 pub(crate) mod rewrite_lost_shards;
@@ -28,7 +31,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::{
-    duplicates::Duplicates, joiners::Joiners, refused_recovery::Relatives,
+    duplicates::Duplicates, joiners::Joiners, probes::HostedGateway, refused_recovery::Relatives,
     rewrite_lost_shards::Writers, second_cluster::SecondCluster, stale_directory::Freshness,
 };
 use crate::{context::Context, data::DataDir, feed::Feeds, shard::ShardStore};
@@ -45,6 +48,7 @@ pub(crate) struct Membership {
     pub(crate) freshness: Freshness,
     pub(crate) duplicates: Duplicates,
     pub(crate) joiners: Joiners,
+    pub(crate) gateway: HostedGateway,
     second_cluster: SecondCluster,
     relatives: Relatives,
     /// Set when the node continues in another cluster or under a new id, which takes a restart.
@@ -70,6 +74,7 @@ impl Membership {
             freshness,
             duplicates: Duplicates::default(),
             joiners: Joiners::default(),
+            gateway: HostedGateway::default(),
             second_cluster,
             relatives: Relatives::default(),
             outlived: watch::Sender::new(false),

@@ -7,7 +7,7 @@
 //!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
 //!   opened, and `stall` waits for a full disk.
-//! - `network`, `append` and `serve` carry Raft's messages.
+//! - `network`, `append` and `serve` carry Raft's messages, and `links` finds a way around a link that does not work.
 //! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are up, and `quorum` says which
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
@@ -30,6 +30,7 @@ mod handover;
 mod inherited_drains;
 mod inspect;
 mod lease;
+pub(crate) mod links;
 mod log;
 mod machine;
 mod map_history;

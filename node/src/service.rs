@@ -36,15 +36,15 @@ use quorate_protocol::{
     id::{ClusterId, Epoch, NodeId},
     message::{
         Aggregate, Arrivals, BeginUpload, CheckPassword, ClockRead, Compare, Contact, Delete,
-        Deliver, DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate,
-        Hints, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn, List,
-        ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, LoadRead, MakeWish,
-        Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch,
-        OrderedWrite, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
-        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadCheckpoint, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked, Recover,
-        RecoverStep, Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey,
-        Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        Deliver, DescribeImage, DialBack, Digest, Failure, Fence, Follow, Gather, Grants, HandOn,
+        HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn,
+        List, ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, LoadRead,
+        MakeWish, Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync,
+        MetaWatch, OrderedWrite, Ping, Pong, Probe, Propose, Pull, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadCheckpoint, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck,
+        Rechecked, Recover, RecoverStep, Relay, Relayed, Repair, Request, Scan, Select, ShardList,
+        Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -61,7 +61,7 @@ use crate::{
     hint_delivery::Deliveries,
     leaving::Departure,
     marks,
-    members::{Membership, addresses, duplicates},
+    members::{Membership, addresses, directions, duplicates},
     meta::RaftOp,
     repair::Repairs,
     replica::{Replicas, hint_admission::Intake},
@@ -164,6 +164,10 @@ impl Service for NodeService {
             let core = Arc::clone(&self.core);
             self.core.cx.tasks.spawn(async move { core.cx.meta.note_minor(node, minor).await });
         }
+    }
+
+    fn connected(&self, node: NodeId, from: SocketAddr) {
+        addresses::connected(&self.core.cx, node, from);
     }
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
@@ -273,7 +277,7 @@ async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
         return Some(refused);
     }
     if core.membership.duplicates.is_taken()
-        && !matches!(request.op, Ping::OP | Status::OP | Survey::OP)
+        && !matches!(request.op, Ping::OP | Status::OP | Survey::OP | Probe::OP)
     {
         let why = core.membership.duplicates.taken().unwrap_or_default();
         return Some(core.cx.failure(Code::NotReady, why));
@@ -488,7 +492,7 @@ async fn dispatch(
             entry.end_if(done.unwrap_or_else(broken), |(it, _)| it.cluster != ClusterId(0))
         }),
         RaftAppend::OP => answer!(RaftAppend, |_body| async move {
-            Ok((RaftAppended {}, raft(&work, RaftOp::Append, &payload).await?))
+            Ok((RaftAppended {}, raft(&work, peer, RaftOp::Append, &payload).await?))
         }),
         // A node that has left may ask for votes until the group has dropped it, because it may have entries that no
         // other node has.
@@ -504,11 +508,18 @@ async fn dispatch(
             if is_other {
                 return Err(work.cx.failure(Code::NotReady, "another process is this node"));
             }
-            Ok((RaftVoted {}, raft(&work, RaftOp::Vote, &payload).await?))
+            Ok((RaftVoted {}, raft(&work, peer, RaftOp::Vote, &payload).await?))
         }),
         RaftSnapshot::OP => answer!(RaftSnapshot, |_body| async move {
-            Ok((RaftInstalled {}, raft(&work, RaftOp::Snapshot, &payload).await?))
+            Ok((RaftInstalled {}, raft(&work, peer, RaftOp::Snapshot, &payload).await?))
         }),
+        Relay::OP => answer!(Relay, |body| {
+            directions::relay(&work.cx, body, payload).map_ok(|answer| (Relayed {}, answer))
+        }),
+        Probe::OP => answer!(Probe, |body| work.membership.probe(body).map_ok(bare)),
+        DialBack::OP => {
+            answer!(DialBack, |body| Box::pin(work.membership.dial_back(peer, body)).map_ok(bare))
+        }
         RaftStand::OP => answer!(RaftStand, |body| async move {
             let stands = work.cx.meta.stand(peer.node, body.term).await;
             stands.map_err(|error| work.cx.failure(error.code(), error.to_string()))?;
@@ -522,6 +533,11 @@ async fn dispatch(
             Err(Box::new((reply, failure)))
         }
     }
+}
+
+/// An answer without a payload.
+const fn bare<T>(message: T) -> (T, Bytes) {
+    (message, Bytes::new())
 }
 
 /// Sends the result of a request.
@@ -550,7 +566,8 @@ async fn finish<T>(
     }
 }
 
-async fn raft(core: &Core, op: RaftOp, payload: &[u8]) -> Result<Bytes, Failure> {
+async fn raft(core: &Core, peer: &Peer, op: RaftOp, payload: &[u8]) -> Result<Bytes, Failure> {
+    directions::check_dialable(&core.cx, peer).await?;
     let answered = core.cx.meta.serve(op, payload).await;
     answered.map_err(|error| core.cx.failure(error.code(), error.to_string()))
 }

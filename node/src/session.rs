@@ -21,8 +21,8 @@ use std::{
 };
 
 use quorate_certs::Credentials;
-use quorate_protocol::code::Close;
-use quorate_transport::connection::{close_code, peer_chain};
+use quorate_protocol::{code::Close, id::NodeId};
+use quorate_transport::connection::{canonical, close_code, peer_chain};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
@@ -47,6 +47,9 @@ pub(crate) fn count_denied(why: &'static str) {
 
 /// How long a closing session waits for its peer to take the last answers.
 pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
+
+/// How often the service hears of the open session of a node.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the streams of a session share.
 struct Session {
@@ -98,6 +101,15 @@ impl Session {
     fn asked(&self) {
         let now = self.begun.elapsed().as_millis();
         self.asked_ms.store(u64::try_from(now).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Tells the service where the packets of a node come from, which may change at any time. Never returns.
+    async fn report_address(&self) {
+        while self.peer.node != NodeId(0) {
+            self.shared.service.connected(self.peer.node, canonical(self.quic.remote_address()));
+            sleep(REPORT_INTERVAL).await;
+        }
+        std::future::pending().await
     }
 
     /// Waits until a client has asked nothing for too long.
@@ -163,6 +175,7 @@ pub(crate) async fn run(
             session.violated(Close::Superseded, "two_processes", &why);
             false
         }
+        () = session.report_address() => false,
         why = refused(&session, credentials) => {
             metrics::counter!("quorate_tls_sessions_revoked_total").increment(1);
             session.violated(Close::Unauthorised, "certificate", &why);

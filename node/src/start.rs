@@ -19,6 +19,7 @@ mod join;
 mod open;
 mod salvage;
 mod spawn;
+mod stand_in;
 mod startup_service;
 mod succession;
 
@@ -33,7 +34,7 @@ use quorate_protocol::{
 use quorate_transport::{
     connection::{Dialer, Local},
     env::{BoxFuture, Env},
-    pool::Pool,
+    pool::{PeerHandle, Pool},
 };
 use tokio::{
     sync::Notify,
@@ -56,7 +57,7 @@ use crate::{
     service::{Core, NodeService, health::View},
 };
 
-pub use self::error::StartError;
+pub use self::{error::StartError, stand_in::StandIn};
 
 /// How long the first election and the first commands of a cluster may take.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -322,6 +323,16 @@ impl Node {
                 return why;
             }
         }
+    }
+
+    /// Tells the node of a gateway in its process, so that the status has the directions from that gateway. `peers`
+    /// returns the handle that the gateway's client has for a node.
+    #[doc(hidden)]
+    pub fn host_gateway(
+        &self,
+        peers: impl Fn(NodeId) -> Option<PeerHandle> + Send + Sync + 'static,
+    ) {
+        self.core.membership.gateway.set(Arc::new(peers));
     }
 
     /// A handle for health checks and metrics, which may outlive the node.

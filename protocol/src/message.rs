@@ -28,6 +28,7 @@ mod meta;
 mod moves;
 pub mod nature;
 mod raft;
+mod reach;
 mod read;
 mod recovery;
 mod repair;
@@ -70,6 +71,7 @@ pub use self::{
         RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
         RaftVoted, RaftVoters, RaftVoting,
     },
+    reach::{DialBack, DialledBack, Probe, Probed, Relay, Relayed, Unreached},
     read::{
         Aggregate, Aggregated, Digest, Digested, MAX_PATTERN_BYTES, Rows, Scan, ShardList,
         ShardProblem, ShardState, Shards, TagMatch, Verified, Verify,
@@ -216,6 +218,9 @@ ops! {
     0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;
     0x0081 ReadCheckpoint => CheckpointRead: Control, Unused, Once, Admins, None;
     0x0082 ListArrivedTimes => ArrivedTimesList: Control, Unused, Once, Admins, None;
+    0x0083 Relay => Relayed: Control, Long, Once, Nodes, None;
+    0x0084 Probe => Probed: Control, Unused, Once, Users, None;
+    0x0085 DialBack => DialledBack: Control, Unused, Once, Nodes, None;
 }
 
 /// Gives up on a request of the same lane; it has no answer of its own. Op `0x0003`.

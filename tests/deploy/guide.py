@@ -12,6 +12,8 @@ import unittest
 from hosts import ROOT, Host, main, wait_until
 
 PAGE = (ROOT / "docs/operating/deploy.md").read_text()
+# Like ufw, this lets only answers in.
+FIREWALL = "table inet f { chain i { type filter hook input priority 0; policy drop; iif lo accept; ct state established,related accept; }; }"
 
 
 def follow(section: str, hosts: dict[str, Host], **variables: str) -> str:
@@ -98,6 +100,48 @@ class Guide(unittest.TestCase):
         (n3.home / "n5.invite").write_text(n2.run("quorate invite n5 --advertise 10.0.0.3"))
         n3.run("quorate join n5.invite --dir again")
         self.assertEqual(sorted(members(n2)), ["n2", "n3", "n5"])
+
+    def test_a_host_that_is_not_reached(self) -> None:
+        n1, n2, n3 = Host(self, "n1"), Host(self, "n2"), Host(self, "n3")
+        token = json.loads(n1.run("quorate init --advertise 10.0.0.1 --json"))["token"]
+        n1.run("quorate db create metrics")
+
+        def write(field: str, at: str = "10.0.0.1") -> bool:
+            curl = f"curl -fsS --cacert {n1.dir}/certs/ca.crt -H 'Authorization: Token {token}'"
+            return n1.succeeds(f"{curl} https://{at}:8086/write?db=metrics -d 'm {field}=1'")
+
+        def invite(host: Host, address: str) -> None:
+            (host.home / "invite").write_text(n1.run(f"quorate invite {host.name} --advertise {address}"))
+
+        # Neither a wrong address nor a firewall lets a host join, and the first host works on.
+        invite(n2, "10.0.0.77")
+        n2.refuses("quorate join invite --listen 0.0.0.0:7100", "n1 cannot reach n2 at 10.0.0.77:7100")
+        invite(n2, n2.address)
+        n2.run(f"nft '{FIREWALL}'")
+        n2.refuses("quorate join invite", "UDP port 7100")
+        self.assertEqual(members(n1), {"n1": 1})
+        self.assertTrue(write("alone"))
+        n2.run("nft flush ruleset")
+        self.assertIn("less available than one", n2.run("quorate join invite"))
+        invite(n3, n3.address)
+        n3.run("quorate join invite")
+
+        # A host gets a new address while it runs, and the operator follows network.md.
+        n3.run("ip addr del 10.0.0.3/24 dev eth0; ip addr add 10.0.0.99/24 dev eth0")
+        wait_until("the direction", lambda: "the gateway of n2 cannot reach n3" in " ".join(n1.run("quorate status").split()))
+        wait_until("a write", lambda: write("moved"))
+        n1.refuses("quorate status --wait healthy --timeout 8s", "UDP port 7100")
+        n3.kill()
+        n3.run("sed -i s/10.0.0.3:/10.0.0.99:/ quorate/node.toml")
+        n3.start([f"{n3.dir}/run"])
+        invite(n3, "10.0.0.99")
+        n3.run("quorate join invite")
+        n1.run("quorate status --wait healthy")
+        wait_until("the new certificate", lambda: write("there", "10.0.0.99"))
+
+        # A member whose certificate is revoked says so.
+        n1.run("quorate certs revoke --name n3")
+        wait_until("the notice", lambda: "refuse the certificate of this node" in " ".join(n1.run("quorate status").split()))
 
     def test_killed_commands_continue(self) -> None:
         n1, n2 = Host(self, "n1"), Host(self, "n2")

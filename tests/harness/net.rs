@@ -1,4 +1,5 @@
-//! An in-memory UDP network for quinn: latency, jitter, loss, duplication, partitions.
+//! An in-memory UDP network for quinn: latency, jitter, loss, duplication, partitions, and the
+//! firewalls and changing addresses of `gates`.
 //!
 //! Invariants: what happens to a datagram depends on the seed and on the datagram alone (when, from
 //! where, to where, how long, and which of its like), not on what else is sent in the same instant:
@@ -6,6 +7,8 @@
 //! single-threaded runtime the same seed gives the same trace. Nothing runs in the background: a
 //! datagram waits in its receiver's inbox until its time has come. Used through [`SimNet::env`],
 //! which is an [`Env`] for one host.
+
+mod gates;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +29,7 @@ use quinn::{
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
 use tokio::time::{Instant, Sleep};
 
+use self::gates::Gates;
 use super::seams::Seeded;
 
 /// How the network treats datagrams.
@@ -77,7 +81,7 @@ pub struct Counters {
     pub lost: u64,
     /// Delivered a second time.
     pub duplicated: u64,
-    /// Stopped by a partition.
+    /// Stopped by a partition or a firewall.
     pub blocked: u64,
     /// Larger than the link's MTU.
     pub oversized: u64,
@@ -103,6 +107,7 @@ struct State {
     inboxes: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
     /// One-way: (from, to).
     blocked: BTreeSet<(IpAddr, IpAddr)>,
+    gates: Gates,
     names: BTreeMap<String, IpAddr>,
     counters: Counters,
     trace: u64,
@@ -138,6 +143,7 @@ impl SimNet {
                 link: Link::default(),
                 inboxes: BTreeMap::new(),
                 blocked: BTreeSet::new(),
+                gates: Gates::default(),
                 names: BTreeMap::new(),
                 counters: Counters::default(),
                 trace: 0,
@@ -203,9 +209,9 @@ impl SimNet {
         });
     }
 
-    /// Ends all partitions.
+    /// Ends all partitions, removes all firewalls, and gives every host its first address back.
     pub fn heal_all(&self) {
-        self.with(|state| state.blocked.clear());
+        self.with(|state| (state.blocked, state.gates) = Default::default());
     }
 
     /// What has happened so far.
@@ -247,7 +253,10 @@ impl SimNet {
         let queued = state.queue(from.ip(), to.ip(), datagram.len(), now);
         let lost = lost || queued > Link::QUEUE;
         let twice = chance(&random, state.link.duplicate);
-        let fate = if state.blocked.contains(&(from.ip(), to.ip())) {
+        let way = state.gates.pass(from, to, datagram);
+        let is_stopped = way.is_none();
+        let (source, to) = way.unwrap_or((from, to));
+        let fate = if is_stopped || state.blocked.contains(&(from.ip(), to.ip())) {
             state.counters.blocked += 1;
             1
         } else if datagram.len() > state.link.mtu {
@@ -281,7 +290,7 @@ impl SimNet {
             state.counters.delivered_bytes += datagram.len() as u64;
             let due = (now + queued + state.link.latency + more, from, state.order);
             let mut inbox = lock(&inbox);
-            inbox.waiting.insert(due, (from, datagram.to_vec()));
+            inbox.waiting.insert(due, (source, datagram.to_vec()));
             // Wakes the receiver to look at its new earliest datagram.
             if inbox.waiting.keys().next() == Some(&due)
                 && let Some(waker) = inbox.waker.take()

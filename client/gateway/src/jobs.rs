@@ -108,9 +108,10 @@ async fn compete(client: &Client, clock: &Clock, contender: &mut Contender) {
             (true, false) => Instant::now() + ROUND,
             (false, _) => Instant::now() + REFRESH,
         };
+        let is_reloaded = || client.admin().map_reloads() != known.map_reloads;
         tokio::select! {
             () = sleep_until(next) => {}
-            Ok(_) = map.wait_for(|map| map.index > known.index), if is_current => {}
+            Ok(_) = map.wait_for(|map| map.index > known.index || is_reloaded()), if is_current => {}
         }
     }
 }

@@ -39,6 +39,8 @@ pub struct Definitions {
     pub runs: Runs,
     /// A number that identifies `list`, or 0 before the first answer.
     pub edition: u64,
+    /// [`Admin::map_reloads`] at the last update.
+    pub map_reloads: u64,
 }
 
 impl Definitions {
@@ -89,8 +91,8 @@ impl Admin<'_> {
         Ok(known)
     }
 
-    /// Brings definitions up to date, for polling. The list travels only if it has changed, and never goes back. Nodes of
-    /// earlier versions have no definitions.
+    /// Brings definitions up to date, for polling. The list travels only if it has changed, and goes back only with the
+    /// cluster's history. Nodes of earlier versions have no definitions.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.
@@ -99,6 +101,10 @@ impl Admin<'_> {
         known: &mut Definitions,
         timeout: Duration,
     ) -> Result<(), Error> {
+        let reloads = self.map_reloads();
+        if std::mem::replace(&mut known.map_reloads, reloads) != reloads {
+            known.index = known.index.min(self.core.topology.map().index);
+        }
         let (index, edition) = (known.index, known.edition);
         let request = |own: MetaIndex| ListDefinitions { meta_index: own.max(index), edition };
         let (reply, payload) =

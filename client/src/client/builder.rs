@@ -247,7 +247,7 @@ fn open(
     let endpoint = endpoint.map_err(|error| unreachable(error.to_string()))?;
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
-    let core = Arc::new(Core::new(dialer, seeds, config));
+    let core = Core::new(dialer, seeds, config);
     core.tasks.spawn(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }

@@ -123,10 +123,17 @@ async fn sync(
     timeout: Duration,
 ) -> Result<(), Unconfirmed> {
     let deadline = Instant::now() + timeout + GRACE;
+    let before = core.topology.map().index;
     let (is_pending, reason) = match ask(core, connection, timeout, deadline).await {
         Ok((synced, updates)) => {
+            // A current map is older than the client's only if the history has gone back.
+            let continues = if synced.index < before {
+                Box::pin(core.reload(connection, true)).await
+            } else {
+                core.continues(connection) || Box::pin(core.verify(connection)).await
+            };
             follow::take(core, connection, &updates);
-            if core.topology.reach(synced.index, deadline).await.is_some() {
+            if continues && core.topology.reach(synced.index, deadline).await.is_some() {
                 return Ok(());
             }
             (true, "its map has not arrived".to_owned())

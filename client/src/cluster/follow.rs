@@ -2,7 +2,8 @@
 //!
 //! Invariants: a write waits for the stream only if it needs a newer map. An update that does not apply to the cached
 //! map is dropped and requested again. After the client's identity has changed, the client fetches the whole map again,
-//! because the new identity may see other databases.
+//! because the new identity may see other databases. Updates count only from a node that continues the history of the map
+//! ([`Core::continues`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -50,7 +51,9 @@ pub(crate) async fn follow(core: Arc<Core>) {
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
 async fn listen(core: &Core, turn: usize) {
-    let Some(connection) = core.any(turn) else { return };
+    let Some(connection) = core.any(turn).filter(|it| core.continues(it)) else { return };
+    // The stream continues the map that the client has now.
+    let mut reloads = core.topology.watch_reloads();
     let own = connection.own_identity();
     // This connection has the old identity and will be replaced soon. The map already belongs to the new identity.
     if *own != core.pool.dialer().identity() && !core.topology.is_own(own) {
@@ -60,13 +63,20 @@ async fn listen(core: &Core, turn: usize) {
     // The node counts as behind if it does not send an index that is known to exist.
     let behind = async {
         loop {
-            let lacks = |wanted: &MetaIndex| *wanted > core.topology.map().index;
-            if wanted.wait_for(lacks).await.is_err() {
+            // The map is not read under the lock of `wanted`, because a reload takes the two in the other order.
+            let index = core.topology.map().index;
+            if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;
             }
-            sleep(MAX_LAG).await;
-            if lacks(&wanted.borrow()) {
-                return;
+            let lacks = || {
+                let index = *wanted.borrow();
+                index > core.topology.map().index
+            };
+            if lacks() {
+                sleep(MAX_LAG).await;
+                if lacks() {
+                    return;
+                }
             }
         }
     };
@@ -78,6 +88,7 @@ async fn listen(core: &Core, turn: usize) {
     };
     tokio::select! {
         biased;
+        _ = reloads.changed() => {}
         () = received => {}
         () = behind => {}
         () = renewed(core, turn, &connection) => {}
@@ -164,7 +175,7 @@ pub(crate) async fn fetch(
 
 /// Applies the map updates in a reply. Updates that do not apply are ignored, because the map stream delivers them too.
 pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
-    if !core.topology.is_own(connection.own_identity()) {
+    if !core.topology.is_own(connection.own_identity()) || !core.continues(connection) {
         return;
     }
     if let Err(why) = core.topology.update(&core.pool, connection.own_identity(), updates) {
@@ -182,6 +193,7 @@ pub(crate) async fn propose(
     let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
     let request = |after, deadline_ms| Propose { deadline_ms, forwarded: false, after };
     let (connection, (proposed, updates)) = core.ask_until(0, request, change, deadline).await?;
+    core.verify(&connection).await;
     take(core, &connection, &updates);
     if let Outcome::Refused { code, detail } = proposed.outcome {
         return Err(Error::Refused { code, detail });

@@ -3,15 +3,18 @@
 //! Invariant: like a node, the client follows no recovered cluster whose founder its map has as a former member. Such
 //! a cluster was made from an old data directory, and lacks everything since.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use quorate_protocol::id::ClusterId;
+use quorate_protocol::id::{ClusterId, NodeId};
 use quorate_transport::{
     connection::{Connection, Greeter},
     env::BoxFuture,
 };
 
-use super::{topology::Topology, versions::Versions};
+use super::{Core, topology::Topology, versions::Versions};
 
 /// How long after choosing its cluster the client waits for the first map, before it follows a successor unchecked.
 const FIRST_MAP: Duration = Duration::from_secs(2);
@@ -19,11 +22,20 @@ const FIRST_MAP: Duration = Duration::from_secs(2);
 pub(super) struct ClientGreeter {
     pub(super) versions: Arc<Versions>,
     pub(super) topology: Arc<Topology>,
+    pub(super) core: Weak<Core>,
 }
 
 impl Greeter for ClientGreeter {
     fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()> {
         Box::pin(self.versions.move_past(connection.welcome().highest_version, connection, timeout))
+    }
+
+    fn admit<'a>(&'a self, connection: &'a Arc<Connection>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(core) = self.core.upgrade().filter(|_| connection.node() != NodeId(0)) {
+                core.admit(connection).await;
+            }
+        })
     }
 
     fn check_successor(&self, successor: ClusterId) -> Result<(), String> {

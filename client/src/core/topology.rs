@@ -1,6 +1,7 @@
 //! The cached cluster map. `cluster/follow.rs` keeps it up to date.
 //!
-//! Invariants: the map never goes back, and belongs to the client's own cluster. The pool knows every node of the map.
+//! Invariants: the map goes back only if the cluster's history has ([`super::lineage`]), and belongs to the client's own
+//! cluster. The pool knows every node of the map.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -30,6 +31,8 @@ pub(crate) enum MapError {
 pub(crate) struct Topology {
     map: watch::Sender<Arc<ClusterMap>>,
     pub(crate) wanted: watch::Sender<MetaIndex>,
+    /// How often [`Self::replace`] has replaced the map. It changes under the lock of `map`.
+    reloads: watch::Sender<u64>,
     /// The identity that fetched this map. Each identity may be granted other databases.
     fetched_by: Mutex<Option<Identity>>,
     /// When the client chose its cluster among those of its seeds.
@@ -42,6 +45,7 @@ impl Topology {
         Self {
             map: watch::Sender::new(Arc::new(ClusterMap::default())),
             wanted: watch::Sender::new(MetaIndex(0)),
+            reloads: watch::Sender::new(0),
             fetched_by: Mutex::default(),
             chosen_at: OnceLock::new(),
             shards: ShardFinder::default(),
@@ -99,6 +103,38 @@ impl Topology {
         Some(Arc::clone(&map))
     }
 
+    /// How often the map was replaced by one that may be of another history.
+    pub(crate) fn reloads(&self) -> u64 {
+        *self.reloads.borrow()
+    }
+
+    pub(crate) fn watch_reloads(&self) -> watch::Receiver<u64> {
+        self.reloads.subscribe()
+    }
+
+    /// Takes a whole map that may be of another history, and returns whether it did. A map with a lower index needs
+    /// `goes_back`, which is the number of reloads from before it was asked for.
+    pub(crate) fn replace(
+        &self,
+        pool: &Pool,
+        own: &Identity,
+        map: Arc<ClusterMap>,
+        goes_back: Option<u64>,
+    ) -> bool {
+        self.map.send_if_modified(|current| {
+            let takes = map.index >= current.index || goes_back == Some(self.reloads());
+            if takes {
+                pool.update(map.active_nodes().map(Member::from));
+                *self.fetched_by() = Some(own.clone());
+                // A higher index may be one that only the lost history has.
+                self.wanted.send_replace(map.index);
+                self.reloads.send_modify(|count| *count += 1);
+                *current = map;
+            }
+            takes
+        })
+    }
+
     /// Applies the updates that a node has sent to the identity `own`.
     pub(crate) fn update(
         &self,
@@ -106,7 +142,7 @@ impl Topology {
         own: &Identity,
         updates: &[u8],
     ) -> Result<(), MapError> {
-        let old = self.map_of(own);
+        let (reloads, old) = (self.reloads(), self.map_of(own));
         let Some(map) = apply_updates(&old, updates)? else { return Ok(()) };
         if !pool.dialer().local().is_ours(map.cluster) {
             return Err(MapError::OtherCluster);
@@ -115,6 +151,7 @@ impl Topology {
         self.map.send_if_modified(|current| {
             let is_other = old.index < current.index;
             let newer = map.index > current.index || is_other && map.index == current.index;
+            let newer = newer && self.reloads() == reloads;
             if newer {
                 // The pool is updated first, because a reader of the map may need its nodes at once. That happens under
                 // the lock, so that the older of two concurrent maps cannot overwrite the newer one.

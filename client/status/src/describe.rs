@@ -1,5 +1,6 @@
 //! The status as JSON. Scripts depend on it: keys are added, never changed.
 
+use quorate_client::admin::{Dialler, Direction};
 use quorate_protocol::{
     id::NodeId,
     map::{Node, NodeState, ShardPlace},
@@ -21,12 +22,22 @@ pub fn describe(status: &Snapshot) -> Value {
         "leader": survey.leader(),
         "asked": survey.asked,
         "joining": survey.joining,
+        "unreached": Vec::from_iter(survey.failing.iter().map(direction)),
         "shards": shards,
         "hints": accounting(&survey.hints()),
         "queues": queues,
         "moves": status.moves.as_ref().map(|plan| describe_moves(plan, &survey.map)),
         "advice": status.rebalance_advice(),
     })
+}
+
+fn direction(direction: &Direction) -> Value {
+    let (by, from) = match direction.from {
+        Dialler::Node(node) => ("node", Some(node)),
+        Dialler::Gateway(node) => ("gateway", Some(node)),
+        _ => ("client", None),
+    };
+    json!({"by": by, "from": from, "to": direction.to, "reason": direction.reason})
 }
 
 fn node(status: &Snapshot, node: &Node) -> Value {

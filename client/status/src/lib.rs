@@ -16,6 +16,7 @@
 
 mod continuous;
 mod describe;
+mod directions;
 mod moves;
 mod problems;
 mod replicas;
@@ -27,6 +28,7 @@ pub mod words;
 
 pub use self::continuous::continuous_queries;
 pub use describe::{accounting, describe};
+pub use directions::cannot_reach;
 pub use moves::describe_moves;
 pub use problems::{Severity, problems};
 pub use replicas::{Behind, Health, Replicas};

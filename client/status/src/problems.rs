@@ -44,6 +44,7 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
         format!("no quorum for {it}: reads and writes at quorum fail; see 'quorate shard ls'")
     }));
     errors.extend(failed_nodes(status));
+    errors.extend(status.survey.unreached());
     let (stopping, other): (Vec<_>, Vec<_>) = status.notices().into_iter().partition(|it| it.1);
     errors.extend(stopping.into_iter().map(|(text, _)| text));
     errors.extend(unusable_replicas(status));

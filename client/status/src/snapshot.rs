@@ -36,7 +36,8 @@ impl Snapshot {
 
     /// Takes a snapshot without the moves, and gives each node this long to answer.
     pub async fn within(client: &Client, timeout: Duration) -> Self {
-        let (survey, replicas) = Survey::with_replicas(client, timeout).await;
+        let (mut survey, replicas) = Survey::with_replicas(client, timeout).await;
+        survey.try_directions(client, timeout).await;
         Self { survey, replicas, moves: None }
     }
 

@@ -34,7 +34,9 @@ impl Snapshot {
     pub fn notices(&self) -> Vec<(String, bool)> {
         let mut by_text: BTreeMap<&str, (Vec<String>, bool)> = BTreeMap::new();
         for (node, notices) in &self.survey.notices {
-            for notice in notices.iter().filter(|notice| notice.kind != "copies") {
+            // The status has its own sentences for these two kinds.
+            for notice in notices.iter().filter(|it| !["copies", "unreached"].contains(&&*it.kind))
+            {
                 let (nodes, stops) = by_text.entry(&notice.detail).or_default();
                 nodes.push(self.survey.name(*node));
                 *stops |= notice.stops;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, ClusterReport};
+use quorate_client::{Client, ClusterReport, admin::Direction};
 use quorate_protocol::{
     id::{MetaIndex, NodeId},
     map::ClusterMap,
@@ -49,6 +49,8 @@ pub struct Survey {
     pub memory: BTreeMap<NodeId, MemoryUse>,
     /// The minor version of the protocol, for each node that the client reaches itself.
     pub minors: BTreeMap<NodeId, u16>,
+    /// The directions in which a node that has answered is not reached; see [`Self::try_directions`].
+    pub failing: Vec<Direction>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -202,7 +204,7 @@ impl Survey {
     }
 
     /// The reasons why the cluster is not healthy. In a healthy cluster all members are up, have finished joining, can
-    /// do their work, and follow one leader.
+    /// do their work, are reached from everywhere, and follow one leader.
     pub fn complaints(&self) -> Vec<String> {
         if self.nodes.is_empty() {
             return vec!["there are no nodes".to_owned()];
@@ -219,6 +221,7 @@ impl Survey {
             Some(format!("node {} {what}", self.name(*id)))
         };
         let mut all: Vec<String> = self.nodes.iter().filter_map(of_node).collect();
+        all.extend(self.unreached());
         // A node that is down is reported as down only, because its progress in joining is unknown.
         let is_down = |name: &String| {
             let named = |id: &NodeId| self.name(*id) == *name;

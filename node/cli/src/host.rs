@@ -1,7 +1,7 @@
 //! The directory of a host that `quorate init`, `join` or `container` has set up, and how other commands find its cluster.
 //!
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
-//! listens, `service` starts it, and `container` does all of that as the entry point of the image.
+//! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of the image.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
@@ -11,6 +11,7 @@ pub(crate) mod container;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
+mod reach;
 mod service;
 
 use std::{

@@ -247,7 +247,7 @@ async fn run_once(
     if let Some(http) = http {
         http.watch(Subject::Node(node.view()));
     }
-    let gateway = match settings.hosted.start(node.addr(), &certs, env).await {
+    let gateway = match settings.hosted.start(&node, &certs, env).await {
         Ok(gateway) => gateway,
         Err(why) => {
             node.shutdown().await;

@@ -51,7 +51,8 @@ another node is asked too.
 --wait exits with 0 when the cluster has reached the state. After --timeout it exits
 with 1 and says what was missing.
   healthy     All nodes are up under one leader, none is still joining, and each node
-              that lost its disk has its data back. Replicas may be behind or missing.
+              that lost its disk has its data back. This command, all nodes and their
+              gateways reach every node. Replicas may be behind or missing.
               A node that has not reached any member is unknown: --members waits for it.
   replicated  The cluster is healthy, and each shard has the copies that its policy wants.
   drained     No hint is pending, and each node of 'quorate node-ctl drain' is empty, or
@@ -77,6 +78,9 @@ add keys. While a node is down, values that only the node itself knows are null.
               notices: what needs attention on the node; null if its version cannot say.
               stops: whether the node cannot do some of its work because of it
   joining     names of nodes that are joining the cluster
+  unreached   [{by: client|node|gateway, from, to, reason}]: the directions that fail
+              from, to: ids of nodes; from is null for this command
+              reason: null if nothing has answered
   shards      [{id, owners, database, policy, group, start, end, sound, wanted,
               quorum, replicas: [{node, name, behind, hints, marks, compared, proved,
               bytes, state: ok|empty|down|damaged|stopped|incomplete}]}]

@@ -1,7 +1,7 @@
 //! Keeps the addresses in the map true, and finds members that have moved.
 //!
 //! Invariants: while this node runs, it keeps its own address in the map, whichever node leads. A peer is also dialled
-//! at the address that it announces and at the one that it connects from, and only its certificate identifies it. A
+//! at the address that it announces and at the one that its packets come from now, and only its certificate identifies it. A
 //! member that is not at its address in the map causes a notice. [`super::contact`] adds the addresses that other
 //! members know.
 
@@ -9,13 +9,17 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     change::Change,
+    code::Close,
     hello::Hello,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, Propose},
 };
-use quorate_transport::backoff::Backoff;
-use quorate_transport::pool::PeerHandle;
+use quorate_transport::{
+    backoff::Backoff,
+    connection::{ConnectError, Lost, alert_text},
+    pool::{DownReason, PeerHandle, PeerState},
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Membership;
@@ -130,6 +134,16 @@ pub(crate) fn seen(cx: &Context, peer: &Peer) {
     handle.nudge();
 }
 
+/// Notes a member's open connection to this node, and the address that its packets come from. That connection outlives a
+/// change of the member's address, while this node's own connection to the member does not.
+pub(crate) fn connected(cx: &Context, member: NodeId, from: SocketAddr) {
+    let Some(handle) = cx.pool.peer(member) else { return };
+    cx.links.note_incoming(member);
+    if handle.connection().is_none() {
+        handle.add_addr(&from.to_string());
+    }
+}
+
 /// Adds a peer's addresses without dialling at once. The peer may announce an address before the map has it.
 pub(crate) fn look_for(handle: &PeerHandle, peer: &Peer) {
     if handle.connection().is_none() {
@@ -138,6 +152,20 @@ pub(crate) fn look_for(handle: &PeerHandle, peer: &Peer) {
     let said = peer.introduction.as_ref().map(|it| it.addr.as_str());
     if let Some(addr) = said.filter(|addr| !addr.is_empty()) {
         handle.add_addr(addr);
+    }
+}
+
+/// The reason for which a member refuses this node's certificate, if it does.
+fn certificate_refusal(peer: &PeerHandle) -> Option<String> {
+    let PeerState::Down { reason, .. } = peer.state() else { return None };
+    match reason {
+        DownReason::Connect(error) => match &*error {
+            ConnectError::CertificateRefused { alert, .. } => Some(alert_text(*alert).to_owned()),
+            ConnectError::Unauthorised { detail, .. } => Some(detail.clone()),
+            _ => None,
+        },
+        DownReason::Lost(Lost::Closed { code: Close::Unauthorised, reason }) => Some(reason),
+        _ => None,
     }
 }
 
@@ -159,9 +187,19 @@ impl Membership {
         Some(notice("address", false, astray?))
     }
 
-    /// Reports that this node finds no other member.
+    /// Reports that this node finds no other member, or that those which it finds refuse its certificate.
     pub(crate) fn alone_notice(&self) -> Option<Notice> {
         let peers = self.cx.pool.peers();
+        if peers.iter().all(|peer| peer.connection().is_none())
+            && let Some(why) = peers.iter().find_map(certificate_refusal)
+        {
+            let detail = format!(
+                "the other members refuse the certificate of this node ({why}): renew it with 'quorate invite' and \
+                 'quorate join', or stop this node and run 'quorate node-ctl remove {} --yes' on another",
+                self.cx.name_of(self.cx.node)
+            );
+            return Some(notice("alone", false, detail));
+        }
         let alone = |peer: &PeerHandle| peer.missed().is_some_and(|missed| missed >= ALONE_AFTER);
         if peers.is_empty() || !peers.iter().all(alone) {
             return None;

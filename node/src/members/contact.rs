@@ -20,7 +20,11 @@ use tokio::{
 };
 
 use super::Membership;
-use crate::{context::Context, members::addresses, peer::Peer};
+use crate::{
+    context::Context,
+    members::{addresses, directions},
+    peer::Peer,
+};
 
 /// How often the node checks for a changed extent. No member learns of the writes in this last interval before a crash.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,6 +61,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
             _ = timer.tick() => {
                 membership.judge_freshness();
                 membership.save_extents(false);
+                directions::allow_relays(&membership.cx);
             }
             changed = changes.changed() => if changed.is_err() { return },
         }
@@ -101,10 +106,12 @@ fn members(cx: &Context) -> Vec<Arc<Connection>> {
     members.into_values().collect()
 }
 
-/// Whether another member is not connected, or this node does not know the members yet.
+/// Whether another member is not connected or refuses this node as its leader, or this node does not know the members yet.
 fn is_missing(cx: &Context) -> bool {
     let unmet = cx.meta.map().node(cx.node).is_none();
-    unmet || cx.pool.peers().iter().any(|peer| peer.connection().is_none())
+    let is_missed =
+        |peer: &PeerHandle| peer.connection().is_none() || cx.links.is_refused_by(peer.node());
+    unmet || cx.pool.peers().iter().any(is_missed)
 }
 
 async fn tell(connection: &Connection, extent: Extent, timeout: Duration) -> Option<Contacted> {
@@ -121,6 +128,7 @@ fn take(membership: &Membership, member: NodeId, answer: &Contacted) {
             peer.add_addr(&place.addr);
         }
     }
+    membership.cx.links.note_reach(member, answer.places.iter().map(|it| it.node).collect());
     membership.record_opinion(member, answer);
 }
 

@@ -1,7 +1,8 @@
 //! Raft's messages over this node's own connections to its peers.
 //!
 //! Control lanes carry appends and votes ahead of all data; snapshots and large appends get streams of their
-//! own.
+//! own. An append or a snapshot for a node that has no connection, or that refuses this one, goes through a follower
+//! ([`super::links`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::NodeId,
-    message::{RaftAppend, RaftSnapshot, RaftStand, RaftVote},
+    message::{RaftAppend, RaftSnapshot, RaftStand, RaftVote, Relay},
 };
 use quorate_transport::{
     connection::{Connection, RequestError},
@@ -17,7 +18,7 @@ use quorate_transport::{
 };
 use tokio::time::Instant;
 
-use crate::meta::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
+use crate::meta::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture, links::Links};
 
 /// Largest answer on a stream of its own, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
@@ -30,11 +31,24 @@ pub(crate) const HANDOVER: u16 = 1;
 /// The transport to all members.
 pub(crate) struct Lanes {
     pool: Arc<Pool>,
+    links: Arc<Links>,
 }
 
 impl Lanes {
-    pub(crate) fn new(pool: Arc<Pool>) -> Arc<Self> {
-        Arc::new(Self { pool })
+    pub(crate) fn new(pool: Arc<Pool>, links: Arc<Links>) -> Arc<Self> {
+        Arc::new(Self { pool, links })
+    }
+
+    /// The connection to the follower that passes a message on to a node, if the message cannot go there directly.
+    fn relay_to(&self, to: NodeId) -> Option<Arc<Connection>> {
+        if self.is_connected(to) && !self.links.is_refused_by(to) {
+            return None;
+        }
+        let able = |via| {
+            let connection = self.pool.peer(via)?.connection();
+            connection.filter(|it| it.welcome().minor >= Relay::MINOR)
+        };
+        able(self.links.relay_to(to, |via| able(via).is_some())?)
     }
 
     fn connection(&self, peer: &Peer) -> Result<Arc<Connection>, TransportError> {
@@ -56,27 +70,49 @@ fn failed(error: RequestError) -> TransportError {
     }
 }
 
+/// Sends a message of Raft over a connection, and returns the payload of the answer.
+pub(crate) async fn send(
+    connection: &Arc<Connection>,
+    op: RaftOp,
+    payload: Bytes,
+    deadline: Instant,
+) -> Result<Bytes, RequestError> {
+    Ok(match op {
+        RaftOp::Append if payload.len() >= LARGE => {
+            connection.exchange(&RaftAppend {}, payload, deadline, MAX_ANSWER).await?.1
+        }
+        RaftOp::Append => connection.request(&RaftAppend {}, payload, deadline).await?.1,
+        RaftOp::Vote => connection.request(&RaftVote {}, payload, deadline).await?.1,
+        RaftOp::Snapshot => {
+            connection.exchange(&RaftSnapshot {}, payload, deadline, MAX_ANSWER).await?.1
+        }
+    })
+}
+
 impl RaftTransport for Lanes {
     fn call(&self, op: RaftOp, peer: Peer, payload: Bytes, ttl: Duration) -> TransportFuture<'_> {
         Box::pin(async move {
-            let connection = self.connection(&peer)?;
-            let deadline = Instant::now() + ttl;
-            let answer = match op {
-                RaftOp::Append if payload.len() >= LARGE => connection
-                    .exchange(&RaftAppend {}, payload, deadline, MAX_ANSWER)
-                    .await
-                    .map(|(_, b)| b),
-                RaftOp::Append => {
-                    connection.request(&RaftAppend {}, payload, deadline).await.map(|(_, b)| b)
+            let (to, deadline) = (peer.id, Instant::now() + ttl);
+            if op != RaftOp::Vote
+                && let Some(via) = self.relay_to(to)
+            {
+                let deadline_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
+                let request = Relay { to, is_snapshot: op == RaftOp::Snapshot, deadline_ms };
+                let answer = via.exchange(&request, payload, deadline, MAX_ANSWER).await;
+                let (_, answer) =
+                    answer.map_err(|why| TransportError::Unreachable(why.to_string()))?;
+                self.links.note_relayed(to, via.node());
+                return Ok(answer);
+            }
+            let answer = send(&self.connection(&peer)?, op, payload, deadline).await;
+            match &answer {
+                _ if op == RaftOp::Vote => {}
+                Ok(_) => self.links.note_answer(to),
+                Err(RequestError::Failure(failure)) if failure.code == Code::Unavailable => {
+                    self.links.note_refusal(to);
                 }
-                RaftOp::Vote => {
-                    connection.request(&RaftVote {}, payload, deadline).await.map(|(_, b)| b)
-                }
-                RaftOp::Snapshot => connection
-                    .exchange(&RaftSnapshot {}, payload, deadline, MAX_ANSWER)
-                    .await
-                    .map(|(_, b)| b),
-            };
+                Err(_) => {}
+            }
             answer.map_err(failed)
         })
     }

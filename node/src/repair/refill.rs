@@ -53,6 +53,12 @@ struct Stuck {
 }
 
 impl Stuck {
+    /// Whether too few sound copies are left, even if all owners are up.
+    fn is_lost(&self, map: &ClusterMap) -> bool {
+        map.shard(self.shard)
+            .is_some_and(|it| map.trusted(it.shard).count() <= map.may_lack(it.shard))
+    }
+
     /// The notice for the operator. There is none if the cause has passed, because the next attempt will succeed.
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
         let (shard, minutes) = (self.shard, self.since.elapsed().as_secs().div_ceil(60));
@@ -152,8 +158,8 @@ impl Refill {
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         let RefillState { since, shards, done, fetching, stuck } = state;
-        // Owners that are just starting are not lost.
-        let stuck = stuck.filter(|stuck| stuck.until - stuck.since >= STUCK_AFTER);
+        // Owners that are just starting are not lost. But if the map has too few sound copies, no wait brings more.
+        let stuck = stuck.filter(|it| it.until - it.since >= STUCK_AFTER || it.is_lost(map));
         if let Some(notice) = stuck.and_then(|stuck| stuck.notice(map, is_up)) {
             return Some(notice);
         }
@@ -234,6 +240,7 @@ mod tests {
             |lacking, down| refill.notice(&map(lacking), |node| node != NodeId(down)).unwrap();
         refill.left(1);
         refill.stuck(Some((ShardId(7), None)));
+        assert_eq!(told(&[2, 3], 0).kind, "copies_lost", "waiting cannot help");
         advance(2 * STUCK_AFTER).await;
         assert_eq!(told(&[3], 2).kind, "refilling", "one attempt long ago proves nothing");
         refill.stuck(Some((ShardId(7), None)));

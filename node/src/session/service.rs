@@ -90,6 +90,10 @@ pub trait Service: Send + Sync + 'static {
     /// Called when a peer was admitted. Must not wait for anything.
     fn seen(&self, _peer: &Peer) {}
 
+    /// Called each second for each open connection of another node, with the address that its packets come from now. Must
+    /// not wait for anything.
+    fn connected(&self, _node: NodeId, _from: SocketAddr) {}
+
     /// Answers one request, which `peer` is allowed to make: exactly one final answer through
     /// `reply`. The future is dropped when the peer cancels the request or is gone; if it ends
     /// without a final answer, the peer gets `Internal`. A request of several frames arrives

@@ -32,7 +32,7 @@ use crate::{
         Membership, cluster_file::ClusterFile, second_cluster::SecondCluster,
         stale_directory::Freshness,
     },
-    meta::{Meta, raft::Lanes},
+    meta::{Meta, links::Links, raft::Lanes},
     repair::Repairs,
     replica::{
         Replicas, check::Checks, fence::Fences, highest_version::VersionsAhead,
@@ -139,10 +139,11 @@ pub(super) async fn open(
     let clocks = Arc::new(Clocks::new(Arc::clone(&world.env.clock)));
     let judged = Arc::clone(&clocks);
     let remembered = ClusterFile::of_node(&config, identity);
+    let links = Arc::new(Links::default());
     let meta = Meta::open(
         config.meta.clone(),
         &data.join("meta"),
-        Lanes::new(Arc::clone(&pool)),
+        Lanes::new(Arc::clone(&pool), Arc::clone(&links)),
         Arc::new(move || judged.now()),
         executor,
     )
@@ -172,6 +173,7 @@ pub(super) async fn open(
         meta,
         routing: RoutingTable::new(identity.node),
         pool,
+        links,
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });

@@ -154,6 +154,12 @@ impl Service for StartupService {
         }
     }
 
+    fn connected(&self, member: NodeId, from: SocketAddr) {
+        if let Some(node) = self.node.get() {
+            node.connected(member, from);
+        }
+    }
+
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
         if let Some(node) = self.node.get() {
             return node.call(peer, request, reply);

@@ -4,6 +4,7 @@ mod definitions;
 mod image;
 mod moves;
 mod payloads;
+mod reach;
 mod select;
 
 use std::fmt::Debug;
@@ -543,5 +544,6 @@ pub(crate) fn cases() -> Vec<Case> {
     .chain(moves::cases())
     .chain(definitions::cases())
     .chain(select::cases())
+    .chain(reach::cases())
     .collect()
 }

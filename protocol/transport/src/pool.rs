@@ -11,6 +11,7 @@ mod addresses;
 mod breaker;
 mod peer;
 mod permit;
+mod probe;
 mod reach;
 mod seeds;
 mod worker;
@@ -33,6 +34,7 @@ use crate::connection::{Connection, Dialer};
 pub use breaker::Trust;
 pub use peer::{DownReason, PeerHandle, PeerState};
 pub use permit::Pass;
+pub use probe::probe;
 use seeds::Seeds;
 use worker::Worker;
 

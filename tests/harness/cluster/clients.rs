@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use quorate_certs::{Authority, Config as CertsConfig, Credentials, Role};
 use quorate_client::{Client, ClientConfig, Env, Error};
+use quorate_protocol::id::NodeId;
 
 use super::{Cluster, client_host, now};
 
@@ -20,6 +21,19 @@ impl Cluster {
     pub async fn client_with(&mut self, config: ClientConfig) -> Client {
         let credentials = self.client_credentials("tester");
         let client = self.client_as(credentials, config).await.unwrap();
+        self.clients.push(client.clone());
+        client
+    }
+
+    /// The client of a gateway in the process of a simulated node: it has the node's host and certificate, and the node
+    /// reports on it until the node stops.
+    pub fn gateway(&mut self, id: NodeId) -> Client {
+        let env = self.env(self.home(id), 0);
+        let client = Client::builder().seeds(self.seeds()).config(self.plan.client.clone());
+        let client = client.credentials(self.members[&id].credentials.clone()).env(env);
+        let client = client.connect_lazy().unwrap();
+        let watched = client.clone();
+        self.node(id).host_gateway(move |node| watched.admin().peer(node));
         self.clients.push(client.clone());
         client
     }

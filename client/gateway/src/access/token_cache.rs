@@ -3,7 +3,8 @@
 //! Invariants: while a node answers, the creation or revocation of a token takes effect within a second. While no node
 //! answers, the known tokens stay valid. An answer from a node that is behind never restores a revoked token. Such a
 //! node is not trusted at the start either, because it may have been away while tokens changed. Every change of tokens
-//! raises the index of the map, which the client follows anyway, so the gateway seldom asks while nothing changes.
+//! raises the index of the map, which the client follows anyway, so the gateway seldom asks while nothing changes. Tokens
+//! go back only with the cluster's history, when all nodes are restored from copies.
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 
@@ -68,8 +69,12 @@ async fn wait_for_current_map(client: &Client) {
 pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>) {
     wait_for_current_map(&client).await;
     let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
-    let mut definitions = Definitions::default();
+    let (mut definitions, mut reloads) = (Definitions::default(), 0);
     loop {
+        let now = client.admin().map_reloads();
+        if replace(&mut reloads, now) != now {
+            known.index = known.index.min(client.map().index);
+        }
         let asked = async {
             let (news, edition) = (
                 client.admin().tokens_if_changed(known.edition, TIMEOUT).await?,
@@ -98,7 +103,9 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>
                 known.take(news);
                 publish.send_replace(Some(known.clone()));
                 sleep(PAUSE).await;
-                let _ = timeout(REFRESH, map.wait_for(|map| map.index > known.index)).await;
+                let is_reloaded = || client.admin().map_reloads() != reloads;
+                let changed = map.wait_for(|map| map.index > known.index || is_reloaded());
+                let _ = timeout(REFRESH, changed).await;
                 continue;
             }
             // With a node of an earlier version in it, a cluster can have no tokens.

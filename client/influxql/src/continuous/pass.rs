@@ -48,13 +48,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// How often the client had reloaded its map, and the index of that map.
+type AsOf = (u64, MetaIndex);
+
 /// What all queries of a gateway share.
 pub struct Computer {
     client: Client,
     engine: Engine,
     clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
-    /// The deletions of each database, as of an index.
-    deletions: Mutex<BTreeMap<String, (MetaIndex, Arc<Deletions>)>>,
+    /// The deletions of each database, as of a map.
+    deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
 }
 
 impl Computer {
@@ -72,12 +75,12 @@ impl Computer {
     }
 
     async fn deletions(&self, query: &Query, map: &ClusterMap) -> Result<Recorded, Error> {
-        let mut all = Recorded::new();
+        let (mut all, as_of) = (Recorded::new(), (self.client.admin().map_reloads(), map.index));
         for (name, _) in query.sources().chain([&query.target]) {
             let Some(database) = map.database_named(name) else { continue };
             let known = lock(&self.deletions).get(name).cloned();
             let set = match known.filter(|(_, set)| set.database() == database.id) {
-                Some((index, set)) if index >= map.index => set,
+                Some((cached, set)) if cached >= as_of => set,
                 known => {
                     let list = self.client.admin().deletions(name).await?;
                     let set = match known.filter(|(_, set)| set.iter().eq(&list)) {
@@ -90,7 +93,7 @@ impl Computer {
                         }
                     };
                     let mut cache = lock(&self.deletions);
-                    cache.insert(name.clone(), (map.index, Arc::clone(&set)));
+                    cache.insert(name.clone(), (as_of, Arc::clone(&set)));
                     if cache.len() > map.databases.len() {
                         cache.retain(|name, _| map.database_named(name).is_some());
                     }

@@ -3,7 +3,10 @@
 //! Invariant: an empty directory under a member's name looks like a lost disk, and takes that member's place. So the name must
 //! be free, unless this host has joined under it before, or the user asks to replace the member.
 
-use std::path::{Path, PathBuf};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use quorate_certs::Invitation;
@@ -12,6 +15,7 @@ use quorate_client::{Client, ClientConfig, Env};
 use super::{
     Host, Record,
     addresses::{Advertised, Place},
+    reach,
 };
 use crate::{fail::Fail, output::Output};
 
@@ -21,11 +25,19 @@ Examples:
   quorate join n2.invite --dir ~/quorate        without root and systemd
   sudo quorate join n2.invite --replace         on a new machine, for a host that is gone
 
-'quorate invite' makes the invitation. The command installs its certificate, writes the configuration,
-starts the node with a gateway for HTTPS, and returns when the node is a healthy member. If the command
-is interrupted, repeat it. With a new invitation for the same name, it renews the node's certificate.
+'quorate invite' makes the invitation. The command checks that the members reach this host, installs
+the certificate, writes the configuration, starts the node with a gateway for HTTPS, and returns when
+the node is a healthy member. If the command is interrupted, repeat it. With a new invitation for the
+same name, it renews the node's certificate.
 
 Other commands on this host find the cluster without flags. After --dir, set QUORATE_DIR for them.";
+
+const TWO_HOSTS: &str = "
+Two hosts are less available than one: while either is down, writes and reads at quorum fail. A third
+host is needed, and then any one may be down.
+
+Next, on the host that has the CA:
+  quorate invite NAME --advertise HOST";
 
 /// Make this host a node of the cluster that has invited it
 #[derive(Args, Debug)]
@@ -46,6 +58,8 @@ pub(super) struct Invited {
     invitation: Invitation,
     name: String,
     pub(super) advertised: Advertised,
+    /// Where the node will listen. If this is set, the members must reach the host there before it joins.
+    pub(super) listen: Option<SocketAddr>,
 }
 
 impl Invited {
@@ -70,10 +84,10 @@ impl Invited {
                 "this invitation is for the client {name}; make one for a host with 'quorate invite NAME --advertise HOST'"
             )));
         };
-        Ok(Self { invitation, name, advertised })
+        Ok(Self { invitation, name, advertised, listen: None })
     }
 
-    /// Checks that this host may have the name, and installs the certificate.
+    /// Checks that this host may have the name and that the members reach it, and installs the certificate.
     pub(super) async fn accept(
         &self,
         host: &Host,
@@ -100,7 +114,13 @@ impl Invited {
                 .env(env.clone())
                 .connect()
                 .await?;
-            let checked = self.check_name(host, &client, replace).await;
+            let checked = async {
+                self.check_name(host, &client, replace).await?;
+                let Some(listen) = self.listen else { return Ok(()) };
+                let addresses = (listen, &self.advertised.address()[..]);
+                reach::before_joining(&client, &self.invitation, addresses, env).await
+            };
+            let checked = checked.await;
             client.close().await;
             checked?;
         }
@@ -111,7 +131,14 @@ impl Invited {
 
     async fn check_name(&self, host: &Host, client: &Client, replace: bool) -> Result<(), Fail> {
         if !replace {
-            client.current_map(ClientConfig::default().connect_timeout).await?;
+            let current = client.current_map(ClientConfig::default().connect_timeout).await;
+            current.map_err(|error| {
+                Fail::failed(format!(
+                    "{error}; a node joins only while more than half of the members are up, so start those that are \
+                     down. If they are gone for good, run 'quorate node-ctl recover' on a member. If this host takes the \
+                     place of one of them, add --replace"
+                ))
+            })?;
         }
         let (map, name) = (client.map(), &self.name);
         let member = map.active_nodes().find(|node| node.name == *name);
@@ -133,15 +160,20 @@ impl Invited {
 }
 
 pub(crate) async fn run(args: Join, env: Env) -> Result<(), Fail> {
-    let invited = Invited::read(args.file.as_deref(), &env)?;
+    let mut invited = Invited::read(args.file.as_deref(), &env)?;
     let host = Host::at(args.place.dir.clone())?;
     host.check_service()?;
     let (_lock, earlier) = host.lock()?;
     let configuration = args.place.configuration(&host, &invited.advertised)?;
+    invited.listen = reach::listen_address(&host, configuration.as_deref());
     let record = invited.accept(&host, earlier, args.replace, &env).await?;
     host.configure(configuration)?;
     let client = host.client(&env)?;
-    let started = host.start(&record, &client).await;
+    let started = async {
+        host.start(&record, &client).await?;
+        reach::after_joining(&client, &record.name).await
+    };
+    let started = started.await;
     let members = client.map().active_nodes().count();
     client.close().await;
     started?;
@@ -152,6 +184,6 @@ pub(crate) async fn run(args: Join, env: Env) -> Result<(), Fail> {
         host.summary(&invited.advertised)
     ))?;
     out.line("The invitation is a secret, and is no longer needed: delete all its copies.")?;
-    out.line("\nNext:\n  quorate status --wait replicated")?;
+    out.line(if members == 2 { TWO_HOSTS } else { "\nNext:\n  quorate status --wait replicated" })?;
     out.flush()
 }

@@ -13,6 +13,7 @@ use std::{
 use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
+use quorate_node::Node;
 use quorate_transport::env::Env;
 use serde::{Deserialize, Serialize};
 
@@ -64,10 +65,10 @@ impl Hosted {
         if self.gateway.is_some() { Env::system().with_local_delivery() } else { Env::system() }
     }
 
-    /// Starts the gateway, if one is configured, for the node at this address.
+    /// Starts the gateway, if one is configured, for this node.
     pub(super) async fn start(
         &self,
-        node: SocketAddr,
+        node: &Node,
         certs: &Path,
         env: Env,
     ) -> Result<Option<Gateway>, Fail> {
@@ -75,9 +76,11 @@ impl Hosted {
         let mut config = self.gateway_settings.clone();
         config.max_connections = files::connections(config.max_connections);
         let client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
-        let client = Client::builder().seed(local_address(node).to_string()).config(client);
+        let client = Client::builder().seed(local_address(node.addr()).to_string()).config(client);
         // Like the node, the client watches the directory for renewed certificates.
         let client = client.certificates(certs).env(env).connect_lazy()?;
+        let watched = client.clone();
+        node.host_gateway(move |id| watched.admin().peer(id));
         Gateway::start(client, addr, config).await.map(Some).map_err(refused)
     }
 }

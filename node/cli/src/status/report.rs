@@ -26,12 +26,14 @@ pub(super) fn report(status: &Snapshot) -> String {
     format!("{title}\n\n{nodes}\n{shards}\n{}{notes}", hints(status))
 }
 
-/// The table of nodes, followed by the reasons of those that are down, the notices, and the nodes that are joining.
+/// The table of nodes, followed by the reasons of those that are down, the directions that fail, the notices, and the
+/// nodes that are joining.
 fn nodes(status: &Snapshot) -> String {
     let survey = &status.survey;
     let mut text = node_table(status, survey.map.active_nodes()).render();
     let down = survey.reasons.iter().take(LISTED);
     text.extend(down.map(|(node, why)| fit(&format!("  {}: {why}", survey.name(*node)))));
+    text.extend(survey.unreached().iter().map(|line| paragraph(line)));
     text.extend(status.notices().iter().map(|(notice, _)| paragraph(notice)));
     text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));
     text.extend(survey.unfinished_upgrade().as_deref().map(paragraph));
@@ -65,7 +67,7 @@ fn missing_copies(status: &Snapshot) -> String {
     }
     let lines = counts.into_iter().map(|((database, policy, wanted, copies), shards)| {
         let remedy = if map.active_nodes().count() < wanted as usize {
-            format!("add nodes until there are {wanted} ('quorate node --join')")
+            format!("add nodes until there are {wanted} ('quorate invite' and 'quorate join')")
         } else {
             let (database, policy) = (shell_word(database), shell_word(policy));
             format!(

@@ -28,7 +28,7 @@ impl Core {
         let grows = map.copies_wanted(policy, first.group.id).is_none_or(|copies| copies >= wanted);
         let remedy = if grows && map.active_nodes().count() < wanted as usize {
             format!(
-                "and the cluster adds copies once there are {wanted} nodes ('quorate node --join')"
+                "and the cluster adds copies once there are {wanted} nodes ('quorate invite' and 'quorate join')"
             )
         } else {
             let (database, policy) = (shell_word(&first.database.name), shell_word(&policy.name));

@@ -42,6 +42,11 @@ pub trait Greeter: Send + Sync {
     /// Inspects the node's `Welcome`. The hook may also send requests, for at most `timeout`.
     fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()>;
 
+    /// Runs before a pool hands a new connection out. It is no part of the dial, so it must limit its own time.
+    fn admit<'a>(&'a self, _connection: &'a Arc<Connection>) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Decides whether this side may follow a cluster that was recovered from its own. By default it may.
     ///
     /// # Errors
@@ -305,6 +310,13 @@ impl Dialer {
         match timeout(limit, self.try_addresses(addr, expect, name)).await {
             Ok(result) => result,
             Err(_) => Err(ConnectError::Unreachable { addr: addr.into(), after: limit }),
+        }
+    }
+
+    /// Shows a pool's new connection to the greeter; see [`Greeter::admit`].
+    pub(crate) async fn admit(&self, connection: &Arc<Connection>) {
+        if let Some(greeter) = &self.greeter {
+            greeter.admit(connection).await;
         }
     }
 

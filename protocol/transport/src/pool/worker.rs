@@ -143,6 +143,7 @@ impl Worker {
                     self.shared.reached(&addr);
                     let trusted = self.shared.breaker(|breaker| breaker.trust()) != Trust::Nothing;
                     if trusted || ping(&self.dialer, &self.shared, &connection).await {
+                        self.dialer.admit(&connection).await;
                         return connection;
                     }
                     let lost = connection.lost().unwrap_or(Lost::Mute);

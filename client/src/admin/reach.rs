@@ -1,0 +1,123 @@
+//! Finds the directions in which nodes are not reached: from this client, from other nodes, and from their gateways.
+//!
+//! Invariant: a direction counts as failing only if it was tried just now. A node of an earlier version cannot try, so
+//! the directions from it never fail.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    message::{DialBack, Probe, Relay, Unreached},
+};
+use quorate_transport::{
+    connection::{Connection, RequestError},
+    pool::{PeerHandle, probe},
+};
+use tokio::time::Instant;
+
+use super::{Admin, MAX_ANSWER};
+use crate::error::Error;
+
+/// Extra time for the node that is asked, beyond the time that it gives the others.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The side that opens a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Dialler {
+    /// The client that has asked.
+    Client,
+    /// A node, from the port that it listens on.
+    Node(NodeId),
+    /// The gateway in the process of a node, from another port.
+    Gateway(NodeId),
+}
+
+/// A direction in which a node is not reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Direction {
+    /// The side that has tried.
+    pub from: Dialler,
+    /// The node that it has not reached.
+    pub to: NodeId,
+    /// The reason, in one line for people. It is `None` if nothing has answered.
+    pub reason: Option<String>,
+}
+
+impl Admin<'_> {
+    /// Has this client, each of these nodes and each of their gateways try to reach all of these nodes, and returns the
+    /// directions that fail. Each attempt gets `timeout`.
+    pub async fn failing_directions(self, nodes: &[NodeId], timeout: Duration) -> Vec<Direction> {
+        let mut asked = Vec::new();
+        for node in nodes {
+            asked.push(self.directions_of(*node, nodes, timeout));
+        }
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// The failing directions from this client to a node, and from there to `all`.
+    async fn directions_of(
+        self,
+        node: NodeId,
+        all: &[NodeId],
+        timeout: Duration,
+    ) -> Vec<Direction> {
+        let own = |reason| Direction { from: Dialler::Client, to: node, reason };
+        let missed = probe(node, |node| self.peer(node), Instant::now() + timeout).await;
+        let mut failing = Vec::from_iter(missed.map(|it| own(it.reason)));
+        let mut ways: Vec<Arc<Connection>> = self.core.pool.up();
+        // A node that this client does not reach is asked through the others.
+        ways.retain(|it| (it.node() == node) == failing.is_empty());
+        ways.retain(|it| it.welcome().minor >= Relay::MINOR);
+        let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let request = Probe { from: node, forwarded: false, deadline_ms, to: all.to_vec() };
+        let deadline = Instant::now() + timeout + GRACE;
+        for way in ways {
+            match way.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await {
+                Ok((probed, _)) => {
+                    failing.extend(probed.unreached.into_iter().map(|it| Direction {
+                        from: if it.by_gateway {
+                            Dialler::Gateway(node)
+                        } else {
+                            Dialler::Node(node)
+                        },
+                        to: it.node,
+                        reason: it.reason,
+                    }));
+                    break;
+                }
+                Err(RequestError::Failure(failure)) if failure.code == Code::Unsupported => break,
+                Err(error) if failing.is_empty() => failing.push(own(Some(error.to_string()))),
+                Err(_) => {}
+            }
+        }
+        failing
+    }
+
+    /// Asks a member to dial `addr` as a client does, and returns the failure if that fails. This client must have the
+    /// certificate of a node, and a certificate of the same name must answer at the address.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if the member runs an earlier
+    /// version.
+    pub async fn dial_back(
+        self,
+        member: NodeId,
+        addr: &str,
+        timeout: Duration,
+    ) -> Result<Option<Unreached>, Error> {
+        let (answer, _) =
+            self.exchange(member, &DialBack { addr: addr.to_owned() }, timeout).await?;
+        Ok(answer.unreached)
+    }
+
+    /// This client's handle of a node, for the node that has a gateway in its process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn peer(self, node: NodeId) -> Option<PeerHandle> {
+        self.core.pool.peer(node)
+    }
+}

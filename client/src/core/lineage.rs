@@ -1,0 +1,196 @@
+//! Notices that the cluster's history has gone back, as it does when all nodes are restored from copies of their
+//! directories.
+//!
+//! An index names one map only within one history, and a restore begins another history with the same indexes. But a
+//! restore also begins new processes, and each process introduces itself with a random number.
+//!
+//! Invariants: the client applies updates only from a process that it knows to continue the history of its map. It knows
+//! that if a majority of such processes still answers, or after it has fetched the whole map from the process. It takes
+//! a map with a lower index only if a majority of the voters has confirmed that map.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all};
+use quorate_protocol::{
+    id::{MetaIndex, NodeId},
+    map::{ClusterMap, NodeState, apply_updates},
+    message::{MetaGet, MetaSync, Ping},
+};
+use quorate_transport::connection::{Connection, RequestError};
+use tokio::time::{Instant, sleep};
+
+use super::Core;
+use crate::concurrent::concurrently;
+
+/// How long a node that is behind the client gets to confirm its map, in ms.
+const CONFIRM_MS: u32 = 500;
+/// The pause before the client asks such a node again.
+const PAUSE: Duration = Duration::from_millis(250);
+/// With this as the requester's index, an answer has no updates.
+const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
+
+/// For each node, the process that is known to continue the history of the client's map.
+#[derive(Default)]
+pub(crate) struct Lineage(Mutex<BTreeMap<NodeId, u128>>);
+
+impl Lineage {
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, u128>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn has(&self, connection: &Connection) -> bool {
+        self.processes().get(&connection.node()) == Some(&process(connection))
+    }
+
+    fn add(&self, connection: &Connection) {
+        self.processes().insert(connection.node(), process(connection));
+    }
+}
+
+/// A node of minor version 0 does not introduce itself, so each connection to it counts as another process.
+fn process(connection: &Connection) -> u128 {
+    connection.introduction().map_or_else(|| connection.stable_id().into(), |it| it.start)
+}
+
+impl Core {
+    /// Whether the updates of this connection apply to the client's map.
+    pub(crate) fn continues(&self, connection: &Connection) -> bool {
+        !self.topology.is_known() || self.lineage.has(connection)
+    }
+
+    /// Checks a new connection before it is used. Otherwise a write could name a shard by an id that has another meaning
+    /// there. A node that is behind the client accepts no such request, so its check may end later.
+    pub(super) async fn admit(&self, connection: &Arc<Connection>) {
+        if !self.is_witnessed(connection).await {
+            let is_behind = connection.welcome().meta_index < self.topology.map().index;
+            self.reload(connection, is_behind).await;
+        }
+    }
+
+    /// Like [`Self::continues`], but tries to establish that first.
+    pub(crate) async fn verify(&self, connection: &Arc<Connection>) -> bool {
+        self.is_witnessed(connection).await || self.reload(connection, true).await
+    }
+
+    /// Repeats the checks that could not end when their connections were new. Never returns.
+    pub(crate) async fn keep_verifying(&self) {
+        let mut changes = self.pool.changes();
+        loop {
+            changes.mark_unchanged();
+            let mut doubtful = self.pool.up();
+            doubtful.retain(|it| it.node() != NodeId(0) && !self.continues(it));
+            if !doubtful.is_empty() {
+                join_all(doubtful.iter().map(|it| self.verify(it))).await;
+                sleep(PAUSE).await;
+            } else if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Accepts a process without its map, if known processes are still running. One is enough for a node that the client
+    /// meets for the first time. For a node that has restarted, a majority must answer.
+    async fn is_witnessed(&self, connection: &Connection) -> bool {
+        if self.lineage.has(connection) {
+            return true;
+        }
+        let mut known = self.pool.up();
+        known.retain(|it| it.node() != connection.node() && self.lineage.has(it));
+        let is_first = !self.lineage.processes().contains_key(&connection.node());
+        let is_witnessed = !self.topology.is_known()
+            || is_first && !known.is_empty()
+            || self.majority_answers(known).await;
+        if is_witnessed {
+            self.lineage.add(connection);
+        }
+        is_witnessed
+    }
+
+    async fn majority_answers(&self, mut connections: Vec<Arc<Connection>>) -> bool {
+        let mut voters = self.topology.map().nodes.clone();
+        voters.retain(|node| node.state == NodeState::Active);
+        let needed = voters.len() / 2 + 1;
+        connections.retain(|it| voters.iter().any(|node| node.id == it.node()));
+        connections.sort_by_key(|it| it.node());
+        connections.dedup_by_key(|it| it.node());
+        if connections.len() < needed {
+            return false;
+        }
+        let deadline = Instant::now() + self.config.transport.mute_after;
+        let mut pings = Vec::new();
+        for connection in &connections {
+            pings.push(connection.request(&Ping {}, Bytes::new(), deadline));
+        }
+        let (mut pings, mut answered) = (concurrently(pings, connections.len()), 0);
+        while answered < needed
+            && let Some(ping) = pings.next().await
+        {
+            answered += usize::from(ping.is_ok());
+        }
+        answered == needed
+    }
+
+    /// Replaces the client's map with the whole map of a node. Returns false if the node has not sent it, or is behind the
+    /// client and cannot prove that its map is current.
+    pub(crate) async fn reload(&self, connection: &Arc<Connection>, may_be_behind: bool) -> bool {
+        let (reloads, before) = (self.topology.reloads(), self.topology.map().index);
+        let Some((map, is_current)) = self.whole_map(connection, before, may_be_behind).await
+        else {
+            return false;
+        };
+        let (index, own) = (map.index, connection.own_identity());
+        let dialer = self.pool.dialer();
+        // A connection with an identity that the client no longer has will be replaced soon.
+        let is_usable = dialer.local().is_ours(map.cluster)
+            && (self.topology.is_own(own) || *own == dialer.identity());
+        if !is_usable || index < before && !is_current {
+            return false;
+        }
+        let goes_back = (index < before).then_some(reloads);
+        if self.topology.replace(&self.pool, own, map, goes_back) && goes_back.is_some() {
+            tracing::warn!(
+                "the cluster's metadata has gone back from index {before} to {index}, as it does after a restore; this \
+                 client continues with the restored map"
+            );
+        }
+        self.lineage.add(connection);
+        true
+    }
+
+    /// The whole map of a node, and whether a majority has confirmed it. A map that is unconfirmed and older than `before`
+    /// is not worth its transfer.
+    async fn whole_map(
+        &self,
+        connection: &Arc<Connection>,
+        before: MetaIndex,
+        may_be_behind: bool,
+    ) -> Option<(Arc<ClusterMap>, bool)> {
+        let deadline = Instant::now() + self.config.meta_timeout;
+        let most = self.config.transport.max_message as usize;
+        let get = async |after| {
+            connection.exchange(&MetaGet { after }, Bytes::new(), deadline, most).await.ok()
+        };
+        let sync = async |after| {
+            let request = MetaSync { after, deadline_ms: CONFIRM_MS };
+            connection.exchange(&request, Bytes::new(), deadline, most).await
+        };
+        let mut is_current = false;
+        if may_be_behind && connection.welcome().minor >= MetaSync::MINOR {
+            match sync(NO_UPDATES).await {
+                Ok(_) => is_current = true,
+                Err(RequestError::Failure(failure)) if failure.meta_index >= before => {}
+                Err(_) => return None,
+            }
+        } else if may_be_behind && get(NO_UPDATES).await?.0.index < before {
+            return None;
+        }
+        let none = MetaIndex(0);
+        let whole = if is_current { sync(none).await.ok()?.1 } else { get(none).await?.1 };
+        Some((apply_updates(&Arc::default(), &whole).ok()??, is_current))
+    }
+}

@@ -1,0 +1,61 @@
+//! Says in words who cannot reach whom.
+//!
+//! Invariant: a sentence names the node that is not reached, with its address. If nothing has answered, the sentence also
+//! names the UDP port to open. All who fail for the same reason share one sentence.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_client::{Client, admin::Dialler};
+use quorate_protocol::id::NodeId;
+
+use crate::Survey;
+
+/// The sentence for `diallers`, which do not reach the node `name` at `addr`. Without a `reason`, nothing has answered.
+pub fn cannot_reach(diallers: &[String], name: &str, addr: &str, reason: Option<&str>) -> String {
+    let who = match diallers {
+        [others @ .., last] if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        one => one.concat(),
+    };
+    let port = addr.rsplit_once(':').map_or(addr, |(_, port)| port);
+    match reason {
+        Some(reason) => format!("{who} cannot reach {name} on UDP port {port}: {reason}"),
+        None => format!(
+            "{who} cannot reach {name} at {addr}: check that address, and let UDP port {port} in on that host, from every \
+             source port"
+        ),
+    }
+}
+
+impl Survey {
+    /// Tries all directions between the nodes that have answered, and records those that fail.
+    pub async fn try_directions(&mut self, client: &Client, timeout: Duration) {
+        let living = Vec::from_iter(self.answers().map(|it| it.node));
+        self.failing = client.admin().failing_directions(&living, timeout).await;
+    }
+
+    /// The name of a dialler in a sentence.
+    pub(crate) fn dialler(&self, dialler: Dialler) -> String {
+        match dialler {
+            Dialler::Node(node) => self.name(node),
+            Dialler::Gateway(node) => format!("the gateway of {}", self.name(node)),
+            _ => "this client".to_owned(),
+        }
+    }
+
+    /// The sentences for the directions that fail.
+    pub fn unreached(&self) -> Vec<String> {
+        let mut all: BTreeMap<(NodeId, Option<&str>), Vec<Dialler>> = BTreeMap::new();
+        for direction in &self.failing {
+            all.entry((direction.to, direction.reason.as_deref()))
+                .or_default()
+                .push(direction.from);
+        }
+        let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
+            diallers.sort_unstable();
+            let diallers = Vec::from_iter(diallers.into_iter().map(|it| self.dialler(it)));
+            let addr = self.map.node(node).map_or("", |node| &node.addr);
+            cannot_reach(&diallers, &self.name(node), addr, reason)
+        });
+        sentences.collect()
+    }
+}

@@ -1,0 +1,64 @@
+//! Keeps a member that dials but cannot be dialled from leading, and passes a leader's messages on.
+//!
+//! Invariant: a node refuses a member's appends and vote requests only if it has a majority without that member, to which
+//! it is connected in both directions. So a refusal never costs the cluster its only possible leader.
+//! [`crate::meta::links`] has the reasons for both rules.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    message::{Failure, Relay},
+};
+use quorate_transport::pool::PeerHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    context::Context,
+    meta::{RaftOp, raft},
+    peer::Peer,
+};
+
+/// Whether these members and this node are a majority of the voters.
+fn is_majority_with(cx: &Context, members: Vec<NodeId>) -> bool {
+    cx.meta.position().is_ok_and(|it| it.is_majority(members.into_iter().chain([cx.node])))
+}
+
+/// Refuses a message of Raft from a member that this node cannot dial, so that the others elect a leader which they can.
+pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Failure> {
+    let missed = cx.pool.peer(peer.node).and_then(|it| it.missed());
+    // A dial may be under way.
+    if missed.is_none_or(|missed| missed <= cx.config.transport.connect_timeout) {
+        return Ok(());
+    }
+    let mut linked = Vec::from_iter(cx.pool.peers().iter().map(PeerHandle::node));
+    linked.retain(|node| cx.is_up(*node) && cx.links.incoming_for(*node).is_some());
+    // An earlier version cannot send its messages through the member that reaches it.
+    let is_needed =
+        peer.minor < Relay::MINOR && linked.iter().any(|it| cx.links.reaches(*it, peer.node));
+    if is_needed || !is_majority_with(cx, linked) {
+        return Ok(());
+    }
+    // The refusal is delayed, because the sender retries at once.
+    sleep(Duration::from_millis(cx.config.meta.heartbeat_ms / 2)).await;
+    let detail = format!("this node cannot dial {}; see 'quorate status'", cx.name_of(peer.node));
+    Err(cx.failure(Code::Unavailable, detail))
+}
+
+/// Lets this node use relays for as long as a majority answers its appends directly.
+pub(super) fn allow_relays(cx: &Context) {
+    cx.links.allow_relays(|followers| !followers.is_empty() && is_majority_with(cx, followers));
+}
+
+/// Passes a leader's message on, and returns the payload of the answer.
+pub(crate) async fn relay(cx: &Context, request: Relay, payload: Bytes) -> Result<Bytes, Failure> {
+    let failed = |why: String| {
+        cx.failure(Code::Unavailable, format!("node {}: {why}", cx.name_of(request.to)))
+    };
+    let connection = cx.connection(request.to).ok_or_else(|| failed("it is down".to_owned()))?;
+    let op = if request.is_snapshot { RaftOp::Snapshot } else { RaftOp::Append };
+    let deadline = Instant::now() + Duration::from_millis(request.deadline_ms.into());
+    raft::send(&connection, op, payload, deadline).await.map_err(|why| failed(why.to_string()))
+}

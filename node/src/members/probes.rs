@@ -1,0 +1,142 @@
+//! Tries whether this node, its gateway, and any other client on its host reach a node.
+//!
+//! A node dials from the port that it listens on, so a firewall may take its packets for answers while it drops those of
+//! clients. Invariants: the connections of the node therefore prove nothing about clients. The gateway's part of an answer
+//! comes from the gateway's own connections, and a host that is about to join is dialled from a new port.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_protocol::{
+    code::{Close, Code},
+    id::NodeId,
+    message::{DialBack, DialledBack, Failure, Notice, Probe, Probed, Relay, Unreached},
+};
+use quorate_transport::{
+    connection::{ConnectError, Dialer, RequestError},
+    pool::{PeerHandle, Pool, probe},
+};
+use tokio::time::Instant;
+
+use super::Membership;
+use crate::{notice::notice, peer::Peer};
+
+/// The longest time that members get to answer a probe.
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+/// Extra time for the node to which a probe is passed on.
+const GRACE: Duration = Duration::from_millis(500);
+/// The most failures in one answer, which must fit into the header of a frame.
+const MAX_FAILURES: usize = 64;
+/// How long the gateway must miss a member that is connected to this node before that is a notice. It dials more often.
+const UNREACHED_AFTER: Duration = Duration::from_secs(15);
+
+/// Returns the handle that a gateway's client has for a node.
+pub(crate) type Peers = Arc<dyn Fn(NodeId) -> Option<PeerHandle> + Send + Sync>;
+
+/// The gateway in this node's process, if there is one.
+#[derive(Default)]
+pub(crate) struct HostedGateway(Mutex<Option<Peers>>);
+
+impl HostedGateway {
+    pub(crate) fn set(&self, peers: Peers) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+    }
+
+    fn peers(&self) -> Option<Peers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Membership {
+    /// Tries to reach the members of the request, or passes it on to the node that is to try.
+    pub(crate) async fn probe(&self, request: Probe) -> Result<Probed, Failure> {
+        let timeout = Duration::from_millis(request.deadline_ms.into()).min(MAX_TIMEOUT);
+        let deadline = Instant::now() + timeout;
+        if request.from != self.cx.node {
+            return self.pass_on(request, deadline + GRACE).await;
+        }
+        let pool = Arc::clone(&self.cx.pool);
+        let own: Peers = Arc::new(move |node| pool.peer(node));
+        let (gateway, map) = (self.gateway.peers(), self.cx.meta.map());
+        // The map bounds the work. A member that this node does not know yet counts as joining anyway.
+        let mut attempts = Vec::new();
+        for node in map.active_nodes().map(|node| node.id).filter(|it| request.to.contains(it)) {
+            if node != self.cx.node {
+                attempts.push(attempt(node, Arc::clone(&own), false, deadline));
+            }
+            attempts.extend(gateway.clone().map(|peers| attempt(node, peers, true, deadline)));
+        }
+        let unreached = join_all(attempts).await.into_iter().flatten().take(MAX_FAILURES);
+        Ok(Probed { unreached: unreached.collect() })
+    }
+
+    async fn pass_on(&self, request: Probe, deadline: Instant) -> Result<Probed, Failure> {
+        let name = self.cx.name_of(request.from);
+        let failed = |code, why: &str| self.cx.failure(code, format!("node {name}: {why}"));
+        let connection = self.cx.connection(request.from).filter(|_| !request.forwarded);
+        let connection = connection.ok_or_else(|| failed(Code::Unavailable, "it is down"))?;
+        if connection.welcome().minor < Relay::MINOR {
+            return Err(failed(Code::Unsupported, "it runs an earlier version"));
+        }
+        let request = Probe { forwarded: true, ..request };
+        match connection.exchange(&request, Bytes::new(), deadline, 0).await {
+            Ok((probed, _)) => Ok(probed),
+            Err(RequestError::Failure(failure)) => Err(failure),
+            Err(error) => Err(failed(Code::Unavailable, &error.to_string())),
+        }
+    }
+
+    /// Dials a host that is about to join, from a new port.
+    pub(crate) async fn dial_back(
+        &self,
+        peer: &Peer,
+        request: DialBack,
+    ) -> Result<DialledBack, Failure> {
+        let (env, config) = (&self.cx.env, &self.cx.config.transport);
+        let failed = |why: String| self.cx.failure(Code::Internal, format!("cannot dial: {why}"));
+        let endpoint = env.client_endpoint(config).map_err(|why| failed(why.to_string()))?;
+        let credentials = self.cx.pool.dialer().credentials();
+        let dialer = Dialer::new(env.clone(), endpoint, credentials, config.clone());
+        let pool = Pool::new(Arc::new(dialer.map_err(|why| failed(why.to_string()))?));
+        let name = Some(peer.identity.name());
+        let dialled = pool.dialer().dial_named(&request.addr, NodeId(0), name).await;
+        let unreached = dialled.map(|it| it.close(Close::Done, "")).err().map(|error| {
+            let is_silent = matches!(error, ConnectError::Unreachable { .. });
+            let reason = (!is_silent).then(|| error.to_string());
+            Unreached { node: NodeId(0), by_gateway: false, reason }
+        });
+        pool.shutdown_endpoint().await;
+        Ok(DialledBack { unreached })
+    }
+
+    /// Reports members that are running, and that the gateway of this node does not reach.
+    pub(crate) fn unreached_notice(&self) -> Option<Notice> {
+        let (peers, map) = (self.gateway.peers()?, self.cx.meta.map());
+        let is_long = |time: Option<Duration>| time.is_some_and(|time| time >= UNREACHED_AFTER);
+        let unreached = map.active_nodes().filter(|node| {
+            is_long(self.cx.links.incoming_for(node.id))
+                && is_long(peers(node.id).and_then(|peer| peer.missed()))
+        });
+        let places = Vec::from_iter(unreached.map(|it| format!("{} at {}", it.name, it.addr)));
+        let detail = format!(
+            "the gateway of this node cannot reach members that are running: {}; check each address, and let its UDP port \
+             in on that host, from every source port",
+            places.join(", ")
+        );
+        (!places.is_empty()).then(|| notice("unreached", false, detail))
+    }
+}
+
+async fn attempt(
+    node: NodeId,
+    peers: Peers,
+    by_gateway: bool,
+    deadline: Instant,
+) -> Option<Unreached> {
+    let unreached = probe(node, move |node| peers(node), deadline).await?;
+    Some(Unreached { by_gateway, ..unreached })
+}

@@ -1,0 +1,49 @@
+//! Answers dials at the address of a node that has not started yet, so that members can try whether they reach it.
+//!
+//! Invariants: a stand-in has no files and joins nothing. It never dials, because a firewall would then take the members'
+//! packets for answers. It answers as a node does that is in no cluster, so nobody takes it for a member.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use quorate_certs::Credentials;
+use quorate_transport::{config::TransportConfig, connection::Dialer, env::Env};
+
+use super::startup_service::StartupService;
+use crate::{
+    endpoint::{self, BindError, Port},
+    server::Server,
+};
+
+/// A listener in the place of a node that is about to join.
+pub struct StandIn {
+    server: Server,
+    endpoint: quinn::Endpoint,
+    port: Port,
+}
+
+impl StandIn {
+    /// Listens at `listen` with the node's certificate.
+    ///
+    /// # Errors
+    /// See [`BindError`].
+    pub fn start(
+        env: &Env,
+        listen: SocketAddr,
+        credentials: Credentials,
+    ) -> Result<Self, BindError> {
+        let config = TransportConfig::default();
+        let (endpoint, port) = endpoint::bind(env, listen, &credentials, &config)?;
+        let dialer =
+            Dialer::new(env.clone(), endpoint.clone(), credentials.clone(), config.clone())?;
+        let service = Arc::new(StartupService::new(Arc::new(dialer), true));
+        let server = Server::start(endpoint.clone(), credentials, config, service);
+        Ok(Self { server, endpoint, port })
+    }
+
+    /// Returns when the port is free for the node.
+    pub async fn close(self) {
+        self.server.shutdown().await;
+        drop(self.server);
+        self.port.release(self.endpoint).await;
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds out who reaches whom, and carries Raft's messages around a link that does not work.
+//!
+//! Invariant: a request is passed on at most once. All of these ops came with minor 5.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+
+/// A leader asks a member to pass a message of Raft on to a node that the leader does not reach. The payload is that of
+/// the message. Op `0x0083`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relay {
+    /// The receiver of the message.
+    pub to: NodeId,
+    /// Whether the message is a [`super::RaftSnapshot`]. Otherwise it is a [`super::RaftAppend`].
+    pub is_snapshot: bool,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+}
+
+impl Relay {
+    /// The minor version that this op, [`Probe`] and [`DialBack`] came with.
+    pub const MINOR: u16 = 5;
+}
+
+/// The payload is that of the receiver's answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relayed {}
+
+/// Asks whether a node, and the gateway in its process, reach some members now. Op `0x0084`, on its own stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// The node that is to try. Any other node passes the request on to it.
+    pub from: NodeId,
+    /// Whether a node has passed the request on already.
+    pub forwarded: bool,
+    /// Time that the members have to answer, in milliseconds.
+    pub deadline_ms: u32,
+    /// The members to reach.
+    pub to: Vec<NodeId>,
+}
+
+/// The answer to [`Probe`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probed {
+    /// The attempts that have failed.
+    pub unreached: Vec<Unreached>,
+}
+
+/// A failed attempt to reach a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unreached {
+    /// The node that was not reached, or 0 if it is no member yet.
+    pub node: NodeId,
+    /// Whether the gateway has made the attempt. Otherwise the node itself has.
+    pub by_gateway: bool,
+    /// The reason, in one line for people. It is `None` if nothing has answered.
+    pub reason: Option<String>,
+}
+
+/// A host that is about to join asks a member to dial it as a client does, from a new port. The host must answer there with
+/// a certificate of the name under which it asks. Op `0x0085`, on its own stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DialBack {
+    /// The address that the host will advertise, `HOST:PORT`.
+    pub addr: String,
+}
+
+/// The answer to [`DialBack`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DialledBack {
+    /// The failure, if the dial has failed.
+    pub unreached: Option<Unreached>,
+}
