@@ -68,6 +68,39 @@ fn what_was_made_while_a_node_was_away_is_not_refused_for_good_when_it_is_back()
 }
 
 #[test]
+fn a_gateway_that_outlives_a_restore_of_all_directories_takes_the_restored_tokens() {
+    const NODE: NodeId = NodeId(1);
+    real(async {
+        let mut cluster = start_cluster(1).await;
+        let (data, copy) = (cluster.data(NODE), cluster.root().join("copy"));
+        let kept = token(&cluster, "kept", "write").await;
+        cluster.back_up(NODE, &copy);
+        for name in ["a", "b", "c", "d"] {
+            create_database(&cluster, name).await;
+        }
+        let lost = token(&cluster, "lost", "write").await;
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        let answers = async |secret: &str, status| {
+            let request = write("metrics", "", Some(&format!("Token {secret}")));
+            wait_for("the gateway", TIME_LIMIT, async || {
+                let answer = ask(gateway.addr(), &request).await.map_err(|it| it.to_string())?;
+                if answer.status == status { Ok(()) } else { Err(answer.text()) }
+            })
+            .await;
+        };
+        answers(&lost, 204).await;
+
+        cluster.terminate(NODE).await;
+        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::rename(&copy, &data).unwrap();
+        cluster.restart(NODE).await;
+        answers(&lost, 401).await;
+        answers(&kept, 204).await;
+        answers(&token(&cluster, "new", "write").await, 204).await;
+    });
+}
+
+#[test]
 fn only_those_write_who_may() {
     real(async {
         let cluster = start_cluster(3).await;

@@ -11,7 +11,7 @@ use quorate_protocol::{
     consistency::Level,
     id::{MetaIndex, NodeId, Version},
     map::ClusterMap,
-    message::{Deliver, HintItem, Write},
+    message::{Deliver, HintItem, Relay, Write},
     point::Point,
 };
 use quorate_tests::harness::{
@@ -124,6 +124,10 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != lead).collect();
         let [holder, target] = others[..] else { panic!("{others:?}") };
         let live = [lead.min(holder), lead.max(holder)];
+        // A holder of this version would pass the leader's messages on to the target.
+        cluster.set_minor(holder, Relay::MINOR - 1);
+        cluster.stop(holder).await;
+        cluster.restart(holder).await;
 
         // While the target is away, its shard is made, and hints for it in that shard.
         cluster.isolate(target);

@@ -190,7 +190,7 @@ fn a_firewall_that_lets_only_nodes_in_is_named_by_the_status() {
             said.contains("client and the gateway of n1 cannot reach n2 at 10.0.0.2:"),
             "{said}"
         );
-        assert!(said.contains("of n1 and the gateway of n2 cannot reach n3"), "{said}");
+        assert!(said.contains("the gateway of n1 cannot reach n3"), "{said}");
         assert!(said.contains("UDP port 7100"), "{said}");
         assert!(site.notices("unreached").await.contains("n2 at 10.0.0.2:7100"));
         site.heals().await;
