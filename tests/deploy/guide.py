@@ -126,7 +126,7 @@ class Guide(unittest.TestCase):
         invite(n3, n3.address)
         n3.run("quorate join invite")
 
-        # A host gets a new address while it runs, and the operator follows network.md.
+        # A host gets a new address while it runs, and the operator follows docs/operating/network.md.
         n3.run("ip addr del 10.0.0.3/24 dev eth0; ip addr add 10.0.0.99/24 dev eth0")
         wait_until("the direction", lambda: "the gateway of n2 cannot reach n3" in " ".join(n1.run("quorate status").split()))
         wait_until("a write", lambda: write("moved"))
