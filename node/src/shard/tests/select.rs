@@ -10,8 +10,8 @@ use quorate_protocol::{
     point::Value,
     rows::Rows,
     select::{
-        Comparison, Condition, Evaluator, Grid, Grouping, Output, Pick, Reducer,
-        Selection, Selector, SeriesAnswer,
+        Comparison, Condition, Evaluator, Grid, Grouping, Output, Pick, Reducer, Selection,
+        Selector, SeriesAnswer,
     },
 };
 
