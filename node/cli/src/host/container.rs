@@ -119,7 +119,8 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     let invited = file.map(|file| Invited::read(Some(file), env)).transpose()?;
     // Installing it again would take back the CAs that were added since.
     let invited = invited.filter(|it| !host.cluster_file().exists() || !it.is_installed(host, env));
-    let (record, advertised) = if let Some(invited) = invited {
+    let (record, advertised) = if let Some(mut invited) = invited {
+        invited.listen = Some(listen_address(host, &invited.advertised));
         (invited.accept(host, earlier, args.replace, env).await?, invited.advertised)
     } else {
         let advertised = advertised(args, host)?;
@@ -164,8 +165,7 @@ async fn found(
     // Once the node has a certificate, the commands beside it may be the ones that dial.
     if !host.has_run() && !host.certs().exists() && !advertised.is_loopback() {
         let time = Duration::from_secs(load(None)?.node.found_after_s);
-        let listen = host.setting("listen").and_then(|it| it.parse().ok());
-        earlier_cluster::listen(listen.unwrap_or_else(|| wildcards(advertised).0), time).await?;
+        earlier_cluster::listen(listen_address(host, advertised), time).await?;
     }
     let mut record = init::founder(host, earlier, "n1")?;
     host.save(&record)?;
@@ -193,6 +193,12 @@ fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Res
         host.common_settings(advertised, listen, gateway),
         variables.is_open
     )))
+}
+
+/// Where the node will listen.
+fn listen_address(host: &Host, advertised: &Advertised) -> SocketAddr {
+    let set = host.setting("listen").and_then(|it| it.parse().ok());
+    set.unwrap_or_else(|| wildcards(advertised).0)
 }
 
 /// The addresses on which the node and its gateway listen. The wildcard of IPv6 takes IPv4 too.
