@@ -1,5 +1,6 @@
 //! Backups of simulated clusters, and their restores. `backup/processes.rs` runs the commands.
 
+mod access;
 mod file_systems;
 mod images;
 mod losses;

@@ -31,6 +31,7 @@ mod queries;
 mod refused;
 mod remote;
 mod remote_read;
+mod revoked_admins;
 mod senders;
 mod stored_text;
 mod strangers;

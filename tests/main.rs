@@ -9,6 +9,7 @@ mod access {
     mod abuse;
     mod garbage;
     mod grants;
+    pub(crate) mod revoked_certificates;
     mod rotation;
     mod tokens;
     mod wrong_certificates;
@@ -92,6 +93,7 @@ mod membership {
     mod killed_members;
     mod leaving;
     mod lost_majority;
+    mod lost_revocations;
     mod restored_directories;
     mod votes;
 }

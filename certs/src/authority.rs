@@ -424,6 +424,9 @@ pub enum IssueError {
     /// A client without roles.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// A CA cannot be revoked.
+    #[error(transparent)]
+    IsAuthority(#[from] revocation::IsAuthority),
     /// A `--san` that is neither a DNS name nor an IP address.
     #[error("'{0}' is neither a DNS name nor an IP address")]
     San(String),

@@ -100,6 +100,13 @@ impl Credentials {
         &self.revoked
     }
 
+    /// Whether this is the serial number of a trusted CA. Revoking it would lock nobody out, because peers do not send that
+    /// certificate.
+    #[must_use]
+    pub fn is_authority(&self, serial: &Serial) -> bool {
+        serial.is_among(&self.trusted)
+    }
+
     /// Judges peers' certificates by this clock instead of the system's: for runs on virtual time.
     #[must_use]
     pub fn with_time(mut self, time: Arc<dyn TimeProvider>) -> Self {

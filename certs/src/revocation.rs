@@ -53,6 +53,12 @@ impl Serial {
         bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Self::new(&bytes))
     }
 
+    /// Whether one of these certificates has this number.
+    #[must_use]
+    pub fn is_among(&self, certificates: &[CertificateDer<'_>]) -> bool {
+        certificates.iter().filter_map(Self::of).any(|serial| serial == *self)
+    }
+
     /// Its big-endian bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
@@ -68,6 +74,14 @@ impl fmt::Display for Serial {
         Ok(())
     }
 }
+
+/// The refusal to revoke the serial number of a trusted CA.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "{0} is the serial number of a CA, and revoking it would lock nobody out; nothing was revoked. Give the first serial \
+     that 'quorate certs show' prints for the holder's directory, or replace the CA with 'quorate certs rollover'"
+)]
+pub struct IsAuthority(pub Serial);
 
 /// The revoked serial numbers. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! own handle to it when the node starts, so the module's struct shows which data it can touch.
 
 pub(crate) mod audit;
+pub(crate) mod author;
 mod group_end;
 mod propose;
 

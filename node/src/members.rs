@@ -5,8 +5,8 @@
 //! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
 //! - `catch_up` brings lost metadata back, and `cluster_file` outlives the data directory.
 //! - After a lost majority, `recovery` chooses the node that continues, and `succession` makes the others follow it.
-//!   `rewrite_lost_shards` rewrites the data that only the lost nodes knew, and `refused_recovery` refuses a recovery from
-//!   an old copy.
+//!   `rewrite_lost_shards` rewrites the data that only the lost nodes knew, and `lost_revocations` brings their
+//!   revocations. `refused_recovery` refuses a recovery from an old copy.
 
 pub(crate) mod addresses;
 pub(crate) mod catch_up;
@@ -15,6 +15,7 @@ pub(crate) mod contact;
 pub(crate) mod duplicates;
 pub(crate) mod joiners;
 mod log_order;
+pub(crate) mod lost_revocations;
 pub(crate) mod new_id;
 pub(crate) mod recovery;
 pub(crate) mod refused_recovery;
@@ -28,8 +29,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::{
-    duplicates::Duplicates, joiners::Joiners, refused_recovery::Relatives,
-    rewrite_lost_shards::Writers, second_cluster::SecondCluster, stale_directory::Freshness,
+    duplicates::Duplicates, joiners::Joiners, lost_revocations::LostRevocations,
+    refused_recovery::Relatives, rewrite_lost_shards::Writers, second_cluster::SecondCluster,
+    stale_directory::Freshness,
 };
 use crate::{context::Context, data::DataDir, feed::Feeds, shard::ShardStore};
 
@@ -47,6 +49,7 @@ pub(crate) struct Membership {
     pub(crate) joiners: Joiners,
     second_cluster: SecondCluster,
     relatives: Relatives,
+    lost_revocations: LostRevocations,
     /// Set when the node continues in another cluster or under a new id, which takes a restart.
     pub(crate) outlived: watch::Sender<bool>,
 }
@@ -72,6 +75,7 @@ impl Membership {
             joiners: Joiners::default(),
             second_cluster,
             relatives: Relatives::default(),
+            lost_revocations: LostRevocations::default(),
             outlived: watch::Sender::new(false),
         }
     }

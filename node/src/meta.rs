@@ -11,7 +11,8 @@
 //! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are up, and `quorum` says which
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
-//!   confirms. `forced_recovery` founds a new group after the majority is lost.
+//!   confirms. `forced_recovery` founds a new group after the majority is lost, and `former` reads the old group's log.
+//! - `authors` keeps the commands of revoked certificates out of the log.
 //! - `restoring` refuses changes of a database that is being restored, `inherited_drains` remembers the drain of a node that has
 //!   got a new id, and `removal_advice` says what to do about a member that is gone.
 //! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
@@ -21,11 +22,13 @@
 //! staggered by id (see [`MetaConfig`]), and a tie goes to the larger id.
 
 mod append;
+mod authors;
 mod command;
 mod config;
 mod election;
 mod error;
 mod forced_recovery;
+mod former;
 mod handover;
 mod inherited_drains;
 mod inspect;
@@ -61,10 +64,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::{
-    BasicNode,
-    error::{ClientWriteError, Fatal, RaftError},
-};
+use openraft::{BasicNode, error::Fatal};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
@@ -82,9 +82,11 @@ use crate::executor::Executor;
 use command::{Command, Raft};
 use store::Store;
 
+pub(crate) use authors::{Author, revoked_by};
 pub use config::MetaConfig;
 pub use error::{MetaError, StoreError};
 pub(crate) use forced_recovery::{Gap, former_map};
+pub(crate) use former::Former;
 pub(crate) use inspect::{Intact, Stored, inspect};
 pub use map_history::News;
 pub(crate) use map_history::{SCHEMAS_MINOR, encode_whole};
@@ -92,7 +94,7 @@ pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub(crate) use removal_advice::if_gone_for_good;
 pub(crate) use restoring::unfinished_restore;
 pub use stall::Trouble;
-pub(crate) use state::with_wish;
+pub(crate) use state::{Withdrawn, with_wish, withdraw};
 
 /// Tells the wall clock's time in ns since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -135,6 +137,7 @@ pub struct Meta {
     forgotten: AtomicBool,
     /// See [`raft_control::RaftControl`].
     proposals: Arc<RwLock<()>>,
+    appended: authors::Appended,
     cancel: CancellationToken,
     tasks: TaskTracker,
 }
@@ -170,6 +173,7 @@ impl Meta {
             heard: Arc::new(election::Heard::new()),
             gate,
             proposals: Arc::default(),
+            appended: authors::Appended::default(),
             cancel: stall.stop.clone(),
             stall,
             forgotten,
@@ -262,23 +266,7 @@ impl Meta {
             let outcome = Outcome::Refused { code: Code::Invalid, detail };
             return Ok(Proposed { index: self.map().index, outcome });
         }
-        let written = tokio::time::timeout_at(deadline, raft.client_write(command));
-        match written.await {
-            Err(_) => Err(MetaError::Deadline),
-            Ok(Ok(response)) => Ok(Proposed {
-                index: MetaIndex(response.data.index),
-                outcome: response.data.outcome,
-            }),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                let known = to.leader_id.map(|id| (id, to.leader_node));
-                Err(match known {
-                    Some((id, node)) => MetaError::Forward { leader: self.peer(id, node.as_ref()) },
-                    None => MetaError::NoLeader,
-                })
-            }
-            Ok(Err(RaftError::APIError(other))) => Err(MetaError::Stopped(other.to_string())),
-            Ok(Err(RaftError::Fatal(error))) => Err(stopped(&error)),
-        }
+        self.commit(raft, command, deadline).await
     }
 
     /// The highest minor version of any change that was applied: a node that speaks an earlier one

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_certs::Credentials;
+use quorate_certs::{Credentials, Serial};
 use quorate_protocol::code::Close;
 use quorate_transport::connection::{close_code, peer_chain};
 use tokio::{
@@ -29,7 +29,10 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::limits::{self, LEAST_WINDOW, Share, Window};
+use crate::{
+    limits::{self, LEAST_WINDOW, Share, Window},
+    meta::Author,
+};
 
 pub use access::{CHANGES, Denied, Grant, OPS, Rule, Who, allowed, rule};
 pub(crate) use handshake::{Greeted, handshake, has_left, refusal};
@@ -52,6 +55,8 @@ pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
 struct Session {
     quic: quinn::Connection,
     peer: Arc<Peer>,
+    /// The peer's certificates, for which its requests run.
+    author: Author,
     shared: Arc<Shared>,
     /// The limits that this session shares with other connections of the same certificate.
     share: Arc<Share>,
@@ -129,6 +134,7 @@ pub(crate) async fn run(
 ) {
     let windows = widen(&quic, &greeted.peer, &shared);
     let session = Arc::new(Session {
+        author: peer_chain(&quic).iter().filter_map(Serial::of).collect(),
         quic,
         share: greeted.share,
         _windows: windows,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::outcome::Outcome;
 use crate::{
-    definition::{Cursor, Definition, Edit, Progress, QueryState},
+    definition::{Cursor, Definition, Edit, LostAccess, Progress, QueryState},
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
@@ -479,6 +479,12 @@ pub enum Change {
         /// The new database, the name and the state of each query.
         states: Vec<(DatabaseId, String, QueryState)>,
     },
+    /// Takes away the access that a lost cluster had revoked, unless it was set after the recovery. A node proposes this when
+    /// it returns.
+    Withdraw {
+        /// What the lost cluster allowed.
+        lost: LostAccess,
+    },
 }
 
 impl Change {
@@ -546,6 +552,7 @@ impl Change {
             | Self::RestoreDefinitions { .. }
             | Self::Run { .. } => 4,
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
+            Self::Withdraw { .. } => LostAccess::MINOR,
         }
     }
 

@@ -1,14 +1,15 @@
 //! What the cluster stores for its gateways: users, continuous queries and subscriptions.
 //!
 //! Nodes keep these beside their cluster map, and give them no meaning. Gateways check the users, and one gateway at a time
-//! [runs](Runs) the queries and the subscriptions. The records of [certificates](Certificate) are kept in the same list, and
-//! nodes do act on those.
+//! [runs](Runs) the queries and the subscriptions. The records of [certificates](Certificate) and of
+//! [recoveries](Recovered) are kept in the same list, and nodes do act on those.
 //!
 //! Invariants: the cluster never stores a password, and a hash leaves the nodes only in a backup. The id of a query or a
 //! subscription is never given again, and ids ascend in the order of creation.
 
 mod checkpoint;
 mod edit;
+mod recovery;
 mod runs;
 
 use std::fmt;
@@ -18,10 +19,11 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     checkpoint::{Checkpoint, Cursor, History, QueryState, Tally},
     edit::Edit,
+    recovery::{AccessMarks, Allowed, Holder, LastEntry, LostAccess, Part, Recovered, SetAt},
     runs::{Progress, Runs, Turn},
 };
 use crate::{
-    id::{DatabaseId, PolicyId},
+    id::{ClusterId, DatabaseId, PolicyId},
     map::ClusterMap,
     token::Token,
 };
@@ -45,6 +47,10 @@ pub enum Definition {
     },
     /// A certificate that was issued or revoked.
     Certificate(Certificate),
+    /// A recovery from a lost majority.
+    Recovered(Recovered),
+    /// What a holder was given after a recovery.
+    Marks(AccessMarks),
 }
 
 /// Identifies a definition.
@@ -59,6 +65,10 @@ pub enum DefinitionKey {
     StatedCopies(PolicyId),
     /// The certificate with this serial number.
     Certificate(Vec<u8>),
+    /// The recovery from this lost cluster.
+    Recovered(ClusterId),
+    /// The marks of this holder.
+    Marks(Holder),
 }
 
 /// What the cluster knows of a certificate, so that an admin can revoke it by name and without the CA.
@@ -177,18 +187,26 @@ impl Definition {
             | Self::Subscription(Subscription { id, .. }) => DefinitionKey::Job(*id),
             Self::StatedCopies { policy, .. } => DefinitionKey::StatedCopies(*policy),
             Self::Certificate(it) => DefinitionKey::Certificate(it.serial.clone()),
+            Self::Recovered(it) => DefinitionKey::Recovered(it.lost),
+            Self::Marks(it) => DefinitionKey::Marks(it.holder.clone()),
         }
     }
 
-    /// The database that it belongs to. Users and certificates belong to none.
+    /// The database that it belongs to. Users, certificates and the records of recoveries belong to none.
     #[must_use]
     pub const fn database(&self) -> Option<DatabaseId> {
         match self {
-            Self::User(_) | Self::Certificate(_) => None,
+            Self::User(_) | Self::Certificate(_) | Self::Recovered(_) | Self::Marks(_) => None,
             Self::Query(ContinuousQuery { database, .. })
             | Self::Subscription(Subscription { database, .. })
             | Self::StatedCopies { database, .. } => Some(*database),
         }
+    }
+
+    /// Whether only nodes may get it. Clients of earlier versions could not read it.
+    #[must_use]
+    pub const fn is_for_nodes(&self) -> bool {
+        matches!(self, Self::Recovered(_) | Self::Marks(_))
     }
 
     /// The user, if this is one.

@@ -76,7 +76,7 @@ impl Metadata {
             definitions: map
                 .definitions
                 .iter()
-                .filter(|it| it.as_certificate().is_none())
+                .filter(|it| it.as_certificate().is_none() && !it.is_for_nodes())
                 .map(|it| map.runs.resumable(it))
                 .collect(),
             query_states: Vec::new(),

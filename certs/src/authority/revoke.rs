@@ -13,7 +13,7 @@ use rustls_pki_types::UnixTime;
 use super::{Authority, IssueError, LEAF_CERT};
 use crate::load::{damaged, read_certificates};
 use crate::publish::{Existing, NewFile, publish};
-use crate::revocation::{CRL, Serial, parse_list, read_lists};
+use crate::revocation::{CRL, IsAuthority, Serial, parse_list, read_lists};
 use crate::validity::{Moment, Standing};
 
 /// The revoked certificates, each with the time of its revocation.
@@ -25,13 +25,16 @@ impl Authority {
     /// number of certificates on the list.
     ///
     /// # Errors
-    /// An expired CA, a damaged list, or an I/O error.
+    /// The serial number of a CA, an expired CA, a damaged list, or an I/O error.
     pub fn revoke(
         &self,
         dir: &Path,
         serials: &[Serial],
         now: UnixTime,
     ) -> Result<usize, IssueError> {
+        if let Some(serial) = serials.iter().find(|serial| serial.is_among(&self.roots)) {
+            return Err(IsAuthority(serial.clone()).into());
+        }
         let (mut entries, number) = read(dir)?;
         for serial in serials {
             entries.entry(serial.clone()).or_insert_with(|| now.into());

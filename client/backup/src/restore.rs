@@ -6,6 +6,7 @@
 //! Invariant: the databases get their names together and last, after every replica that is up has shown the digest that
 //! the snapshot records. Until then no client can use them.
 
+mod access;
 mod choose;
 mod load;
 mod replicas;

@@ -13,6 +13,7 @@
 //! No answer has anything of a secret.
 
 mod browser;
+mod confirm;
 mod credentials;
 pub(crate) mod fuzzing;
 mod passwords;

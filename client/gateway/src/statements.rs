@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use hyper::Method;
 use quorate_influxql::{Command, Context, Engine, Held, Statement, admin::Admin};
+use tokio::time::Instant;
 
 use crate::{
     access::Caller,
@@ -60,6 +61,12 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
                 "subscriptions are turned off by this gateway's setting `subscriptions`",
             ));
         }
+    }
+    if statements.iter().any(|it| permission::is_admin_change(it, parameters)) {
+        // The last tenth of the time is for the answer.
+        let timeout = request.deadline.saturating_duration_since(Instant::now()) * 9 / 10;
+        Box::pin(shared.access.confirm_admin(shared.store.client(), &request.caller, timeout))
+            .await?;
     }
     let caller = request.caller.clone();
     let context = Context {

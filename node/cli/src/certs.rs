@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use quorate_certs::{
     Authority, Bearer, CertificateInfo, Config, Existing, Role, Roles, UnixTime,
-    authority::DEFAULT_CLUSTER, request, show,
+    authority::DEFAULT_CLUSTER, files::LEAF_CERT, request, show,
 };
 use quorate_client::Env;
 use serde_json::json;
@@ -258,7 +258,10 @@ pub(crate) fn roles(given: &[Role]) -> Roles {
 }
 
 fn print(args: &Show, now: UnixTime) -> Result<(), Fail> {
-    let found = show(&args.path, now).map_err(Fail::failed)?;
+    let mut found = show(&args.path, now).map_err(Fail::failed)?;
+    // The holder's own certificate comes before its CAs, because people and scripts take the first serial number.
+    let own = args.path.join(LEAF_CERT).display().to_string();
+    found.sort_by_key(|info| info.file != own);
     let mut out = Output::new();
     for (at, info) in found.iter().enumerate() {
         if args.json {

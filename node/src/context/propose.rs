@@ -47,6 +47,7 @@ impl Context {
         deadline: Instant,
     ) -> Result<(Proposed, Option<Bytes>), Failure> {
         loop {
+            self.check_author()?;
             if let Change::EndGroup { group, .. } = change
                 && self.meta.leads().is_some()
             {
@@ -133,8 +134,8 @@ impl Context {
         }
     }
 
-    /// Passes a request on to the leader.
-    pub(crate) async fn ask_leader<R: Request>(
+    /// Passes a request on to the leader, with its author.
+    pub(crate) async fn ask_leader<R: Request + Clone>(
         &self,
         leader: NodeId,
         request: &R,
@@ -148,7 +149,8 @@ impl Context {
             return Err(self.failure(Code::NoLeader, format!("leader {leader} is unreachable")));
         };
         let most = self.config.transport.max_message as usize;
-        match connection.exchange(request, payload, deadline, most).await {
+        let request = self.for_leader(&connection, request.clone(), deadline).await?;
+        match connection.exchange(&request, payload, deadline, most).await {
             Ok(reply) => Ok(reply),
             Err(RequestError::Failure(failure)) => Err(failure),
             Err(error) => {

@@ -58,6 +58,14 @@ pub enum MetaError {
         /// Their names.
         nodes: String,
     },
+    /// The change was asked for with a certificate that is revoked.
+    #[error(
+        "the certificate {serial} is revoked, and nothing was changed; ask an admin for a new one"
+    )]
+    Revoked {
+        /// Its serial number.
+        serial: String,
+    },
     /// A message of a peer could not be read.
     #[error("malformed metadata message: {what}")]
     Malformed {
@@ -100,6 +108,7 @@ impl MetaError {
             Self::NotStarted | Self::Unheard { .. } => Code::NotReady,
             Self::Earlier { .. } => Code::Unsupported,
             Self::Forward { .. } | Self::NoLeader => Code::NoLeader,
+            Self::Revoked { .. } => Code::Unauthorised,
             Self::Deadline => Code::DeadlineExceeded,
             Self::TooLarge { .. } => Code::TooLarge,
             Self::Malformed { .. } => Code::Malformed,

@@ -15,6 +15,7 @@ use std::{
 use heed::RwTxn;
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 use quorate_protocol::{
+    definition::{Definition, LostAccess, Recovered},
     id::{ClusterId, DatabaseId, MetaIndex, NodeId, PolicyId},
     map::{ClusterMap, NextIds},
 };
@@ -24,11 +25,13 @@ use super::{
     Meta, MetaError, Stored,
     command::{Entry, LogId, Membership, Vote},
     error::StoreError,
+    former::last_entry,
     inspect,
     log::{Log, PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP, Machine},
     rows, state,
     store::{Tables, unseal},
+    version_gate::Gate,
 };
 
 /// Record of the `state` database: where ids were left out.
@@ -113,7 +116,8 @@ impl Meta {
     /// is already.
     pub(crate) async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
-        store.persist(move |store, txn| go_on(store, txn, cluster, node)).await?;
+        let gate = Arc::clone(&self.gate);
+        store.persist(move |store, txn| go_on(store, txn, &gate, cluster, node)).await?;
         // Opening the state machine publishes the new map.
         Machine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
         Ok(())
@@ -131,6 +135,7 @@ pub(crate) fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
 fn go_on(
     store: &Tables,
     txn: &mut RwTxn<'_>,
+    gate: &Gate,
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), StoreError> {
@@ -143,13 +148,14 @@ fn go_on(
     let mut level: u16 = store.get_in(txn, LEVEL)?.unwrap_or_default();
     let (mut last, mut term) = (map.index.0, vote.map_or(0, |vote| vote.leader_id().term));
     let behind = applied.map_or(0, |id| id.index + 1);
+    let mut end = applied.map(last_entry).unwrap_or_default();
     for row in store.log.range(txn, &(behind..))? {
         let entry: Entry = unseal("log entry", row?.1)?;
         if let EntryPayload::Normal(command) = &entry.payload {
             level = level.max(command.change.required_minor());
             state::apply(&mut map, entry.log_id.index, command);
         }
-        last = last.max(entry.log_id.index);
+        (last, end) = (last.max(entry.log_id.index), last_entry(entry.log_id));
         term = term.max(entry.log_id.leader_id.term);
     }
     last = last.max(applied.map_or(0, |id| id.index));
@@ -161,6 +167,12 @@ fn go_on(
     map.index = MetaIndex(last.saturating_add(stride(cluster)));
     let mut gaps: Vec<Gap> = store.get_in(txn, GAPS)?.unwrap_or_default();
     gaps.push(Gap { cluster: lost, from, to: map.next });
+    // A member of an earlier version could not read the record. Returning nodes then leave their revocations to an operator.
+    if level >= LostAccess::MINOR || gate.check_minor(&map, LostAccess::MINOR, None).is_ok() {
+        let (index, next_database) = (map.index.0, DatabaseId(map.next.database));
+        map.define(Definition::Recovered(Recovered { lost, end, index, next_database }));
+        level = level.max(LostAccess::MINOR);
+    }
 
     term += 1;
     let at = LogId::new(CommittedLeaderId::new(term, node), map.index.0);

@@ -13,6 +13,7 @@ mod grants;
 mod groups;
 mod leave;
 mod lost_shards;
+mod marks;
 mod moves;
 mod nodes;
 mod policies;
@@ -25,6 +26,7 @@ mod turn;
 mod users;
 mod whole;
 mod wishes;
+mod withdraw;
 
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use quorate_protocol::{
     name,
 };
 
+pub(crate) use self::withdraw::{Withdrawn, withdraw};
 use self::{replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
@@ -46,6 +49,9 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     if matches!(command.change, Change::Run { .. } | Change::Checkpoint { .. }) {
         return outcome;
+    }
+    if !matches!(outcome, Outcome::Refused { .. }) {
+        marks::note(map, index, &command.change);
     }
     if matches!(command.change, Change::DropDatabase { .. } | Change::DropPolicy { .. }) {
         schemas::forget_gone(map);
@@ -167,6 +173,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             turn::checkpoint(map, *at_ns, (*runner, name, *for_ns), records)
         }
         Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, states),
+        Change::Withdraw { lost } => withdraw::apply(map, lost),
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

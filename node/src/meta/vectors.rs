@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Consent, NewField, Outcome, PolicyChange, PolicySpec},
     code::Code,
-    definition::{Checkpoint, Cursor, Definition, Edit, Runs, Turn},
+    definition::{Checkpoint, Cursor, Definition, Edit, LostAccess, Runs, Turn},
     deletion::{Deletion, DeletionRequest, Predicate},
     grant::{Access, ClientGrants, GrantScope},
     id::{
@@ -267,6 +267,7 @@ fn changes() -> Vec<(&'static str, Change)> {
             },
         ),
         ("change-restore-query-states", Change::RestoreQueryStates { states: Vec::new() }),
+        ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_certs::Role;
+use quorate_certs::{Role, revocation::IsAuthority};
 use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::Core;
 use crate::{
     members::duplicates,
-    meta::{MetaError, SCHEMAS_MINOR},
+    meta::{MetaError, SCHEMAS_MINOR, revoked_by},
     repair::rebuild,
     session::Peer,
 };
@@ -170,6 +170,7 @@ impl Core {
         if request.forwarded_for.is_none() && minor >= MakeWish::MINOR {
             self.keep_copies_before(&change).await?;
         }
+        self.cx.check_author()?;
         match self.cx.meta.propose(change, deadline).await {
             Ok(Proposed { index, outcome: Outcome::Node(node) }) => {
                 Ok(Joined { cluster: self.cx.cluster, node, index })
@@ -252,6 +253,11 @@ impl Core {
     /// line protocol cannot express, so that the other groups and fields are still created. Returns the first of the
     /// removed items.
     fn check(&self, change: &mut Change) -> Result<Option<(Code, String)>, Failure> {
+        if let Some(serial) = revoked_by(change)
+            && self.cx.pool.dialer().credentials().is_authority(&serial)
+        {
+            return Err(self.cx.failure(Code::Invalid, IsAuthority(serial).to_string()));
+        }
         match change {
             Change::CreateGroups { times, .. } => {
                 let limit =

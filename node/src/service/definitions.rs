@@ -118,6 +118,7 @@ fn visible(
         Definition::User(user) => {
             return Some(Arc::new(Definition::User(shared_part(map, user, who)?)));
         }
+        other if other.is_for_nodes() => false,
         Definition::Subscription(_) => who.permits(Role::Admin),
         other => who.permits(Role::Admin) || other.database().is_some_and(may_read),
     };

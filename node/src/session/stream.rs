@@ -25,6 +25,7 @@ use super::{
     reply::failure,
 };
 use crate::{
+    context::author,
     feed::Outlet,
     limits::{self, Held, Quota},
 };
@@ -310,13 +311,14 @@ impl Stream {
         let sink = ReplySink::new(Arc::clone(&open));
         let turn = (is_query(request.op) && self.session.is_counted())
             .then(|| session.share.queries.clone());
+        let author = author::of_request(&session.author, &request);
         let work = session.shared.service.call(Arc::clone(&session.peer), request, sink);
         let waiting = Arc::clone(&open);
         let work = async move {
             if let Some(queries) = turn {
                 waiting.set_turn(turn_of(&queries).await);
             }
-            work.await;
+            author.scope(work).await;
         };
         session.requests.spawn(async move {
             let last = tokio::select! {

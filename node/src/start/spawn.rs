@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::{
     anti_entropy, hint_delivery, leaving,
     members::{
-        catch_up, cluster_file, contact, duplicates, new_id, refused_recovery, rewrite_lost_shards,
-        succession,
+        catch_up, cluster_file, contact, duplicates, lost_revocations, new_id, refused_recovery,
+        rewrite_lost_shards, succession,
     },
     repair,
     service::{Core, health::notices, moves, schemas},
@@ -41,6 +41,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(catch_up::run(Arc::clone(membership)));
     cx.spawn(new_id::ask(Arc::clone(membership)));
     cx.spawn(rewrite_lost_shards::watch(Arc::clone(membership)));
+    cx.spawn(lost_revocations::run(Arc::clone(membership)));
     cx.spawn(cluster_file::keep(Arc::clone(membership)));
     cx.spawn(lifecycle::expire(Arc::clone(cx)));
     cx.spawn(lifecycle::precreate(Arc::clone(cx), shards.clone()));

@@ -4,11 +4,10 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use quorate_protocol::{
-    definition::Definition, id::ShardId, map::Database, restore::Metadata, token::Token,
-};
+use quorate_protocol::{id::ShardId, map::Database, restore::Metadata};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::access::{self, Rights};
 use crate::{
     directory::Directory,
     error::{Error, or_damage},
@@ -21,7 +20,7 @@ use crate::{
 pub(super) struct Chosen {
     pub(super) directory: Arc<Directory>,
     pub(super) snapshot: Snapshot,
-    /// The metadata, without the databases that are not wanted, and with the tokens of the newest snapshot.
+    /// The metadata, without the databases that are not wanted, and without the access that newer snapshots have revoked.
     pub(super) metadata: Metadata,
     /// Each shard of that metadata.
     pub(super) shards: BTreeMap<ShardId, Stored>,
@@ -62,13 +61,19 @@ pub(super) fn choose(
     let snapshot = Snapshot::of(found, &manifest);
     let Manifest { mut metadata, shards: entries, .. } = manifest;
     metadata.databases.retain(|it| database.is_none_or(|name| it.name == name));
-    for newer in numbers.iter().rev().take_while(|newer| **newer > found) {
-        if let Ok(newest) = or_damage(directory.manifest(*newer))? {
-            metadata.tokens = current_tokens(&metadata.tokens, newest.metadata.tokens);
-            keep_current_users(&mut metadata.definitions, &newest.metadata.definitions);
-            break;
+    let mut newer = Vec::new();
+    for number in numbers.iter().rev().take_while(|number| **number > found) {
+        if let Ok(manifest) = or_damage(directory.manifest(*number))? {
+            let rights = Rights::of(&manifest.metadata, manifest.only);
+            let is_enough = rights.has_all(&metadata.databases);
+            newer.push(rights);
+            if is_enough {
+                break;
+            }
         }
     }
+    newer.reverse();
+    access::limit(&mut metadata, &newer);
     let read = |shard: ShardId| {
         let entry = entries
             .binary_search_by_key(&shard, |entry| entry.shard)
@@ -83,35 +88,6 @@ pub(super) fn choose(
     let shards =
         shards(&metadata, |_, _, _| true).into_iter().map(read).collect::<Result<_, Error>>()?;
     Ok(Chosen { directory, snapshot, metadata, shards })
-}
-
-/// The tokens of the newest snapshot, so that none returns which was revoked since. Those that the restored snapshot has too
-/// keep the rights that they had in it, because their databases may have been dropped since. If none is left of them,
-/// the lock keeps the gateways closed, because earlier releases revoked the last token without leaving one.
-fn current_tokens(restored: &[Arc<Token>], newest: Vec<Arc<Token>>) -> Vec<Arc<Token>> {
-    if newest.is_empty() && !restored.is_empty() {
-        return vec![Arc::new(Token::lock())];
-    }
-    let earlier = BTreeMap::from_iter(restored.iter().map(|token| (token.hash, token)));
-    newest
-        .into_iter()
-        .map(|token| earlier.get(&token.hash).map_or(token, |it| Arc::clone(it)))
-        .collect()
-}
-
-/// Takes the users of the newest snapshot, with their passwords, as [`current_tokens`] does for tokens.
-fn keep_current_users(restored: &mut Vec<Arc<Definition>>, newest: &[Arc<Definition>]) {
-    let earlier = restored.iter().filter_map(|it| it.as_user());
-    let earlier = BTreeMap::from_iter(
-        earlier.map(|it| (it.rights.name.clone(), it.rights.databases.clone())),
-    );
-    restored.retain(|it| it.as_user().is_none());
-    for mut user in newest.iter().filter_map(|it| it.as_user().cloned()) {
-        if let Some(databases) = earlier.get(&user.rights.name) {
-            user.rights.databases.clone_from(databases);
-        }
-        restored.push(Arc::new(Definition::User(user)));
-    }
 }
 
 /// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).

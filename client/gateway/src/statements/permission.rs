@@ -53,6 +53,12 @@ pub(super) fn check(
     )
 }
 
+/// Whether a statement makes a change that only an admin may make, other than creating a database or a policy.
+pub(super) fn is_admin_change(statement: &Command, parameters: &Parameters) -> bool {
+    statement.changes()
+        && statement.needs(parameters.get("db")).iter().any(|it| it.role == Role::Admin)
+}
+
 /// Checks that a query which is costly to parse is worth it. A caller who may read nothing can run only short statements.
 pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
     match caller {

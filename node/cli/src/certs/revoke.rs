@@ -1,6 +1,7 @@
 //! `quorate certs revoke`: revokes certificates in the cluster's metadata, or in the list of a CA's directory.
 //!
-//! Invariant: the command never revokes the certificate that it uses itself, so that an admin is left.
+//! Invariant: the command never revokes the certificate that it uses itself, so that an admin is left. It refuses the
+//! serial number of a CA before it revokes anything.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +9,9 @@ use std::{
 };
 
 use clap::Args;
-use quorate_certs::{Authority, Config, Serial, UnixTime, files::LEAF_CERT, show};
+use quorate_certs::{
+    Authority, Config, Serial, UnixTime, files::LEAF_CERT, revocation::IsAuthority, show,
+};
 use quorate_client::{Client, Env};
 use quorate_protocol::definition::{Certificate, Edit};
 use serde_json::json;
@@ -30,7 +33,7 @@ its copy in every directory of pki. Copy it to all nodes and clients. They load 
 once on SIGHUP. To admit the same name again, renew its certificate.
 
 Use --serial for older certificates that are no longer in the directory because they were renewed. Their
-numbers are in the output of 'quorate certs show'.";
+numbers are in the output of 'quorate certs show'. A CA's number is refused; see 'quorate certs rollover'.";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -95,7 +98,10 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
     if !known.is_admin {
         return Err(Fail::failed(format!("{} lacks the role admin", own.identity())));
     }
-    if own.chain().first().and_then(Serial::of).is_some_and(|own| wanted.contains_key(&own)) {
+    if let Some(serial) = wanted.keys().find(|serial| own.is_authority(serial)) {
+        return Err(Fail::failed(IsAuthority(serial.clone())));
+    }
+    if wanted.keys().any(|serial| serial.is_among(own.chain())) {
         return Err(Fail::failed(format!(
             "this command acts as {}, and would lock itself out; run it on another host, or with another --invite",
             own.identity()

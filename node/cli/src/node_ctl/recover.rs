@@ -132,7 +132,9 @@ fn picture(map: &ClusterMap, standings: &[Standing], newest: NodeId) -> String {
         text.push_str(&format!(" ({silent} of {} shards have none)", map.shards().count()));
     }
     text.push_str(&format!(
-        "\n  - the last changes of databases, policies, grants and fields, if {newest} had not received them\n\n"
+        "\n  - the last changes of databases, policies, grants and fields, if {newest} had not received them\n  \
+         - the last revocations, likewise: revoked certificates, tokens, users and passwords may work again. Revoke them \
+         again now\n\n"
     ));
     text
 }

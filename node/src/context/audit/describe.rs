@@ -85,6 +85,7 @@ pub(crate) fn change(map: &ClusterMap, change: &Change) -> Option<String> {
             format!("revoke {revoked} from client {client}")
         }
         Change::ForgetGrants { client } => format!("remove the grants of client {client}"),
+        Change::Withdraw { .. } => "revoke the access that the lost nodes had revoked".to_owned(),
 
         Change::UpdateNode { node: id, addr, zone } => {
             format!("update node {} to {}", node(id), place(addr, zone.as_deref()))

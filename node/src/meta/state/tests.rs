@@ -12,6 +12,7 @@ mod seen;
 mod tokens;
 mod truncate;
 mod wishes;
+mod withdraw;
 
 use std::sync::Arc;
 

@@ -49,6 +49,7 @@ impl Core {
         all.extend(self.departure.leaving_notice());
         all.extend(self.membership.majority_notice());
         all.extend(self.membership.kept_notice());
+        all.extend(self.membership.revocations_notice());
         all.extend(self.membership.second_cluster_notice());
         all
     }

@@ -1,0 +1,136 @@
+//! Decides who may use the databases of a restored snapshot, when the directory has newer snapshots.
+//!
+//! The tokens, users and passwords are those of the newest snapshot. Their rights in a database are those that the restored
+//! snapshot gives and the last snapshot with that database still gives. That is not always the newest one, because rights go
+//! with a dropped database, and getting such a database back is the usual reason for restoring an older snapshot.
+//!
+//! Invariant: no right returns that a newer snapshot knows to be revoked, and no right passes to another holder of the same name.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use quorate_protocol::{
+    definition::{Definition, User},
+    grant::{Access, ClientGrants, OTHERS, granted},
+    id::DatabaseId,
+    map::Database,
+    restore::Metadata,
+    token::{Token, TokenHash},
+};
+
+/// The access in one snapshot.
+#[derive(Debug, Default)]
+pub(super) struct Rights {
+    /// The ids and names of its databases.
+    databases: BTreeMap<DatabaseId, String>,
+    /// The database to which it was limited. It has the rights in all others nevertheless.
+    only: Option<String>,
+    clients: BTreeMap<String, Arc<ClientGrants>>,
+    tokens: BTreeMap<TokenHash, Arc<Token>>,
+    users: BTreeMap<String, User>,
+}
+
+impl Rights {
+    pub(super) fn of(metadata: &Metadata, only: Option<String>) -> Self {
+        let users = metadata.definitions.iter().filter_map(|it| it.as_user());
+        Self {
+            databases: metadata.databases.iter().map(|it| (it.id, it.name.clone())).collect(),
+            only,
+            clients: metadata.grants.iter().map(|it| (it.client.clone(), Arc::clone(it))).collect(),
+            tokens: metadata.tokens.iter().map(|it| (it.hash, Arc::clone(it))).collect(),
+            users: users.map(|it| (it.rights.name.clone(), it.clone())).collect(),
+        }
+    }
+
+    /// Whether the snapshot has all of these databases, so that no earlier one knows more about them.
+    pub(super) fn has_all(&self, databases: &[Arc<Database>]) -> bool {
+        databases.iter().all(|it| self.databases.contains_key(&it.id))
+    }
+
+    /// Whether the snapshot shows that a database was dropped before it.
+    fn shows_drop_of(&self, database: &Database) -> bool {
+        !self.databases.contains_key(&database.id)
+            && self.only.as_ref().is_none_or(|name| *name == database.name)
+    }
+
+    /// The entry that limits a client.
+    fn limits(&self, client: &str) -> Option<&ClientGrants> {
+        self.clients.get(client).or(self.clients.get(OTHERS)).map(AsRef::as_ref)
+    }
+
+    /// The rights of the same user. A user that was dropped and created again is another one.
+    fn user(&self, user: &Token) -> Option<&Token> {
+        self.users.get(&user.name).map(|it| &it.rights).filter(|it| it.at_ns == user.at_ns)
+    }
+
+    fn token(&self, token: &Token) -> Option<&Token> {
+        self.tokens.get(&token.hash).map(AsRef::as_ref)
+    }
+}
+
+/// Limits the access in the restored metadata by the newer snapshots, which are in ascending order.
+pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
+    let Some(newest) = newer.last() else { return };
+    let old = Rights::of(restored, None);
+    let last_with = |database: &Arc<Database>| {
+        let before_drop = newer.iter().take_while(|it| !it.shows_drop_of(database));
+        (database.id, before_drop.last().unwrap_or(&old))
+    };
+    let judge =
+        Judge { old: &old, newest, last: restored.databases.iter().map(last_with).collect() };
+
+    let mut clients = Vec::from_iter(old.clients.keys().chain(newest.clients.keys()));
+    clients.sort();
+    clients.dedup();
+    restored.grants = clients.into_iter().map(|client| Arc::new(judge.client(client))).collect();
+
+    restored.tokens =
+        newest.tokens.values().map(|it| Arc::new(judge.holder(it, Rights::token))).collect();
+    restored.tokens.sort_by(|one, other| one.name.cmp(&other.name));
+    // Earlier releases revoked the last token without leaving the lock, which keeps the gateways closed.
+    if restored.tokens.is_empty() && !old.tokens.is_empty() {
+        restored.tokens.push(Arc::new(Token::lock()));
+    }
+
+    restored.definitions.retain(|it| it.as_user().is_none());
+    for user in newest.users.values() {
+        let rights = judge.holder(&user.rights, Rights::user);
+        restored.definitions.push(Arc::new(Definition::User(User { rights, ..user.clone() })));
+    }
+}
+
+struct Judge<'a> {
+    old: &'a Rights,
+    newest: &'a Rights,
+    /// Each restored database, with the last snapshot from before it was dropped.
+    last: Vec<(DatabaseId, &'a Rights)>,
+}
+
+impl<'a> Judge<'a> {
+    /// A token or a user of the newest snapshot. `find` looks for the same one in another snapshot.
+    fn holder(&self, newest: &Token, find: fn(&'a Rights, &Token) -> Option<&'a Token>) -> Token {
+        let old = find(self.old, newest);
+        let mut left = Token { databases: Vec::new(), ..newest.clone() };
+        for (id, last) in &self.last {
+            let named = find(last, newest).map_or(Access::NONE, |it| granted(&it.databases, *id));
+            left.set(*id, named.and(old.map_or(Access::ALL, |it| it.access(*id))));
+        }
+        left
+    }
+
+    fn client(&self, client: &str) -> ClientGrants {
+        let all = |entry: Option<&ClientGrants>| entry.map_or(Access::ALL, |it| it.all);
+        let (old, newest) = (self.old.limits(client), self.newest.limits(client));
+        let mut left =
+            ClientGrants { all: all(old).and(all(newest)), ..ClientGrants::nothing(client) };
+        for (id, last) in &self.last {
+            let last = newest.and_then(|newest| last.clients.get(&newest.client));
+            let (old_single, last_single) =
+                (old.map(|it| it.single(*id)), last.map(|it| it.single(*id)));
+            let (old_single, last_single) =
+                (old_single.unwrap_or_default(), last_single.unwrap_or_default());
+            let both = old_single.with(all(old)).and(last_single.with(all(newest)));
+            left.set(*id, both.and(old_single.with(last_single)));
+        }
+        left
+    }
+}

@@ -1,0 +1,301 @@
+//! Brings the revocations that only lost nodes knew into the recovered cluster.
+//!
+//! After its succession ([`super::succession`]), a node reads the metadata that it has put aside. It revokes the
+//! certificates that are revoked there, and proposes the access of the lost cluster as a limit. The state machine decides what
+//! that takes away. The node tries the same on a copy of its map, to learn what is left for an operator to decide.
+//!
+//! Invariants: a notice lasts until the cluster has committed all of it. A doubt is written into a file before the old
+//! metadata counts as settled, and is a notice until an operator deletes that file. A node that was removed meanwhile brings
+//! its revocations too, before it leaves.
+
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+use quorate_certs::Serial;
+use quorate_protocol::{
+    change::{Change, Outcome},
+    code::Code,
+    definition::{Definition, Edit, Holder, Recovered},
+    id::{ClusterId, DatabaseId},
+    map::{ClusterMap, NextIds},
+    message::{Failure, Notice, Propose, Proposed},
+    succession::Kin,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::{Membership, succession::FORMER};
+use crate::{
+    context::Context,
+    disk::{self, SystemDisk},
+    meta::{Former, Withdrawn, withdraw},
+    notice::notice,
+};
+
+/// The file in a directory of old metadata that says that its revocations have been brought.
+const SETTLED: &str = "revocations-settled";
+/// The file beside it that lists the doubts, one in each line.
+const UNDECIDED: &str = "undecided.txt";
+/// The pause before another attempt, and between two looks at the files with doubts.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How often the node looks whether it has the map of its cluster yet.
+const LOOK: Duration = Duration::from_millis(50);
+/// How long a change of metadata may take, in ms.
+const PROPOSE_MS: u32 = 10_000;
+/// The most doubts that a notice quotes.
+const QUOTED: usize = 3;
+
+/// How far this node is with the revocations of its old metadata.
+#[derive(Debug, Default)]
+pub(crate) struct LostRevocations(watch::Sender<Stage>);
+
+#[derive(Clone, Debug, Default, PartialEq)]
+enum Stage {
+    #[default]
+    Starting,
+    /// Revocations may still be missing, for this reason.
+    Waiting(String),
+    /// All are committed. The text is that of a notice about doubts.
+    Brought(Option<String>),
+}
+
+impl Membership {
+    /// Reports revocations that are not in force yet, or that an operator must decide on.
+    pub(crate) fn revocations_notice(&self) -> Option<Notice> {
+        let detail = match &*self.lost_revocations.0.borrow() {
+            Stage::Starting => return None,
+            Stage::Waiting(why) => format!(
+                "certificates, tokens and users that only the lost nodes had revoked may still work, because this node \
+                 has not told the recovered cluster yet ({why}); it keeps trying, and 'quorate status' shows what is down"
+            ),
+            Stage::Brought(doubts) => doubts.clone()?,
+        };
+        Some(notice("lost_revocations", false, detail))
+    }
+
+    /// Waits until the cluster has the revocations of this node's old metadata.
+    pub(crate) async fn revocations_brought(&self) {
+        let mut stage = self.lost_revocations.0.subscribe();
+        let _ = stage.wait_for(|stage| matches!(stage, Stage::Brought(_))).await;
+    }
+}
+
+/// Runs until all revocations are brought, and no doubt is left.
+pub(crate) async fn run(membership: Arc<Membership>) {
+    let stage = &membership.lost_revocations.0;
+    let entries = fs::read_dir(membership.data.join(FORMER)).into_iter().flatten().flatten();
+    let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
+    directories.sort();
+    for directory in &directories {
+        if directory.join(SETTLED).exists() {
+            continue;
+        }
+        while let Err(why) = settle(&membership.cx, directory).await {
+            stage.send_replace(Stage::Waiting(why));
+            sleep(PAUSE).await;
+        }
+    }
+    loop {
+        let doubts = directories.iter().find_map(|it| doubts_in(&it.join(UNDECIDED)));
+        let is_over = doubts.is_none();
+        stage.send_replace(Stage::Brought(doubts));
+        if is_over {
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// The text of the notice about a file of doubts, if that exists.
+fn doubts_in(file: &Path) -> Option<String> {
+    let bytes = fs::read(file).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let mut quoted = Vec::from_iter(text.lines().take(QUOTED)).join("; ");
+    if let Some(more) = text.lines().count().checked_sub(QUOTED + 1) {
+        quoted += &format!("; and {} more", more + 1);
+    }
+    Some(format!(
+        "after the recovery, this node cannot decide what is to stay revoked: {quoted}. Check each line of {}, revoke \
+         what should not work, and then delete that file",
+        file.display()
+    ))
+}
+
+/// Brings the revocations of one directory, and records that.
+async fn settle(cx: &Context, directory: &Path) -> Result<(), String> {
+    let doubts = match Former::read(directory) {
+        Ok(Some(former)) => bring(cx, &former).await?,
+        Ok(None) => Vec::new(),
+        Err(error) => vec![format!(
+            "its old metadata cannot be read ({error}), so any certificate, token, user or grant may have been revoked there"
+        )],
+    };
+    let write = |name: &str, text: String| {
+        let file = directory.join(name);
+        disk::replace(&SystemDisk, &file, text.as_bytes())
+            .map_err(|why| format!("{}: {why}", file.display()))
+    };
+    if !doubts.is_empty() {
+        doubts.iter().for_each(|doubt| tracing::warn!("after the recovery: {doubt}"));
+        write(UNDECIDED, doubts.join("\n") + "\n")?;
+    }
+    write(SETTLED, String::new())
+}
+
+/// Returns the doubts.
+async fn bring(cx: &Context, former: &Former) -> Result<Vec<String>, String> {
+    // A node that has gone back from a refused recovery brings nothing, because its admins may have been revoked ones.
+    if cx.cluster.kin(former.map.cluster) != Kin::Predecessor {
+        return Ok(Vec::new());
+    }
+    while cx.meta.map().index.0 == 0 && !cx.has_left(cx.node) {
+        sleep(LOOK).await;
+    }
+    let mut doubts = revoke_certificates(cx, &former.map).await?;
+    let map = cx.meta.map();
+    match map.recovery(former.map.cluster) {
+        Some(recovery) => doubts.extend(limit_access(cx, former, recovery).await?),
+        None if map.index.0 > 0 => doubts.extend(differences(cx, &map, former)),
+        // A node that was removed gets no users and tokens to compare, so it leaves all to the state machine.
+        None => {
+            for lost in former.access() {
+                doubts.extend(commit(cx, Change::Withdraw { lost }).await?.map(|why| {
+                    format!("tokens, users and grants that the lost nodes had revoked may still work ({why})")
+                }));
+            }
+        }
+    }
+    Ok(doubts)
+}
+
+/// A revocation is never taken back, so it counts whichever log is newer.
+async fn revoke_certificates(cx: &Context, former: &ClusterMap) -> Result<Vec<String>, String> {
+    let mut doubts = Vec::new();
+    let known = former.definitions.iter().filter_map(|it| Some((it.key(), it.as_certificate()?)));
+    for (key, revoked) in known.filter(|(_, it)| it.is_revoked) {
+        let (map, serial) = (cx.meta.map(), Serial::new(&revoked.serial));
+        let now = map.definition(&key).and_then(Definition::as_certificate);
+        if now.is_some_and(|it| it.is_revoked)
+            || cx.pool.dialer().credentials().is_authority(&serial)
+        {
+            continue;
+        }
+        let change = Change::Define { edit: Edit::RecordCertificate(revoked.clone()) };
+        match commit(cx, change).await? {
+            Some(why) => {
+                doubts.push(format!("the revoked certificate {serial} still works ({why})"))
+            }
+            None => tracing::warn!(
+                %serial,
+                name = revoked.name,
+                "a certificate that the lost nodes had revoked is revoked again; the audit log shows what it did meanwhile"
+            ),
+        }
+    }
+    Ok(doubts)
+}
+
+async fn limit_access(
+    cx: &Context,
+    former: &Former,
+    recovery: &Recovered,
+) -> Result<Vec<String>, String> {
+    let mut doubts = Withdrawn::default();
+    for lost in former.access() {
+        let mut tried = Withdrawn::default();
+        withdraw(&mut ClusterMap::clone(&cx.meta.map()), recovery, &lost, &mut tried);
+        if !tried.holders.is_empty() {
+            doubts.doubts.extend(commit(cx, Change::Withdraw { lost: lost.clone() }).await?);
+            let holders = Vec::from_iter(tried.holders.iter().map(Holder::to_string)).join(", ");
+            tracing::warn!(holders, "access that the lost nodes had revoked is revoked again");
+            // The first map may have lacked what an admin has just set.
+            withdraw(&mut ClusterMap::clone(&cx.meta.map()), recovery, &lost, &mut doubts);
+        }
+        doubts.doubts.extend(tried.doubts);
+    }
+    Ok(doubts.doubts.into_iter().collect())
+}
+
+/// Names the holders that have more than the lost cluster allowed, where no record says which of the two is newer. That is
+/// so after a recovery with nodes of an earlier version, and after two separate recoveries of one cluster.
+fn differences(cx: &Context, map: &ClusterMap, former: &Former) -> Vec<String> {
+    let gap = cx.meta.gaps().into_iter().find(|gap| gap.cluster == former.map.cluster);
+    if gap.as_ref().is_some_and(|gap| is_behind(former.map.next, gap.from)) {
+        return Vec::new();
+    }
+    let next_database = DatabaseId(gap.as_ref().map_or(u32::MAX, |gap| gap.to.database));
+    let recovery = Recovered { index: u64::MAX, next_database, ..Recovered::default() };
+    let (mut copy, mut tried) = (map.clone(), Withdrawn::default());
+    former.access().iter().for_each(|lost| withdraw(&mut copy, &recovery, lost, &mut tried));
+    let is_new = |holder: &Holder| {
+        let rights = match holder {
+            Holder::Token(name) => map.tokens.iter().find(|it| it.name == *name).map(AsRef::as_ref),
+            Holder::User(name) => map.user(name).map(|user| &user.rights),
+            _ => None,
+        };
+        gap.is_some() && rights.is_some_and(|it| it.at_ns > recovered_at_ns(cx.cluster))
+    };
+    let older = tried.holders.iter().filter(|holder| !is_new(holder));
+    older.map(|holder| format!("the lost nodes may have revoked the access of {holder}")).collect()
+}
+
+/// Whether a map with the next ids `own` is older than one with `other`.
+const fn is_behind(own: NextIds, other: NextIds) -> bool {
+    own.node < other.node
+        || own.database < other.database
+        || own.group < other.group
+        || own.field < other.field
+}
+
+/// The time of the recovery that has made a cluster, in ns since the Unix epoch.
+const fn recovered_at_ns(cluster: ClusterId) -> u64 {
+    (cluster.0 >> 16) as u32 as u64 * 1_000_000_000
+}
+
+/// Commits a change. Returns the reason if the cluster refuses it for good, and fails if another attempt may succeed.
+async fn commit(cx: &Context, change: Change) -> Result<Option<String>, String> {
+    let is_member = !cx.has_left(cx.node);
+    let asked = if is_member {
+        cx.propose(change, PROPOSE_MS).await
+    } else {
+        ask_member(cx, &change).await
+    };
+    match asked {
+        Ok(Proposed { outcome: Outcome::Refused { detail, .. }, .. }) => Ok(Some(detail)),
+        // A member finds all doubts in its own map.
+        Ok(Proposed { outcome: Outcome::Partly { detail, .. }, .. }) if !is_member => {
+            Ok(Some(detail))
+        }
+        Ok(Proposed { index, .. }) => {
+            if is_member {
+                let _ = cx.meta.wait_for(index, deadline()).await;
+            }
+            Ok(None)
+        }
+        // A member can wait for an upgrade of the others, but a node that was removed must be able to leave.
+        Err(Failure { code: Code::Unsupported | Code::Malformed, detail, .. }) if !is_member => {
+            Ok(Some(detail))
+        }
+        Err(Failure { code: Code::TooLarge | Code::Unauthorised, detail, .. }) => Ok(Some(detail)),
+        Err(failure) => Err(failure.detail),
+    }
+}
+
+/// Asks the members in turn for a change, as a client would. A node that was removed knows no leader.
+async fn ask_member(cx: &Context, change: &Change) -> Result<Proposed, Failure> {
+    let payload = change.encode().map_err(|why| cx.failure(Code::Internal, why.to_string()))?;
+    let request = Propose { deadline_ms: PROPOSE_MS, forwarded: false, after: cx.routing.index() };
+    let mut failure = cx.failure(Code::Unavailable, "no member is up");
+    for member in cx.pool.up() {
+        match cx.ask_leader(member.node(), &request, payload.clone(), deadline()).await {
+            Ok((proposed, _)) => return Ok(proposed),
+            Err(failed) => failure = failed,
+        }
+    }
+    Err(failure)
+}
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_millis(PROPOSE_MS.into())
+}

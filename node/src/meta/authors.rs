@@ -1,0 +1,172 @@
+//! Appends commands to the log, unless they are made for a revoked certificate.
+//!
+//! A session runs each request as the [`Author`] of its connection. Every command that the request causes therefore carries
+//! that author to the leader, whichever op it is and however long it has waited on its way.
+//!
+//! Invariant: no command follows the revocation of one of its author's certificates in the log. The leader checks and
+//! appends under one lock. It knows the revocations that it has appended itself, and first applies all entries that it has
+//! inherited.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use openraft::error::ClientWriteError;
+use quorate_certs::Serial;
+use quorate_protocol::{
+    change::{Change, Outcome},
+    definition::{Definition, DefinitionKey, Edit},
+    id::MetaIndex,
+    map::ClusterMap,
+    message::Proposed,
+};
+use tokio::{sync::Mutex, time::Instant};
+
+use super::{
+    Meta, MetaError,
+    command::{Command, Raft},
+    stopped,
+};
+
+tokio::task_local! {
+    static AUTHOR: Author;
+}
+
+/// The serial numbers of the certificates that a request was made with.
+#[derive(Clone, Debug)]
+pub(crate) struct Author(Arc<[Serial]>);
+
+impl FromIterator<Serial> for Author {
+    fn from_iter<I: IntoIterator<Item = Serial>>(serials: I) -> Self {
+        Self(serials.into_iter().collect())
+    }
+}
+
+impl Author {
+    /// The author of the request that this task answers. The node's own work has none.
+    pub(crate) fn current() -> Option<Self> {
+        AUTHOR.try_with(Clone::clone).ok()
+    }
+
+    /// Runs work for this author.
+    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        AUTHOR.scope(self, work)
+    }
+
+    pub(crate) fn serials(&self) -> &[Serial] {
+        &self.0
+    }
+
+    /// Fails if the map, or `is_revoked`, has revoked one of the certificates.
+    pub(crate) fn check(
+        &self,
+        map: &ClusterMap,
+        is_revoked: impl Fn(&Serial) -> bool,
+    ) -> Result<(), MetaError> {
+        let is_refused = |serial: &&Serial| {
+            let known = map.definition(&DefinitionKey::Certificate(serial.bytes().to_vec()));
+            known.and_then(Definition::as_certificate).is_some_and(|it| it.is_revoked)
+                || is_revoked(serial)
+        };
+        let refused = self.0.iter().find(is_refused);
+        refused.map_or(Ok(()), |serial| Err(MetaError::Revoked { serial: serial.to_string() }))
+    }
+}
+
+/// What this node knows of its log beyond its map, while it leads.
+#[derive(Debug, Default)]
+pub(super) struct Appended(Mutex<Lead>);
+
+#[derive(Debug, Default)]
+struct Lead {
+    term: Option<u64>,
+    /// The end of the log when this process first appended a command in this term.
+    inherited: u64,
+    /// The certificates whose revocations it has appended since.
+    revoked: BTreeSet<Serial>,
+}
+
+/// The certificate that a change revokes.
+pub(crate) fn revoked_by(change: &Change) -> Option<Serial> {
+    match change {
+        Change::Define { edit: Edit::RecordCertificate(it) } if it.is_revoked => {
+            Some(Serial::new(&it.serial))
+        }
+        _ => None,
+    }
+}
+
+impl Meta {
+    /// Appends a command for the current author, and waits until it is applied.
+    pub(super) async fn commit(
+        &self,
+        raft: &Raft,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Proposed, MetaError> {
+        let committed = tokio::time::timeout_at(deadline, self.append_checked(raft, command));
+        committed.await.map_err(|_| MetaError::Deadline)?
+    }
+
+    async fn append_checked(&self, raft: &Raft, command: Command) -> Result<Proposed, MetaError> {
+        let (author, revoked) = (Author::current(), revoked_by(&command.change));
+        let (answer, is_first) = if author.is_none() && revoked.is_none() {
+            (raft.client_write_ff(command).await, false)
+        } else {
+            let mut lead = self.settled_lead(raft).await?;
+            if let Some(author) = author {
+                author.check(&self.map(), |serial| lead.revoked.contains(serial))?;
+            }
+            let is_first = revoked.clone().is_some_and(|serial| lead.revoked.insert(serial));
+            (raft.client_write_ff(command).await, is_first)
+        };
+        match answer.map_err(|error| stopped(&error))?.await {
+            Ok(Ok(response)) => {
+                let (index, outcome) = (MetaIndex(response.data.index), response.data.outcome);
+                let has_failed = is_first && matches!(outcome, Outcome::Refused { .. });
+                if let Some(serial) = revoked.filter(|_| has_failed) {
+                    self.appended.0.lock().await.revoked.remove(&serial);
+                }
+                Ok(Proposed { index, outcome })
+            }
+            Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(match to.leader_id {
+                Some(id) => MetaError::Forward { leader: self.peer(id, to.leader_node.as_ref()) },
+                None => MetaError::NoLeader,
+            }),
+            Ok(Err(other)) => Err(MetaError::Stopped(other.to_string())),
+            Err(_) => Err(MetaError::Stopped(self.failure().unwrap_or("shut down".to_owned()))),
+        }
+    }
+
+    /// Takes the lock, at a moment when this node leads and its map has all entries that it has inherited.
+    async fn settled_lead(
+        &self,
+        raft: &Raft,
+    ) -> Result<tokio::sync::MutexGuard<'_, Lead>, MetaError> {
+        let mut metrics = raft.metrics();
+        loop {
+            let mut lead = self.appended.0.lock().await;
+            {
+                let now = metrics.borrow_and_update();
+                now.running_state.as_ref().map_err(stopped)?;
+                if !now.state.is_leader() {
+                    let voted = now.vote.leader_id().voted_for();
+                    let other = voted.filter(|id| now.vote.is_committed() && *id != now.id);
+                    let members = now.membership_config.membership();
+                    let leader =
+                        other.and_then(|id| Some(self.peer(id, Some(members.get_node(&id)?))));
+                    return Err(
+                        leader.map_or(MetaError::NoLeader, |leader| MetaError::Forward { leader })
+                    );
+                }
+                if lead.term != Some(now.current_term) {
+                    let inherited = now.last_log_index.unwrap_or_default();
+                    *lead = Lead { term: Some(now.current_term), inherited, ..Lead::default() };
+                }
+                if now.last_applied.is_some_and(|id| id.index >= lead.inherited) {
+                    return Ok(lead);
+                }
+            }
+            drop(lead);
+            metrics.changed().await.map_err(|_| MetaError::Stopped("shut down".to_owned()))?;
+        }
+    }
+}

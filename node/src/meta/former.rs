@@ -1,0 +1,127 @@
+//! Reads what a node knew of access in a cluster that was recovered without it.
+//!
+//! Invariant: every entry of the old log counts, applied or not, as it does for the survivor. A follower may have been the
+//! majority for a revocation, and have stopped before it heard of the commit.
+
+use std::path::Path;
+
+use openraft::EntryPayload;
+use quorate_protocol::{
+    definition::{Allowed, Holder, LastEntry, LostAccess, Part, SetAt},
+    grant::{ClientGrants, OTHERS},
+    map::ClusterMap,
+};
+
+use super::{
+    Stored,
+    command::{Entry, LogId},
+    error::StoreError,
+    inspect,
+    machine::APPLIED,
+    state,
+    store::{TABLES, unseal},
+};
+use crate::lmdb::Audit;
+
+/// The size at which the holders continue in the next command, in bytes. Nodes take four times as much by default.
+const COMMAND_BYTES: usize = 256 << 10;
+
+/// The metadata that a node had in an earlier cluster.
+#[derive(Debug)]
+pub(crate) struct Former {
+    /// The map after the last entry.
+    pub(crate) map: ClusterMap,
+    pub(crate) end: LastEntry,
+}
+
+pub(super) fn last_entry(id: LogId) -> LastEntry {
+    LastEntry { term: id.leader_id.term, leader: id.leader_id.node_id, index: id.index }
+}
+
+impl Former {
+    /// Reads metadata that was put aside. Returns `None` if it is empty.
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
+        let mut map = match inspect(dir)? {
+            Stored::Intact(stored) => stored.map,
+            Stored::Nothing => return Ok(None),
+            Stored::Damaged(what) => return Err(StoreError::Corrupt { what }),
+        };
+        let tables = Audit::begin(dir)?.read_all()?;
+        let records = |name: &'static str| {
+            tables.iter().filter(move |(it, _)| it == name.as_bytes()).flat_map(|(_, all)| all)
+        };
+        let [log, state, _] = TABLES;
+        let applied = records(state).find(|(key, _)| key == APPLIED.as_bytes());
+        let applied = applied.map(|(_, value)| unseal::<Option<LogId>>(APPLIED, value));
+        let mut end = applied.transpose()?.flatten().map(last_entry).unwrap_or_default();
+        for (_, value) in records(log) {
+            let entry: Entry = unseal("log entry", value)?;
+            if entry.log_id.index > end.index {
+                if let EntryPayload::Normal(command) = &entry.payload {
+                    state::apply(&mut map, entry.log_id.index, command);
+                }
+                end = last_entry(entry.log_id);
+            }
+        }
+        Ok(Some(Self { map, end }))
+    }
+
+    /// All access, in ranges that each fit into a command, in the order in which they are to be applied.
+    pub(crate) fn access(&self) -> Vec<LostAccess> {
+        self.access_in(COMMAND_BYTES)
+    }
+
+    pub(super) fn access_in(&self, most_bytes: usize) -> Vec<LostAccess> {
+        let map = &self.map;
+        let empty = LostAccess {
+            cluster: map.cluster,
+            end: self.end,
+            databases: map.databases.iter().map(|it| it.id).collect(),
+            is_closed: !map.tokens.is_empty(),
+            others: map.grants_of(OTHERS).map(|it| ClientGrants::clone(it)),
+            ..LostAccess::default()
+        };
+        let (mut ranges, mut range, mut bytes) = (Vec::new(), empty.clone(), 0);
+        for allowed in self.holders() {
+            let size = postcard::experimental::serialized_size(&allowed).unwrap_or_default();
+            if bytes > 0 && bytes + size > most_bytes {
+                let from = Some(allowed.holder.clone());
+                ranges.push(LostAccess { to: from.clone(), ..range });
+                (range, bytes) = (LostAccess { from, ..empty.clone() }, 0);
+            }
+            range.holders.push(allowed);
+            bytes += size;
+        }
+        ranges.push(range);
+        // The entry of the others sorts first. It must change last, because clients that get an entry begin with a copy of it.
+        ranges.reverse();
+        ranges
+    }
+
+    /// All holders, ascending.
+    fn holders(&self) -> impl Iterator<Item = Allowed> {
+        let map = &self.map;
+        let clients = map.grants.iter().map(|it| Allowed::client(it));
+        let tokens = map.tokens.iter().filter(|it| !it.is_lock()).map(|token| Allowed {
+            holder: Holder::Token(token.name.clone()),
+            rights: (**token).clone(),
+            password: None,
+            password_set: None,
+        });
+        let users = map.definitions.iter().filter_map(|it| it.as_user()).map(move |user| {
+            let holder = Holder::User(user.rights.name.clone());
+            let marks = map.marks(&holder).iter();
+            let set = marks.filter(|(part, _)| matches!(part, Part::Whole | Part::Password));
+            // In a cluster that keeps marks, a password without one is older than every password that has one.
+            let set = set.map(|(_, at)| *at).max().unwrap_or(SetAt::default());
+            let password_set = map.has_recoveries().then_some(set);
+            Allowed {
+                holder,
+                rights: user.rights.clone(),
+                password: user.password.clone(),
+                password_set,
+            }
+        });
+        clients.chain(tokens).chain(users)
+    }
+}

@@ -1,0 +1,255 @@
+//! Takes away the access that the lost nodes of a recovered cluster had revoked.
+//!
+//! A log that went further than the survivor's knows better about everything that the survivor had. So each holder keeps
+//! what both allow, and what was set since ([`super::marks`]).
+//!
+//! Invariants: nobody gains a right. The only thing that is added is a password, in the place of one that it had replaced.
+//! Nothing that was set after the recovery changes. A log that went no further than the survivor's changes nothing, and
+//! neither does a repetition.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_protocol::{
+    change::Outcome,
+    code::Code,
+    definition::{Allowed, Holder, LostAccess, Part, Recovered, SetAt, User},
+    grant::{Access, ClientGrants, OTHERS, granted},
+    id::DatabaseId,
+    map::ClusterMap,
+    token::{LOCK, Token},
+};
+
+use super::{Refusal, grants, marks, refuse, users};
+
+/// The most doubts that an outcome names.
+const MAX_DOUBTS: usize = 20;
+
+/// What a withdrawal has done.
+#[derive(Debug, Default)]
+pub(crate) struct Withdrawn {
+    /// The holders that have lost something.
+    pub(crate) holders: BTreeSet<Holder>,
+    /// What an operator must decide, each as a sentence.
+    pub(crate) doubts: BTreeSet<String>,
+}
+
+pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, Refusal> {
+    let detail = "this cluster has no record of a recovery from that one";
+    let recovery = *map.recovery(lost.cluster).ok_or_else(|| refuse(Code::Invalid, detail))?;
+    let mut done = Withdrawn::default();
+    withdraw(map, &recovery, lost, &mut done);
+    if done.doubts.is_empty() {
+        return Ok(Outcome::Done);
+    }
+    let detail = Vec::from_iter(done.doubts.into_iter().take(MAX_DOUBTS)).join("; ");
+    Ok(Outcome::Partly { code: Code::Invalid, detail })
+}
+
+/// Changes the map, and adds to `done` what that has come to.
+pub(crate) fn withdraw(
+    map: &mut ClusterMap,
+    recovery: &Recovered,
+    lost: &LostAccess,
+    done: &mut Withdrawn,
+) {
+    if lost.end <= recovery.end {
+        return;
+    }
+    let before = map.clone();
+    let mut step = Step { before: &before, recovery, lost, map, done };
+    let lost_clients = lost.holders.iter().filter_map(|it| match &it.holder {
+        Holder::Client(name) => Some(name),
+        _ => None,
+    });
+    let clients = before.grants.iter().map(|it| &it.client).chain(lost_clients);
+    BTreeSet::from_iter(clients).into_iter().for_each(|client| step.client(client));
+    before.tokens.iter().filter(|it| !it.is_lock()).for_each(|token| step.token(token));
+    before.definitions.iter().filter_map(|it| it.as_user()).for_each(|user| step.user(user));
+    step.close_gateways();
+}
+
+/// One withdrawal. Every holder is judged by the map `before`, so their order does not matter.
+struct Step<'a> {
+    before: &'a ClusterMap,
+    recovery: &'a Recovered,
+    lost: &'a LostAccess,
+    map: &'a mut ClusterMap,
+    done: &'a mut Withdrawn,
+}
+
+impl<'a> Step<'a> {
+    /// The time of the last entry of the lost log.
+    const fn end(&self) -> SetAt {
+        SetAt { index: self.recovery.index, lost: self.lost.end }
+    }
+
+    fn set_at(&self, holder: &Holder, part: Part) -> Option<SetAt> {
+        self.before.marks(holder).iter().find(|(known, _)| *known == part).map(|(_, at)| *at)
+    }
+
+    fn is_later(&self, holder: &Holder, part: Part) -> bool {
+        self.set_at(holder, part) > Some(self.end())
+    }
+
+    fn has_later_parts(&self, holder: &Holder) -> bool {
+        self.before.marks(holder).iter().any(|(_, at)| *at > self.end())
+    }
+
+    /// Whether this command is about a holder, and the holder is older than the recovery.
+    fn concerns(&self, holder: &Holder) -> bool {
+        self.lost.from.as_ref().is_none_or(|from| from <= holder)
+            && self.lost.to.as_ref().is_none_or(|to| holder < to)
+            && !self.is_later(holder, Part::Whole)
+    }
+
+    fn allowed(&self, holder: &Holder) -> Option<&'a Allowed> {
+        let holders = &self.lost.holders;
+        holders.get(holders.binary_search_by(|it| it.holder.cmp(holder)).ok()?)
+    }
+
+    /// The rights in a database, or in all of them, that were granted after the recovery.
+    fn regranted(&self, holder: &Holder, database: Option<DatabaseId>) -> Access {
+        let is_later = |part| self.is_later(holder, part);
+        Access { read: is_later(Part::Read(database)), write: is_later(Part::Write(database)) }
+    }
+
+    /// The rights that a holder keeps of `now`, if the lost cluster allowed it `most`.
+    fn narrow(&mut self, holder: &Holder, now: &Token, most: Option<&Token>) -> Token {
+        let is_user = matches!(holder, Holder::User(_));
+        let most_all = most.map_or(Access::NONE, |it| it.all);
+        let all = now.all.and(most_all.with(self.regranted(holder, None)));
+        let admin =
+            now.admin && if is_user { all == Access::ALL } else { most.is_some_and(|it| it.admin) };
+        let mut left = Token { admin, all, databases: Vec::new(), ..now.clone() };
+        // A right in all databases that is lost may live on in single ones.
+        let spread = now.all.without(all);
+        let ids: Vec<DatabaseId> = if spread.is_none() {
+            now.databases.iter().map(|it| it.database).collect()
+        } else {
+            self.before.databases.iter().map(|it| it.id).collect()
+        };
+        for id in ids {
+            let single = granted(&now.databases, id);
+            let named = most.map_or(Access::NONE, |it| granted(&it.databases, id));
+            let named = named.with(self.regranted(holder, Some(id)));
+            // A user's rights in single databases outlast its role, so the role does not vouch for them.
+            let mut kept = single.and(if is_user { named } else { named.with(most_all) });
+            if id >= self.recovery.next_database {
+                kept = single;
+            } else if kept != single
+                && most.is_some()
+                && self.lost.databases.binary_search(&id).is_err()
+            {
+                let name = self.before.database(id).map_or("", |it| &it.name);
+                self.done.doubts.insert(format!(
+                    "{holder} keeps its rights in database {name:?}, which the lost nodes had dropped"
+                ));
+                kept = single;
+            }
+            left.set(id, kept.with(spread.and(named)));
+        }
+        left
+    }
+
+    fn client(&mut self, client: &str) {
+        let holder = Holder::Client(client.to_owned());
+        let others = self.lost.others.as_ref().map(Allowed::client);
+        let most = self.allowed(&holder).or(others.as_ref());
+        let Some(most) = most.filter(|_| self.concerns(&holder)) else { return };
+        let free = ClientGrants { all: Access::ALL, ..ClientGrants::nothing(OTHERS) };
+        let now = Allowed::client(self.before.limits(client).map_or(&free, AsRef::as_ref)).rights;
+        let Token { all, databases, .. } = self.narrow(&holder, &now, Some(&most.rights));
+        let left = ClientGrants { client: client.to_owned(), all, databases };
+        // A client without an entry gets one in any case, or it would lose what the entry of the others loses.
+        if self.before.grants_of(client).is_none_or(|known| **known != left) {
+            let stored = grants::put(self.map, left).map(drop);
+            self.note(holder, stored);
+        }
+    }
+
+    fn token(&mut self, now: &Token) {
+        let holder = Holder::Token(now.name.clone());
+        if !self.concerns(&holder) {
+            return;
+        }
+        // Another secret under the same name is another token.
+        let most = self.allowed(&holder).map(|it| &it.rights).filter(|it| it.hash == now.hash);
+        let Ok(at) = self.map.tokens.binary_search_by(|known| known.name.cmp(&now.name)) else {
+            return;
+        };
+        if most.is_none() && !self.has_later_parts(&holder) {
+            self.map.tokens.remove(at);
+            self.lock();
+            marks::forget(self.map, holder.clone());
+            return self.note(holder, Ok(()));
+        }
+        if most.is_none() {
+            self.done.doubts.insert(format!(
+                "{holder} was revoked on the lost nodes, but granted more after the recovery, and keeps only that"
+            ));
+        }
+        let left = self.narrow(&holder, now, most);
+        if left != *now {
+            self.map.tokens[at] = Arc::new(left);
+            self.note(holder, Ok(()));
+        }
+    }
+
+    fn user(&mut self, now: &User) {
+        let holder = Holder::User(now.rights.name.clone());
+        if !self.concerns(&holder) {
+            return;
+        }
+        let most = self.allowed(&holder);
+        let was_dropped = most.is_none_or(|it| it.rights.at_ns != now.rights.at_ns);
+        if was_dropped && self.has_later_parts(&holder) {
+            self.done.doubts.insert(format!(
+                "{holder} was dropped on the lost nodes, but got a password or a right after the recovery, and keeps that"
+            ));
+        } else if most.is_none() {
+            users::drop(self.map, &now.rights.name);
+            marks::forget(self.map, holder.clone());
+            return self.note(holder, Ok(()));
+        }
+        let rights = self.narrow(&holder, &now.rights, most.map(|it| &it.rights));
+        let mut left = User { rights, password: now.password.clone() };
+        if let Some(most) = most.filter(|it| it.password != now.password) {
+            let set = most.password_set.unwrap_or(self.end());
+            if self.set_at(&holder, Part::Password) < Some(set) {
+                (left.password, left.rights.at_ns) = (most.password.clone(), most.rights.at_ns);
+                marks::set(self.map, &holder, Part::Password, set);
+            }
+        }
+        if left != *now {
+            let stored = users::store(self.map, left);
+            self.note(holder, stored);
+        }
+    }
+
+    /// Closes gateways that are open only because the survivor has missed the first token or password.
+    fn close_gateways(&mut self) {
+        if self.lost.is_closed && self.map.tokens.is_empty() && self.concerns(&Holder::Local) {
+            self.lock();
+            self.note(Holder::Local, Ok(()));
+            let doubt = "gateways are closed again, but their tokens and users were created on the lost nodes alone, \
+                         and must be created again";
+            self.done.doubts.insert(doubt.to_owned());
+        }
+    }
+
+    fn lock(&mut self) {
+        if let Err(at) = self.map.tokens.binary_search_by(|known| known.name.as_str().cmp(LOCK)) {
+            self.map.tokens.insert(at, Arc::new(Token::lock()));
+        }
+    }
+
+    fn note(&mut self, holder: Holder, stored: Result<(), Refusal>) {
+        match stored {
+            Ok(()) => self.done.holders.insert(holder),
+            Err(Refusal { detail, .. }) => self
+                .done
+                .doubts
+                .insert(format!("{holder} keeps what the lost nodes had revoked ({detail})")),
+        };
+    }
+}

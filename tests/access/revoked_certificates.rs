@@ -1,0 +1,199 @@
+//! No change is committed for a certificate after its revocation, and a revocation that would do nothing is refused.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_certs::{Credentials, Serial};
+use quorate_client::{Client, admin::Access};
+use quorate_protocol::{
+    change::{Change, Outcome},
+    code::Code,
+    definition::{Certificate, Edit},
+    id::{MetaIndex, NodeId},
+    message::{Join, Propose},
+};
+use quorate_tests::harness::{
+    cluster::{Cluster, host},
+    limit::{real, simulated},
+    observe::{TIME_LIMIT, leader},
+    process::Processes,
+    raw::Raw,
+};
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, sleep};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
+
+fn revocation_of(serial: &Serial) -> Edit {
+    let serial = serial.bytes().to_vec();
+    Edit::RecordCertificate(Certificate { serial, name: String::new(), is_revoked: true })
+}
+
+pub(crate) fn revocation(credentials: &Credentials) -> Edit {
+    revocation_of(&Serial::of(&credentials.chain()[0]).unwrap())
+}
+
+fn new_admin(name: &str) -> Change {
+    Change::Define { edit: Edit::CreateUser { name: name.to_owned(), password: None, admin: true } }
+}
+
+/// The index of the change, if its asker hears that it was made.
+async fn propose(node: &Arc<Connection>, change: &Change) -> Option<MetaIndex> {
+    let request = Propose { deadline_ms: 10_000, forwarded: false, after: MetaIndex(0) };
+    let deadline = Instant::now() + Duration::from_secs(10);
+    let (proposed, _) =
+        node.exchange(&request, change.encode().unwrap(), deadline, 1 << 20).await.ok()?;
+    (proposed.outcome == Outcome::Done).then_some(proposed.index)
+}
+
+/// The leader and a follower.
+async fn roles(cluster: &Cluster, client: &Client) -> (NodeId, NodeId) {
+    let leader = leader(client, &cluster.ids()).await;
+    (leader, cluster.ids().into_iter().find(|id| *id != leader).unwrap())
+}
+
+async fn users(client: &Client) -> Vec<String> {
+    client.admin().definitions().await.unwrap().users().map(|it| it.rights.name.clone()).collect()
+}
+
+#[test]
+fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
+    // A leader of minor 4 does not know whose request it gets.
+    for minor in [5, 4] {
+        simulated(async {
+            let mut cluster = Cluster::simulated(3, 6400 + u64::from(minor)).await;
+            let (client, ids) = (cluster.client().await, cluster.ids());
+            let away = roles(&cluster, &client).await.1;
+            let others = Vec::from_iter(ids.iter().copied().filter(|id| *id != away));
+            for id in others.iter().filter(|_| minor < 5) {
+                cluster.set_minor(*id, minor);
+                cluster.stop(*id).await;
+                cluster.restart(*id).await;
+                cluster.wait_healthy(&client, &ids).await;
+            }
+            let (admin, node) =
+                (cluster.client_credentials("former"), cluster.node_credentials("n9"));
+            let raws = [&admin, &node].map(|it| Raw::new(cluster.client_env(), it.clone()));
+            let asker = raws[0].connect(&client.map(), away).await;
+            let joiner = raws[1].connect(&client.map(), away).await;
+
+            others.iter().for_each(|id| cluster.net().partition(host(*id), host(away)));
+            sleep(Duration::from_secs(1)).await;
+            leader(&client, &others).await;
+            let direct = Raw::new(cluster.client_env(), cluster.client_credentials("boss"));
+            let direct = direct.connect(&client.map(), leader(&client, &others).await).await;
+            for revoked in [&admin, &node] {
+                let change = Change::Define { edit: revocation(revoked) };
+                while propose(&direct, &change).await.is_none() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+
+            // Requests keep coming while the node finds its leader.
+            let mut requests = tokio::task::JoinSet::new();
+            for round in 0..100_u8 {
+                if round == 10 {
+                    cluster.net().heal_all();
+                }
+                let (name, hash) = (format!("back{round}"), [round; 32]);
+                let user = new_admin(&name);
+                let token = Change::CreateToken {
+                    name,
+                    hash,
+                    admin: true,
+                    all: Access::ALL,
+                    databases: Vec::new(),
+                };
+                let (asker, joiner) = (Arc::clone(&asker), Arc::clone(&joiner));
+                requests.spawn(async move {
+                    let addr = "10.9.9.9:7100".to_owned();
+                    let join = Join {
+                        addr,
+                        zone: None,
+                        instance: 9,
+                        forwarded_for: None,
+                        deadline_ms: 5_000,
+                    };
+                    let join = joiner.request(&join, Bytes::new(), Instant::now() + TIME_LIMIT);
+                    let _ = tokio::join!(propose(&asker, &user), propose(&asker, &token), join);
+                });
+                sleep(Duration::from_millis(20)).await;
+            }
+            requests.join_all().await;
+            cluster.wait_healthy(&client, &ids).await;
+            assert_eq!(users(&client).await, [""; 0], "minor {minor}");
+            assert_eq!(client.admin().tokens(TIME_LIMIT).await.unwrap(), [], "minor {minor}");
+            assert!(client.map().member_named("n9").is_none(), "minor {minor}");
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn a_change_that_reaches_the_leader_just_behind_the_revocation_is_refused() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 6410).await;
+        let client = cluster.client().await;
+        let (leader, follower) = roles(&cluster, &client).await;
+        let boss = Raw::new(cluster.client_env(), cluster.client_credentials("boss"));
+        let boss = boss.connect(&client.map(), leader).await;
+        for through in [leader, follower] {
+            let credentials = cluster.client_credentials("former");
+            let raw = Raw::new(cluster.client_env(), credentials.clone());
+            let asker = raw.connect(&client.map(), through).await;
+            assert!(propose(&asker, &new_admin(&format!("early{through}"))).await.is_some());
+            let revoke = Change::Define { edit: revocation(&credentials) };
+            let late = async {
+                sleep(Duration::from_millis(1)).await;
+                propose(&asker, &new_admin("late")).await
+            };
+            let (revoked, _) = tokio::join!(propose(&boss, &revoke), late);
+            assert!(revoked.is_some());
+            sleep(Duration::from_secs(2)).await;
+            assert!(!users(&client).await.contains(&"late".to_owned()), "through {through}");
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() {
+    real(async {
+        let cluster = Processes::start(BINARY, 1).await;
+        let (app, pki) = (cluster.issue_client("app"), cluster.pki());
+        let shown = cluster.run(&["certs".into(), "show".into(), app.clone().into()]).await.stdout;
+        let serials = shown.lines().filter_map(|line| Some(line.strip_prefix("serial")?.trim()));
+        let [own, ca] = Vec::from_iter(serials)[..] else { panic!("{shown}") };
+        let is_accepted = async || {
+            let words = [
+                "db",
+                "ls",
+                "--connect",
+                cluster.addr(NodeId(1)),
+                "--certs",
+                app.to_str().unwrap(),
+            ];
+            cluster.run(&words.map(Into::into)).await.code == Some(0)
+        };
+
+        let words = ["certs", "revoke", "--serial", own, "--serial", ca];
+        for place in [&[][..], &["--dir", pki.to_str().unwrap()]] {
+            let refused = cluster.quorate(&[&words[..], place].concat()).await;
+            assert_eq!(refused.code, Some(1), "{}", refused.stdout);
+            assert!(
+                refused.stderr.contains(&format!("{ca} is the serial number of a CA")),
+                "{}",
+                refused.stderr
+            );
+        }
+        assert!(!pki.join("ca.crl").exists() && is_accepted().await);
+        // The node refuses it too, for commands of earlier versions.
+        let client = cluster.client().await;
+        let refused = client.admin().define(revocation_of(&Serial::parse(ca).unwrap())).await;
+        assert_eq!(refused.unwrap_err().code(), Code::Invalid);
+        client.close().await;
+
+        assert_eq!(cluster.quorate(&words[..4]).await.code, Some(0));
+        assert!(!is_accepted().await);
+    });
+}

@@ -1,0 +1,73 @@
+//! An older snapshot gives no right back that a newer one knows to be revoked.
+
+use quorate_client::admin::{Change, GrantScope};
+use quorate_tests::harness::ql::ql;
+
+use super::*;
+
+/// The users, tokens and clients that may read a database.
+async fn readers(client: &Client, database: &str) -> String {
+    let (admin, id) = (client.admin(), client.map().database_named(database).unwrap().id);
+    let (definitions, tokens) =
+        (admin.definitions().await.unwrap(), admin.tokens(TIME_LIMIT).await.unwrap());
+    let holders = definitions.users().map(|it| &it.rights).chain(&tokens);
+    let holders = holders.filter(|it| it.access(id).read).map(|it| it.name.clone());
+    let grants = admin.grants(TIME_LIMIT).await.unwrap();
+    let is_free = |name: &&str| grants.iter().all(|it| it.client != *name || it.access(id).read);
+    let clients = ["app", "cut", "free"].into_iter().filter(is_free).map(str::to_owned);
+    Vec::from_iter(holders.chain(clients)).join(" ")
+}
+
+#[test]
+fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_database() {
+    simulated(async {
+        let (mut old, dir) = (Cluster::simulated(1, 6430).await, TempDir::new().unwrap());
+        let client = old.client().await;
+        let admin = client.admin();
+        let change = async |change| drop(admin.change_metadata(change).await.unwrap());
+        let revoke = |client: &str, scope| Change::Revoke {
+            client: client.to_owned(),
+            scope,
+            access: Access::ALL,
+        };
+        ql(&client, "CREATE USER root WITH PASSWORD 'pw' WITH ALL PRIVILEGES").await;
+        for user in ["ann", "bob", "eve", "joe"] {
+            ql(&client, &format!("CREATE USER {user} WITH PASSWORD ''")).await;
+        }
+        let mut rights = TokenRights::default();
+        for database in ["kept", "gone"] {
+            create_database(&client, database, 1).await;
+            for user in ["ann", "bob", "eve", "joe"] {
+                ql(&client, &format!("GRANT ALL ON {database} TO {user}")).await;
+            }
+            for client in ["app", "cut"] {
+                let (client, database) = (client.to_owned(), Some(database.to_owned()));
+                change(Change::Grant { client, database, access: Access::ALL }).await;
+            }
+            rights = rights.database(database, Access::READ);
+        }
+        admin.create_token("token", &rights).await.unwrap();
+        back_up(&client, &dir).await;
+
+        ql(&client, "REVOKE ALL ON kept FROM bob; REVOKE ALL ON gone FROM bob").await;
+        change(revoke("cut", GrantScope::Everything)).await;
+        back_up(&client, &dir).await;
+        // A snapshot of one database has the rights in all of them.
+        ql(&client, "REVOKE ALL ON gone FROM joe").await;
+        let only = BackupOptions { database: Some("kept".to_owned()), ..BackupOptions::default() };
+        backup(&client, dir.path(), &only).await.unwrap();
+        let text = "DROP DATABASE gone; DROP USER eve; CREATE USER eve WITH PASSWORD ''; SET PASSWORD FOR ann = 'new'";
+        ql(&client, text).await;
+        change(revoke("free", GrantScope::Everything)).await;
+        back_up(&client, &dir).await;
+        old.finish().await;
+
+        let mut new = Cluster::simulated(1, 6431).await;
+        let client = new.client().await;
+        let options = RestoreOptions { snapshot: Some(1), ..RestoreOptions::default() };
+        restore(&client, dir.path(), options).await.unwrap();
+        assert_eq!(readers(&client, "kept").await, "ann joe root token app");
+        assert_eq!(readers(&client, "gone").await, "ann root token app");
+        new.finish().await;
+    });
+}

@@ -1,0 +1,50 @@
+//! An admin who was locked out changes nothing through a gateway that has not heard of it yet.
+
+use std::time::Duration;
+
+use quorate_client::admin::TokenRights;
+use quorate_gateway::{Gateway, GatewayConfig};
+use quorate_tests::harness::{
+    cluster::{Cluster, host},
+    limit::simulated,
+    ql::ql,
+};
+use tokio::time::sleep;
+
+use super::{http::ask, queries::query};
+
+#[test]
+fn a_gateway_that_was_cut_off_makes_no_admin_for_a_revoked_token_or_a_demoted_user() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6440).await;
+        let client = cluster.client().await;
+        ql(&client, "CREATE USER boss WITH PASSWORD 'pw' WITH ALL PRIVILEGES").await;
+        let secret =
+            client.admin().create_token("old", &TokenRights::default().admin(true)).await.unwrap();
+        let gate = cluster.client().await;
+        let here = "127.0.0.1:0".parse().unwrap();
+        let gateway = Gateway::start(gate, here, GatewayConfig::default()).await.unwrap();
+        let logins = ["&u=boss&p=pw".to_owned(), format!("&u=any&p={}", secret.reveal())];
+        let create = async |name: &str, login: &str| {
+            let text = format!("CREATE USER {name} WITH PASSWORD '' WITH ALL PRIVILEGES");
+            ask(gateway.addr(), &query("POST", &text, login)).await.unwrap().status
+        };
+        for login in &logins {
+            assert_eq!(create("early", login).await, 200);
+        }
+
+        cluster.net().partition(cluster.last_client_host(), host(cluster.ids()[0]));
+        client.admin().revoke_token("old").await.unwrap();
+        ql(&client, "REVOKE ALL PRIVILEGES FROM boss").await;
+        let heal = async {
+            sleep(Duration::from_secs(1)).await;
+            cluster.net().heal_all();
+        };
+        let (user, token, ()) =
+            tokio::join!(create("late", &logins[0]), create("late", &logins[1]), heal);
+        assert_eq!((user, token), (401, 401));
+        assert!(!ql(&client, "SHOW USERS").await.contains("late"));
+        drop(gateway);
+        cluster.finish().await;
+    });
+}

@@ -1,0 +1,190 @@
+//! Nodes that return after a recovery bring the revocations that the survivor had missed.
+
+use std::time::Duration;
+
+use quorate_certs::Credentials;
+use quorate_client::{
+    Client,
+    admin::{Access, Change, GrantScope, TokenRights},
+};
+use quorate_node::disk::Keep;
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::Cluster,
+    limit::simulated,
+    observe::{TIME_LIMIT, create_database, wait_for, wait_until},
+    ql::{notices, ql},
+};
+use tokio::time::sleep;
+
+use crate::access::revoked_certificates::revocation;
+
+const LOST: [NodeId; 2] = [NodeId(1), NodeId(2)];
+const SURVIVOR: NodeId = NodeId(3);
+const NOTICE: &str = "lost_revocations";
+
+/// A cluster that was recovered by a node which has missed a revocation of each kind, and the revoked certificate.
+async fn recovered(mut cluster: Cluster) -> (Cluster, Client, Credentials) {
+    let (client, former) = (cluster.client().await, cluster.client_credentials("former"));
+    let admin = client.admin();
+    create_database(&client, "metrics", 3).await;
+    ql(&client, "CREATE USER root WITH PASSWORD 'old' WITH ALL PRIVILEGES").await;
+    for user in ["dropped", "demoted", "revoked", "regranted", "recreated", "doubted"] {
+        let text = format!("CREATE USER {user} WITH PASSWORD ''; GRANT ALL ON metrics TO {user}");
+        ql(&client, &text).await;
+    }
+    ql(&client, "GRANT ALL PRIVILEGES TO demoted").await;
+    for token in ["kept", "revoked"] {
+        admin.create_token(token, &TokenRights::default().all(Access::READ)).await.unwrap();
+    }
+    sleep(Duration::from_secs(2)).await;
+
+    cluster.stop(SURVIVOR).await;
+    admin.define(revocation(&former)).await.unwrap();
+    admin.revoke_token("revoked").await.unwrap();
+    let revoke = Change::Revoke {
+        client: "app".to_owned(),
+        scope: GrantScope::Everything,
+        access: Access::WRITE,
+    };
+    admin.change_metadata(revoke).await.unwrap();
+    let text = "SET PASSWORD FOR root = 'new'; DROP USER recreated; DROP USER doubted; REVOKE ALL PRIVILEGES FROM demoted; \
+                REVOKE WRITE ON metrics FROM revoked; REVOKE ALL ON metrics FROM regranted; DROP USER dropped";
+    ql(&client, text).await;
+    LOST.into_iter().for_each(|id| cluster.crash(id, Keep::Synced));
+    cluster.restart(SURVIVOR).await;
+    let client = cluster.client().await;
+    wait_for("a recovery", TIME_LIMIT, async || cluster.recover(&client).await).await;
+    (cluster, client, former)
+}
+
+/// Every client, token and user, with its rights in the database.
+async fn access(client: &Client) -> String {
+    let (admin, id) = (client.admin(), client.map().database_named("metrics").unwrap().id);
+    let word = |access: Access| {
+        ["-", "w", "r", "rw"][2 * usize::from(access.read) + usize::from(access.write)]
+    };
+    let definitions = admin.definitions().await.unwrap();
+    let (clients, tokens) =
+        (admin.grants(TIME_LIMIT).await.unwrap(), admin.tokens(TIME_LIMIT).await.unwrap());
+    let clients = clients.iter().map(|it| format!("client {} {}", it.client, word(it.access(id))));
+    let tokens = tokens.iter().map(|it| format!("token {} {}", it.name, word(it.access(id))));
+    let users = definitions.users().map(|it| {
+        let rights = if it.rights.admin { "admin" } else { word(it.rights.access(id)) };
+        format!("{} {rights}", it.rights.name)
+    });
+    Vec::from_iter(clients.chain(tokens).chain(users)).join(", ")
+}
+
+async fn wait_access(cluster: &mut Cluster, client: &Client, wanted: &str) {
+    wait_for("the revocations", TIME_LIMIT, async || {
+        cluster.renew().await;
+        let now = access(client).await;
+        if now == wanted { Ok(()) } else { Err(now) }
+    })
+    .await;
+}
+
+async fn is_refused(cluster: &mut Cluster, credentials: &Credentials) -> bool {
+    match cluster.client_as(credentials.clone(), Default::default()).await {
+        Ok(client) => {
+            client.close().await;
+            false
+        }
+        Err(_) => true,
+    }
+}
+
+async fn is_root(client: &Client, password: &str) -> bool {
+    client.admin().check_password("root", password, TIME_LIMIT).await.unwrap().is_some()
+}
+
+/// Deletes the lists of doubts, as an operator does, and waits until the notice ends.
+async fn dismiss(cluster: &Cluster, client: &Client) {
+    for id in LOST {
+        for directory in std::fs::read_dir(cluster.data(id).join("former")).unwrap() {
+            std::fs::remove_file(directory.unwrap().path().join("undecided.txt")).unwrap();
+        }
+    }
+    wait_until("no notice", async || notices(client, NOTICE).await.is_empty()).await;
+}
+
+#[test]
+fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since() {
+    simulated(async {
+        let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6420).await).await;
+        assert!(!is_refused(&mut cluster, &former).await && is_root(&client, "old").await);
+        // The first grant changes nothing that the survivor knows.
+        let text = "GRANT ALL ON metrics TO regranted; DROP USER recreated; CREATE USER recreated WITH PASSWORD ''; \
+                    GRANT READ ON metrics TO doubted; CREATE USER later WITH PASSWORD '' WITH ALL PRIVILEGES";
+        ql(&client, text).await;
+        client
+            .admin()
+            .create_token("later", &TokenRights::default().all(Access::WRITE))
+            .await
+            .unwrap();
+
+        let wanted = "client app r, token kept r, token later w, demoted rw, doubted r, later admin, recreated -, \
+                      regranted rw, revoked r, root admin";
+        cluster.restart(LOST[0]).await;
+        cluster.wait_healthy(&client, &[LOST[0], SURVIVOR]).await;
+        wait_access(&mut cluster, &client, wanted).await;
+        assert!(is_root(&client, "new").await && !is_root(&client, "old").await);
+
+        ql(&client, "SET PASSWORD FOR root = 'newest'").await;
+        cluster.restart(LOST[1]).await;
+        cluster.wait_healthy(&client, &cluster.ids()).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(access(&client).await, wanted);
+        assert!(is_refused(&mut cluster, &former).await && is_root(&client, "newest").await);
+
+        cluster.stop(LOST[0]).await;
+        cluster.restart(LOST[0]).await;
+        cluster.wait_healthy(&client, &cluster.ids()).await;
+        let told = notices(&client, NOTICE).await;
+        assert_eq!(told.matches("user \"doubted\" was dropped").count(), 2, "{told}");
+        assert_eq!(told.matches("user \"").count(), 2, "{told}");
+        dismiss(&cluster, &client).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_that_was_removed_meanwhile_brings_its_revocations_before_it_leaves() {
+    simulated(async {
+        let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6421).await).await;
+        client.admin().change_metadata(Change::Leave { node: LOST[0] }).await.unwrap();
+        cluster.restart(LOST[0]).await;
+        let wanted = "client app r, token kept r, demoted rw, regranted -, revoked r, root admin";
+        wait_access(&mut cluster, &client, wanted).await;
+        cluster.retire(LOST[0]).await;
+        assert!(is_refused(&mut cluster, &former).await);
+        cluster.bury(LOST[1]).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn after_a_recovery_among_earlier_versions_certificates_are_revoked_and_the_rest_is_a_notice() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 6422).await;
+        cluster.set_minor(LOST[1], 4);
+        cluster.stop(LOST[1]).await;
+        cluster.restart(LOST[1]).await;
+        let (mut cluster, client, former) = recovered(cluster).await;
+        sleep(Duration::from_secs(2)).await;
+        ql(&client, "CREATE USER later WITH PASSWORD ''").await;
+        let before = access(&client).await;
+        for id in LOST {
+            cluster.restart(id).await;
+        }
+        cluster.wait_healthy(&client, &cluster.ids()).await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(is_refused(&mut cluster, &former).await);
+        assert_eq!(access(&client).await, before);
+        let told = notices(&client, NOTICE).await;
+        assert!(told.contains("token \"revoked\"") && told.contains("and 6 more"), "{told}");
+        dismiss(&cluster, &client).await;
+        cluster.finish().await;
+    });
+}
