@@ -97,7 +97,6 @@ pub(crate) async fn run(departure: Arc<Departure>) {
     if let Some(node) = next {
         return new_id::go_on(&departure.membership, node).await;
     }
-    departure.membership.revocations_brought().await;
     loop {
         let handed = departure.deliveries.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
         if handed.pending == 0 && marks::hand_on(&departure.repairs).await {

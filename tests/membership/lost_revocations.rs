@@ -127,7 +127,6 @@ fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since()
         let wanted = "client app r, token kept r, token later w, demoted rw, doubted r, later admin, recreated -, \
                       regranted rw, revoked r, root admin";
         cluster.restart(LOST[0]).await;
-        cluster.wait_healthy(&client, &[LOST[0], SURVIVOR]).await;
         wait_access(&mut cluster, &client, wanted).await;
         assert!(is_root(&client, "new").await && !is_root(&client, "old").await);
 
@@ -150,14 +149,13 @@ fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since()
 }
 
 #[test]
-fn a_node_that_was_removed_meanwhile_brings_its_revocations_before_it_leaves() {
+fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
     simulated(async {
         let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6421).await).await;
         client.admin().change_metadata(Change::Leave { node: LOST[0] }).await.unwrap();
         cluster.restart(LOST[0]).await;
         let wanted = "client app r, token kept r, demoted rw, regranted -, revoked r, root admin";
         wait_access(&mut cluster, &client, wanted).await;
-        cluster.retire(LOST[0]).await;
         assert!(is_refused(&mut cluster, &former).await);
         cluster.bury(LOST[1]).await;
         cluster.finish().await;

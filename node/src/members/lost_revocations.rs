@@ -5,17 +5,22 @@
 //! that takes away. The node tries the same on a copy of its map, to learn what is left for an operator to decide.
 //!
 //! Invariants: a notice lasts until the cluster has committed all of it. A doubt is written into a file before the old
-//! metadata counts as settled, and is a notice until an operator deletes that file. A node that was removed meanwhile brings
-//! its revocations too, before it leaves.
+//! metadata counts as settled, and is a notice until an operator deletes that file. A node that was removed meanwhile gets no
+//! map, and brings its revocations as a client would.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use quorate_certs::Serial;
 use quorate_protocol::{
     change::{Change, Outcome},
-    code::Code,
+    code::{Close, Code},
     definition::{Definition, Edit, Holder, Recovered},
-    id::{ClusterId, DatabaseId},
+    id::{ClusterId, DatabaseId, MetaIndex, NodeId},
     map::{ClusterMap, NextIds},
     message::{Failure, Notice, Propose, Proposed},
     succession::Kin,
@@ -48,7 +53,11 @@ const QUOTED: usize = 3;
 
 /// How far this node is with the revocations of its old metadata.
 #[derive(Debug, Default)]
-pub(crate) struct LostRevocations(watch::Sender<Stage>);
+pub(crate) struct LostRevocations {
+    stage: watch::Sender<Stage>,
+    /// The addresses of the members, once they have said that this node is no longer one of them.
+    refused_by: OnceLock<Vec<String>>,
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 enum Stage {
@@ -63,7 +72,7 @@ enum Stage {
 impl Membership {
     /// Reports revocations that are not in force yet, or that an operator must decide on.
     pub(crate) fn revocations_notice(&self) -> Option<Notice> {
-        let detail = match &*self.lost_revocations.0.borrow() {
+        let detail = match &*self.lost_revocations.stage.borrow() {
             Stage::Starting => return None,
             Stage::Waiting(why) => format!(
                 "certificates, tokens and users that only the lost nodes had revoked may still work, because this node \
@@ -74,16 +83,15 @@ impl Membership {
         Some(notice("lost_revocations", false, detail))
     }
 
-    /// Waits until the cluster has the revocations of this node's old metadata.
-    pub(crate) async fn revocations_brought(&self) {
-        let mut stage = self.lost_revocations.0.subscribe();
-        let _ = stage.wait_for(|stage| matches!(stage, Stage::Brought(_))).await;
+    /// Notes that the cluster at these addresses does not let this node join.
+    pub(crate) fn note_refused_join(&self, addresses: &[String]) {
+        self.lost_revocations.refused_by.get_or_init(|| addresses.to_vec());
     }
 }
 
 /// Runs until all revocations are brought, and no doubt is left.
 pub(crate) async fn run(membership: Arc<Membership>) {
-    let stage = &membership.lost_revocations.0;
+    let stage = &membership.lost_revocations.stage;
     let entries = fs::read_dir(membership.data.join(FORMER)).into_iter().flatten().flatten();
     let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
     directories.sort();
@@ -91,7 +99,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         if directory.join(SETTLED).exists() {
             continue;
         }
-        while let Err(why) = settle(&membership.cx, directory).await {
+        while let Err(why) = settle(&membership, directory).await {
             stage.send_replace(Stage::Waiting(why));
             sleep(PAUSE).await;
         }
@@ -123,9 +131,9 @@ fn doubts_in(file: &Path) -> Option<String> {
 }
 
 /// Brings the revocations of one directory, and records that.
-async fn settle(cx: &Context, directory: &Path) -> Result<(), String> {
+async fn settle(membership: &Membership, directory: &Path) -> Result<(), String> {
     let doubts = match Former::read(directory) {
-        Ok(Some(former)) => bring(cx, &former).await?,
+        Ok(Some(former)) => bring(membership, &former).await?,
         Ok(None) => Vec::new(),
         Err(error) => vec![format!(
             "its old metadata cannot be read ({error}), so any certificate, token, user or grant may have been revoked there"
@@ -144,23 +152,24 @@ async fn settle(cx: &Context, directory: &Path) -> Result<(), String> {
 }
 
 /// Returns the doubts.
-async fn bring(cx: &Context, former: &Former) -> Result<Vec<String>, String> {
+async fn bring(membership: &Membership, former: &Former) -> Result<Vec<String>, String> {
+    let cx = &membership.cx;
     // A node that has gone back from a refused recovery brings nothing, because its admins may have been revoked ones.
     if cx.cluster.kin(former.map.cluster) != Kin::Predecessor {
         return Ok(Vec::new());
     }
-    while cx.meta.map().index.0 == 0 && !cx.has_left(cx.node) {
+    while cx.meta.map().index.0 == 0 && membership.lost_revocations.refused_by.get().is_none() {
         sleep(LOOK).await;
     }
-    let mut doubts = revoke_certificates(cx, &former.map).await?;
+    let mut doubts = revoke_certificates(membership, &former.map).await?;
     let map = cx.meta.map();
     match map.recovery(former.map.cluster) {
-        Some(recovery) => doubts.extend(limit_access(cx, former, recovery).await?),
+        Some(recovery) => doubts.extend(limit_access(membership, former, recovery).await?),
         None if map.index.0 > 0 => doubts.extend(differences(cx, &map, former)),
         // A node that was removed gets no users and tokens to compare, so it leaves all to the state machine.
         None => {
             for lost in former.access() {
-                doubts.extend(commit(cx, Change::Withdraw { lost }).await?.map(|why| {
+                doubts.extend(commit(membership, Change::Withdraw { lost }).await?.map(|why| {
                     format!("tokens, users and grants that the lost nodes had revoked may still work ({why})")
                 }));
             }
@@ -170,8 +179,11 @@ async fn bring(cx: &Context, former: &Former) -> Result<Vec<String>, String> {
 }
 
 /// A revocation is never taken back, so it counts whichever log is newer.
-async fn revoke_certificates(cx: &Context, former: &ClusterMap) -> Result<Vec<String>, String> {
-    let mut doubts = Vec::new();
+async fn revoke_certificates(
+    membership: &Membership,
+    former: &ClusterMap,
+) -> Result<Vec<String>, String> {
+    let (cx, mut doubts) = (&membership.cx, Vec::new());
     let known = former.definitions.iter().filter_map(|it| Some((it.key(), it.as_certificate()?)));
     for (key, revoked) in known.filter(|(_, it)| it.is_revoked) {
         let (map, serial) = (cx.meta.map(), Serial::new(&revoked.serial));
@@ -182,7 +194,7 @@ async fn revoke_certificates(cx: &Context, former: &ClusterMap) -> Result<Vec<St
             continue;
         }
         let change = Change::Define { edit: Edit::RecordCertificate(revoked.clone()) };
-        match commit(cx, change).await? {
+        match commit(membership, change).await? {
             Some(why) => {
                 doubts.push(format!("the revoked certificate {serial} still works ({why})"))
             }
@@ -197,16 +209,18 @@ async fn revoke_certificates(cx: &Context, former: &ClusterMap) -> Result<Vec<St
 }
 
 async fn limit_access(
-    cx: &Context,
+    membership: &Membership,
     former: &Former,
     recovery: &Recovered,
 ) -> Result<Vec<String>, String> {
-    let mut doubts = Withdrawn::default();
+    let (cx, mut doubts) = (&membership.cx, Withdrawn::default());
     for lost in former.access() {
         let mut tried = Withdrawn::default();
         withdraw(&mut ClusterMap::clone(&cx.meta.map()), recovery, &lost, &mut tried);
         if !tried.holders.is_empty() {
-            doubts.doubts.extend(commit(cx, Change::Withdraw { lost: lost.clone() }).await?);
+            doubts
+                .doubts
+                .extend(commit(membership, Change::Withdraw { lost: lost.clone() }).await?);
             let holders = Vec::from_iter(tried.holders.iter().map(Holder::to_string)).join(", ");
             tracing::warn!(holders, "access that the lost nodes had revoked is revoked again");
             // The first map may have lacked what an admin has just set.
@@ -254,12 +268,11 @@ const fn recovered_at_ns(cluster: ClusterId) -> u64 {
 }
 
 /// Commits a change. Returns the reason if the cluster refuses it for good, and fails if another attempt may succeed.
-async fn commit(cx: &Context, change: Change) -> Result<Option<String>, String> {
-    let is_member = !cx.has_left(cx.node);
-    let asked = if is_member {
-        cx.propose(change, PROPOSE_MS).await
-    } else {
-        ask_member(cx, &change).await
+async fn commit(membership: &Membership, change: Change) -> Result<Option<String>, String> {
+    let (cx, is_member) = (&membership.cx, membership.cx.meta.map().index.0 > 0);
+    let asked = match membership.lost_revocations.refused_by.get().filter(|_| !is_member) {
+        Some(members) => ask_members(cx, members, &change).await,
+        None => cx.propose(change, PROPOSE_MS).await,
     };
     match asked {
         Ok(Proposed { outcome: Outcome::Refused { detail, .. }, .. }) => Ok(Some(detail)),
@@ -273,27 +286,36 @@ async fn commit(cx: &Context, change: Change) -> Result<Option<String>, String> 
             }
             Ok(None)
         }
-        // A member can wait for an upgrade of the others, but a node that was removed must be able to leave.
-        Err(Failure { code: Code::Unsupported | Code::Malformed, detail, .. }) if !is_member => {
-            Ok(Some(detail))
-        }
         Err(Failure { code: Code::TooLarge | Code::Unauthorised, detail, .. }) => Ok(Some(detail)),
         Err(failure) => Err(failure.detail),
     }
 }
 
 /// Asks the members in turn for a change, as a client would. A node that was removed knows no leader.
-async fn ask_member(cx: &Context, change: &Change) -> Result<Proposed, Failure> {
+async fn ask_members(
+    cx: &Context,
+    addresses: &[String],
+    change: &Change,
+) -> Result<Proposed, Failure> {
     let payload = change.encode().map_err(|why| cx.failure(Code::Internal, why.to_string()))?;
-    let request = Propose { deadline_ms: PROPOSE_MS, forwarded: false, after: cx.routing.index() };
-    let mut failure = cx.failure(Code::Unavailable, "no member is up");
-    for member in cx.pool.up() {
-        match cx.ask_leader(member.node(), &request, payload.clone(), deadline()).await {
+    let request = Propose { deadline_ms: PROPOSE_MS, forwarded: false, after: MetaIndex(u64::MAX) };
+    let (request, payload) = (&request, &payload);
+    let ask = |address| async move {
+        let member =
+            cx.pool.dialer().dial(address, NodeId(0)).await.map_err(|why| why.to_string())?;
+        let most = cx.config.transport.max_message as usize;
+        let answer = member.exchange(request, payload.clone(), deadline(), most).await;
+        member.close(Close::Done, "");
+        answer.map_err(|why| why.to_string())
+    };
+    let mut reasons = Vec::new();
+    for address in addresses {
+        match ask(address.as_str()).await {
             Ok((proposed, _)) => return Ok(proposed),
-            Err(failed) => failure = failed,
+            Err(why) => reasons.push(format!("{address}: {why}")),
         }
     }
-    Err(failure)
+    Err(cx.failure(Code::Unavailable, reasons.join("; ")))
 }
 
 fn deadline() -> Instant {

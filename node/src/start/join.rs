@@ -83,11 +83,13 @@ pub(super) async fn join_again(
 ) {
     let mut watch = core.cx.meta.watch();
     loop {
+        let (config, dialer) = (&core.cx.config, core.cx.pool.dialer());
+        let deadline = Instant::now() + config.join_timeout();
         let joined = tokio::select! {
             biased;
             () = core.cx.cancel.cancelled() => return,
             found = watch.wait_for(|map| map.node(core.cx.node).is_some()) => return drop(found),
-            joined = join(&core.cx.config, core.cx.pool.dialer(), &identity, &addr, &through) => joined,
+            joined = join_until(config, dialer, &identity, &addr, &through, deadline) => joined,
         };
         match joined {
             Ok(joined) if joined.node == core.cx.node => return,
@@ -97,7 +99,13 @@ pub(super) async fn join_again(
                 }
                 return;
             }
-            Err(error) => tracing::warn!(%error, "waiting for the others to find this node"),
+            Err(Unjoined { reason, refused }) => {
+                if refused == Some(Code::AlreadyExists) {
+                    core.membership.note_refused_join(&through);
+                }
+                let error = StartError::Join { addresses: through.join(","), reason };
+                tracing::warn!(%error, "waiting for the others to find this node");
+            }
         }
         tokio::select! {
             biased;
