@@ -69,6 +69,7 @@ pub use config::HandoffConfig;
 pub use drain::DrainConfig;
 pub use expire::Expiry;
 pub use inspect::{Look, Seen};
+pub(crate) use ledger::is_slot;
 pub use marks::{Mark, MarkReason, Marks};
 pub use open::OpenReport;
 pub use outcome::{DiscardReason, QuarantineReason, Terminal};

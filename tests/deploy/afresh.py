@@ -74,14 +74,70 @@ class Afresh(unittest.TestCase):
         host.run("mkdir -p other/certs; touch other/certs/tls.key other/node.toml; quorate reset --yes --dir other")
         self.assertEqual(len(files(host.home / "other")), 2)
         host.env["QUORATE__DATA"] = str(disk := host.home / "disk")
+        host.env["QUORATE__SHARD__FOLD_AGE_MS"] = "100"
         host.run("quorate init --advertise n1; quorate db create d; echo 'm v=1' | quorate write d")
-        self.assertTrue((disk / "identity.json").exists())
+        wait_until("a shard's files", lambda: list(disk.glob("stored/*.stored")))
         stop(host)
         shutil.move(host.dir / "pki", host.home / "safe")
         host.run("ln -s ../safe quorate/pki; mkdir disk/shards/notes; touch disk/shards/notes/a disk/meta/meta.db")
+        shard = min(path for path in (disk / "shards").iterdir() if path.name.isdigit())
+        (shard / "NOTE.txt").touch()
+        host.run("mv disk real; ln -s real disk; mv disk/journal journal; ln -s ../journal disk/journal")
         host.refuses("quorate reset --yes", f"{disk} holds points")
-        host.run("quorate reset --yes --accept-loss; test -e quorate/pki/ca.key")
-        self.assertEqual(files(disk), ["meta/meta.db", "shards/notes/a"])
+        staying = host.run("quorate reset --yes --accept-loss; test -e quorate/pki/ca.key").split("These stay:")[1].split()
+        self.assertLessEqual({str(disk), f"{disk}/journal", f"{shard}/NOTE.txt"}, set(staying))
+        self.assertEqual(files(host.home / "real"), ["meta/meta.db", f"shards/{shard.name}/NOTE.txt", "shards/notes/a"])
+        self.assertEqual(files(host.home / "journal"), [])
+
+    def test_what_cannot_be_seen_or_deleted_is_refused(self) -> None:
+        host = Host(self, "n1")
+        host.run("quorate init --advertise n1; quorate invite --client app")
+        config = host.dir / "node.toml"
+        settings = config.read_text()
+        # Each command has a mount namespace of its own, and this one does not find the lock of the data.
+        config.write_text(settings.replace(f"{host.dir}/data", f"{host.home}/disk/data"))
+        host.refuses("quorate reset --yes --accept-loss", "the node is running")
+        config.write_text(settings)
+        stop(host)
+        before = files(host.dir)
+        for wrong in ["memory = 1GiB\n", 'dtaa = "/mnt"\n']:
+            config.write_text(wrong + settings)
+            host.refuses("quorate reset --yes --accept-loss", "node.toml line 1")
+        config.write_text(settings)
+        host.run("mv quorate/data away")
+        for missing in ["ln -s nowhere quorate/data", "rm quorate/data; mkdir quorate/data", "mv quorate/cluster.json ."]:
+            host.refuses(f"{missing}; quorate reset --yes", "data is missing")
+        host.run("mv cluster.json quorate; rmdir quorate/data; mv away quorate/data")
+        host.refuses("mount --bind -o ro quorate/pki/app quorate/pki/app; quorate reset --yes", "pki/app")
+        self.assertEqual(files(host.dir), before)
+
+        # A reset that was interrupted before any of its entries goes on.
+        listed = host.attempt("quorate reset").stdout.split()[2:]
+        host.run("cp -a quorate whole")
+        for done in range(len(listed)):
+            host.run(f"cp -a whole/. quorate; rm -rf {' '.join(listed[:done])}; quorate reset --yes; test ! -e quorate")
+
+    def test_one_of_two_nodes(self) -> None:
+        n1, n2 = Host(self, "n1"), Host(self, "n2")
+        n1.run("quorate init --advertise n1")
+
+        def join(name: str, flags: str = "") -> None:
+            (n2.home / "invite").write_text(n1.run(f"quorate invite {name} --advertise n2"))
+            n2.run(f"quorate join invite {flags}; quorate status --wait healthy --members 2")
+
+        join("a")
+        n2.run("quorate node-ctl leave a")
+        wait_until("the departure", lambda: '"left": true' in (n2.dir / "data/identity.json").read_text())
+        stop(n2)
+        n2.run("quorate reset --yes")
+        join("b")
+        for remedy in [lambda: join("b", "--replace"), lambda: n1.run("quorate node-ctl remove b --yes")]:
+            stop(n2)
+            n2.refuses("quorate reset --yes", "'quorate node-ctl leave b' first")
+            self.assertIn("node-ctl recover", n2.run("quorate reset --yes --accept-loss 2>&1"))
+            wait_until("the recovery", lambda: n1.succeeds("quorate node-ctl recover --yes"))
+            remedy()
+        n1.run("quorate db create d; quorate status --wait healthy --members 1")
 
     def test_names_that_cannot_work_are_refused(self) -> None:
         host = Host(self, "n1")

@@ -54,11 +54,13 @@ class Container(unittest.TestCase):
 
         scripts.mkdir()
         (scripts / "1.iql").write_text("CREATE DATABASE other\r\nUSE other\r\nINSERT runs v=1\r\n")
-        (scripts / "2.iql").write_text("CREATE RETENTION POLICY")
+        (scripts / "2.iql").write_text("USE other\nCREATE DATABASE a\nCREATE DATABASE b\nCREATE DATABSE c\n")
         (host.home / "password").write_text("it's secret\n")
         variables = {"INFLUXDB_DB": "my db", "INFLUXDB_ADMIN_USER": "boss", "INFLUXDB_ADMIN_PASSWORD": "b", "INFLUXDB_READ_USER": "dash"}
         variables |= {"INFLUXDB_WRITE_USER": "tel", "INFLUXDB_WRITE_USER_PASSWORD_FILE": "password", "QUORATE__MEMORY": "300MiB"}
-        host.refuses(" ".join(command), "2.iql has failed", **variables)
+        failed = host.attempt(" ".join(command), **variables).stderr
+        self.assertRegex(failed, "(?s)found DATABSE.* at line 4,.*2.iql has failed")
+        self.assertNotIn("the password of", failed)
         (scripts / "2.iql").write_text('CREATE RETENTION POLICY week ON "my db" DURATION 1w REPLICATION 1')
         for start in range(2):
             process = host.start(command, **variables)

@@ -4,7 +4,14 @@
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+    process::geteuid,
 };
 
 /// Says whose the entry at a path is.
@@ -47,7 +54,10 @@ impl Files {
                 Owner::Quorate => files.own.push(path),
                 Owner::Mixed(rule) if path.is_dir() => match Self::sort(&path, &rule)? {
                     inner if inner.others.is_empty() && !path.is_symlink() => files.own.push(path),
-                    inner => files.append(inner),
+                    inner => {
+                        files.others.extend(path.is_symlink().then_some(path));
+                        files.append(inner);
+                    }
                 },
                 Owner::Mixed(_) | Owner::Other => files.others.push(path),
             }
@@ -61,6 +71,11 @@ impl Files {
         self.others.extend(later.others);
     }
 
+    /// Checks that this user can delete all of Quorate's files.
+    pub fn check_deletable(&self) -> io::Result<()> {
+        self.own.iter().try_for_each(|path| check_deletable(path))
+    }
+
     /// Deletes Quorate's files. It follows no link, and empties a directory on which a disk is mounted.
     pub fn delete(&self) -> io::Result<()> {
         for path in &self.own {
@@ -72,6 +87,25 @@ impl Files {
             }
         }
         Ok(())
+    }
+}
+
+fn check_deletable(path: &Path) -> io::Result<()> {
+    const STICKY: u32 = 0o1000;
+    let parent = path.parent().unwrap_or(path);
+    access(parent, Access::WRITE_OK | Access::EXEC_OK).map_err(|it| at(parent)(it.into()))?;
+    let around = fs::metadata(parent).map_err(at(parent))?;
+    let (found, me) = (fs::symlink_metadata(path).map_err(at(path))?, geteuid().as_raw());
+    if around.mode() & STICKY != 0 && ![0, around.uid(), found.uid()].contains(&me) {
+        return Err(at(path)(Errno::PERM.into()));
+    }
+    if found.is_dir() {
+        return entries(path)?.iter().try_for_each(|entry| check_deletable(entry));
+    }
+    // The first means an immutable file, and the second one that is mounted for reading. A file's own mode does not matter.
+    match access(path, Access::WRITE_OK) {
+        Err(error @ (Errno::PERM | Errno::ROFS)) if found.is_file() => Err(at(path)(error.into())),
+        _ => Ok(()),
     }
 }
 

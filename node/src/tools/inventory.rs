@@ -6,7 +6,7 @@
 use std::{
     fs::{self, File},
     io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -16,7 +16,7 @@ use super::files::{Files, Owner, entries, final_name};
 use crate::{
     data::{DataError, Identity, checksummed_json},
     disk::{Disk, Open, SystemDisk},
-    handoff::Stopped,
+    handoff::{Stopped, is_slot},
     marks,
     segment::{
         Found, Reader,
@@ -32,8 +32,12 @@ const QUARANTINE: &str = "quarantine";
 /// The content of a data directory.
 #[derive(Debug)]
 pub struct Inventory {
-    /// Its entries. The identity is deleted last, so that an interrupted deletion still knows that the node has left.
+    /// Its entries, without those of `last`.
     pub files: Files,
+    /// The identity and the lock. They are deleted last, so that an interrupted deletion still knows the directory.
+    pub last: Vec<PathBuf>,
+    /// Whether a node has opened it. The mount point of a missing disk looks as if none had.
+    pub was_used: bool,
     /// Whether its journal or a shard may have points.
     pub has_points: bool,
     /// Whether it may have hints that were not delivered.
@@ -61,12 +65,19 @@ impl Inventory {
             owner => owner,
         };
         let mut files = Files::sort(data, &rule).map_err(failed)?;
-        files.own.sort_by_key(|path| (path.ends_with(LOCK), path.ends_with(IDENTITY)));
+        let is_last = |path: &mut PathBuf| path.ends_with(LOCK) || path.ends_with(IDENTITY);
+        let last = files.own.extract_if(.., is_last).collect();
+        let dangles = |name| data.join(name).is_symlink() && !data.join(name).exists();
         Ok(Self {
             files,
-            has_points: shards_have_rows(&data.join("shards")).unwrap_or(true)
+            last,
+            was_used,
+            has_points: dangles("shards")
+                || dangles("journal")
+                || names_stored_rows(&data.join("stored")).unwrap_or(true)
+                || shards_have_rows(&data.join("shards")).unwrap_or(true)
                 || journal_has_records(&data.join("journal")).unwrap_or(true),
-            has_hints: has_hints(&data.join("handoff")).unwrap_or(true),
+            has_hints: dangles("handoff") || has_hints(&data.join("handoff")).unwrap_or(true),
             has_left: Self::left(data),
             _lock: lock,
         })
@@ -96,22 +107,58 @@ impl Inventory {
 fn owner(path: &Path) -> Owner {
     match final_name(path) {
         LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
-        | "members.json" | "former" | "meta.damaged" => Owner::Quorate,
-        "meta" => Owner::Mixed(|it| {
-            Owner::own_if(matches!(final_name(it), "data.mdb" | "lock.mdb" | "lock"))
+        | "members.json" => Owner::Quorate,
+        "meta" | "meta.damaged" => Owner::Mixed(of_environment),
+        "former" => Owner::Mixed(|it| match final_name(it).split_once('-') {
+            Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {
+                Owner::Mixed(of_environment)
+            }
+            _ => Owner::Other,
         }),
-        "journal" => Owner::Mixed(|it| {
-            let file = final_name(it).trim_start_matches("spare-");
-            Owner::own_if(name::parse(file).is_some() || file == QUARANTINE)
+        "journal" => Owner::Mixed(of_segments),
+        "handoff" => Owner::Mixed(|it| match final_name(it) {
+            target if target.parse::<u64>().is_ok() => Owner::Mixed(of_segments),
+            file => Owner::own_if(file == marks::FILE),
         }),
-        "handoff" => Owner::Mixed(|it| {
-            Owner::own_if(final_name(it).parse::<u64>().is_ok() || final_name(it) == marks::FILE)
+        "shards" => Owner::Mixed(|it| match is_of_a_shard(it) {
+            true if it.is_file() => Owner::Quorate,
+            true => Owner::Mixed(of_shard),
+            false => Owner::Other,
         }),
-        "shards" => Owner::Mixed(|it| Owner::own_if(is_of_a_shard(it))),
-        "stored" => {
-            Owner::Mixed(|it| Owner::own_if(is_of_a_shard(it) || final_name(it) == "verification"))
-        }
+        "stored" => Owner::Mixed(|it| {
+            Owner::own_if(it.is_file() && (is_of_a_shard(it) || final_name(it) == "verification"))
+        }),
         _ => Owner::Other,
+    }
+}
+
+/// The owner of an entry in the directory of an LMDB environment.
+fn of_environment(path: &Path) -> Owner {
+    Owner::own_if(matches!(final_name(path), "data.mdb" | "old.mdb" | "lock.mdb" | "lock"))
+}
+
+/// The owner of an entry of the journal, of a queue of hints, or of their quarantines.
+fn of_segments(path: &Path) -> Owner {
+    let file = final_name(path);
+    if file == QUARANTINE {
+        return Owner::Mixed(of_segments);
+    }
+    // A word may stand before the name of a segment, and an offset behind it.
+    Owner::own_if(is_slot(file) || file.split('-').any(|part| name::parse(part).is_some()))
+}
+
+/// The owner of an entry in the directory of a shard.
+fn of_shard(path: &Path) -> Owner {
+    match final_name(path) {
+        "format" | "summary" => Owner::Quorate,
+        "dense" => Owner::Mixed(of_shard),
+        // The reason for each copy is written before it.
+        QUARANTINE => Owner::Mixed(|it| {
+            let file = final_name(it);
+            let is_reason = Path::new(file).extension().is_some_and(|it| it == "why");
+            Owner::own_if(is_reason || it.with_file_name(format!("{file}.why")).exists())
+        }),
+        _ => of_environment(path),
     }
 }
 
@@ -121,6 +168,11 @@ fn is_of_a_shard(path: &Path) -> bool {
     let has_id = parts.next().is_some_and(|id| id.parse::<u64>().is_ok());
     let kinds = ["stored", "lacking", "damaged", "dropped", "incoming"];
     has_id && parts.next_back().is_none_or(|kind| kinds.iter().any(|it| kind.starts_with(it)))
+}
+
+/// The markers outlive the shards' directories, which may be on a disk that is missing.
+fn names_stored_rows(directory: &Path) -> io::Result<bool> {
+    Ok(entries(directory)?.iter().any(|it| is_of_a_shard(it)))
 }
 
 fn shards_have_rows(directory: &Path) -> io::Result<bool> {

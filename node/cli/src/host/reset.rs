@@ -1,11 +1,13 @@
 //! `quorate reset`: deletes the node of this host, so that `init` or `join` can begin again.
 //!
 //! Invariants: nothing is deleted before all checks have passed and the user has agreed. Only files that Quorate has made are
-//! deleted. The settings and the record go last, so the same command continues after an interruption.
+//! deleted. The signs that the node has run go before the last files of its data, and the settings and the record after them, so
+//! the same command continues after an interruption.
 
 use std::{
-    fs,
-    os::unix::ffi::OsStrExt,
+    ffi::OsStr,
+    fs, io,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -19,8 +21,8 @@ use quorate_certs::{
 use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, final_name};
 use quorate_protocol::name::shell_word;
 
-use super::{ADMIN, DIR_VARIABLE, Host, RECORD, service::PUBLIC_CA};
-use crate::{confirm::confirm, fail::Fail, output::Output, tell};
+use super::{ADMIN, DIR_VARIABLE, Host, RECORD, Record, service::PUBLIC_CA};
+use crate::{confirm::confirm, fail::Fail, memory::Memory, node::settings, output::Output, tell};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -29,8 +31,9 @@ Examples:
 
 Use this after a mistaken 'quorate init', or after the node has left its cluster. The command lists what it
 will delete, and asks: the node's data, certificates and settings, and a CA that this host has. Other files in
-those directories stay. It refuses while the node runs, and while the node has points or hints that it has not
-handed on by leaving its cluster.";
+those directories stay. It refuses while the node runs. Without --accept-loss, it also refuses while the node has
+points or hints that it has not handed on by leaving its cluster, if its data is missing, and if it is one of
+only two members.";
 
 /// Delete the node of this host, to start afresh
 #[derive(Args, Debug)]
@@ -39,7 +42,7 @@ pub(crate) struct Reset {
     /// Directory that 'quorate init', 'join' or 'container' was given [default: those of the systemd unit]
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Also delete points and hints of which this host may have the only copy
+    /// Go on although this host may have the only copy of points or hints, or its cluster loses its majority
     #[arg(long)]
     accept_loss: bool,
     /// Do not ask
@@ -50,6 +53,7 @@ pub(crate) struct Reset {
 pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     let (host, mut out) = (Host::at(args.dir.clone())?, Output::new());
     let _lock = host.dir.exists().then(|| host.lock_directory()).transpose()?;
+    host.check_settings()?;
     let record = host.record().ok().flatten().filter(|record| !record.name.is_empty());
     // Names such as `certs/tls.key` say nothing in a directory that has never had a node.
     if record.is_none() && !host.has_run() && !(host.is_system() && host.dir.exists()) {
@@ -62,19 +66,32 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
         Ok(_) if host.is_running() => return Err(host.still_runs()),
         taken => taken.map_err(Fail::failed)?,
     };
-    if inventory.may_lose_writes() && !args.accept_loss {
-        return Err(Fail::failed(format!(
-            "{} holds {}, and its node has not left its cluster, so nothing was deleted; start the node and run 'quorate \
-             node-ctl leave NAME', which hands them on, or add --accept-loss to delete them",
-            data.display(),
-            held(&inventory)
-        )));
-    }
     let mut files = std::mem::take(&mut inventory.files);
     files.append(host.files(record.is_some())?);
+    let name = record.as_ref().map_or("NAME", |it| &it.name);
+    let losses = host.losses(&inventory, &files, record.as_ref(), name);
+    if !losses.is_empty() && !args.accept_loss {
+        let lines = String::from_iter(losses.iter().map(|it| format!("\n  {it}")));
+        return Err(Fail::failed(format!(
+            "nothing was deleted; do as follows, or add --accept-loss to go on anyway:{lines}"
+        )));
+    }
+    files.own.append(&mut inventory.last);
+    files.own.sort_by_key(|path| (path.ends_with(RECORD), path.ends_with("node.toml")));
+    files.check_deletable().map_err(|error| {
+        Fail::failed(format!(
+            "this user cannot change {error}, so nothing was deleted; correct that, or run this command as root"
+        ))
+    })?;
     // The directories may lie inside each other.
     let own = files.own.clone();
-    files.others.retain(|other| *other != data && !own.iter().any(|it| it.starts_with(other)));
+    files.others.retain(|other| {
+        let is_entered = *other == data || own.iter().any(|it| it.starts_with(other));
+        !is_entered || (other.is_symlink() && !own.contains(other))
+    });
+    files.others.extend([&data, &host.dir].into_iter().filter(|it| it.is_symlink()).cloned());
+    files.others.sort();
+    files.others.dedup();
     for (title, paths) in [("This deletes:", &files.own), ("These stay:", &files.others)] {
         let lines = String::from_iter(paths.iter().map(|it| format!("\n  {}", it.display())));
         if !paths.is_empty() {
@@ -82,7 +99,7 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
         }
     }
     out.flush()?;
-    warn(&host, &inventory, &files);
+    warn(&host, &inventory, &files, name);
     if !args.yes {
         confirm("yes")?;
     }
@@ -107,15 +124,20 @@ const fn held(inventory: &Inventory) -> &'static str {
 }
 
 /// Names what cannot be had back.
-fn warn(host: &Host, inventory: &Inventory, files: &Files) {
+fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
     if inventory.may_lose_writes() {
         tell(&format!("warning: this deletes {}, which may exist nowhere else", held(inventory)));
     }
     if !inventory.has_left && !host.members().is_empty() {
-        tell(
-            "warning: this node may still be a member of its cluster; afterwards run 'quorate node-ctl remove NAME --yes' on \
-             another host, or return with 'quorate join FILE --replace'",
-        );
+        let first = if host.is_one_of_two() {
+            "the other node is left without a majority; afterwards run 'quorate node-ctl recover' on its host"
+        } else {
+            "if the others are then left without a majority, run 'quorate node-ctl recover' on one of their hosts"
+        };
+        tell(&format!(
+            "warning: this node may still be a member of its cluster, and {first}. Then run 'quorate node-ctl remove {name} \
+             --yes' there, or return with 'quorate join FILE --replace'"
+        ));
     }
     let key = host.pki().join(CA_KEY);
     if key.exists() && files.own.iter().any(|path| key.starts_with(path)) {
@@ -136,6 +158,61 @@ impl Host {
         format!("to start this host afresh, stop its node and run 'quorate reset{dir}'")
     }
 
+    /// Refuses settings that the node would refuse, because they say where its data is.
+    fn check_settings(&self) -> Result<(), Fail> {
+        let file = Some(self.config()).filter(|file| file.symlink_metadata().is_ok());
+        let read = |text: &str| settings::read(text, Memory::default(), true).map(drop);
+        match settings::open(file.as_deref(), read) {
+            Err(Fail::Usage(why) | Fail::Failed(why)) => Err(Fail::failed(format!(
+                "{why}; the settings say where the node's data is, so nothing was deleted; correct them, and repeat this \
+                 command"
+            ))),
+            read => read,
+        }
+    }
+
+    /// Whether the cluster has one other member, which is no majority.
+    fn is_one_of_two(&self) -> bool {
+        self.members().len() == 1
+    }
+
+    /// What the deletion may lose, each with the way to avoid that.
+    fn losses(
+        &self,
+        inventory: &Inventory,
+        files: &Files,
+        record: Option<&Record>,
+        name: &str,
+    ) -> Vec<String> {
+        let (data, mut losses) = (self.data(), Vec::new());
+        let data = data.display();
+        let leave = format!("start the node and run 'quorate node-ctl leave {name}'");
+        // The cluster file may be on the missing disk too.
+        let certificate = self.certs().join(LEAF_CERT);
+        let was_started = record.is_some_and(|it| it.is_finished || !it.seeds.is_empty())
+            && certificate.exists()
+            && files.own.iter().any(|own| certificate.starts_with(own));
+        if !inventory.was_used && (was_started || self.cluster_file().exists()) {
+            losses.push(format!(
+                "the node's data is missing from {data}, and may have points; mount its disk, or correct 'data' in {}",
+                self.config().display()
+            ));
+        }
+        if inventory.may_lose_writes() {
+            losses.push(format!(
+                "{data} holds {}, and its node has not left its cluster; {leave}, which hands them on",
+                held(inventory)
+            ));
+        }
+        if !inventory.has_left && self.is_one_of_two() {
+            losses.push(format!(
+                "this node is one of two members, so the other would be left without a majority until 'quorate node-ctl \
+                 recover' is run on its host; {leave} first"
+            ));
+        }
+        losses
+    }
+
     fn still_runs(&self) -> Fail {
         let pid = self.dir.join("node.pid");
         let stop = if self.is_system() {
@@ -150,18 +227,8 @@ impl Host {
 
     /// Finds a node that does not hold the lock of the data directory: one that is starting, or has its data elsewhere.
     fn is_running(&self) -> bool {
-        let config = self.config();
-        let is_node = |line: Vec<u8>| {
-            let words = Vec::from_iter(line.split(|byte| *byte == 0));
-            words.contains(&&b"node"[..]) && words.contains(&config.as_os_str().as_bytes())
-        };
-        // Another container has the same paths, but other files under them.
-        let root = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
         let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let has_process = processes.any(|it| {
-            fs::read(it.path().join("cmdline")).is_ok_and(is_node)
-                && root(&it.path()) == root(Path::new("/proc/self"))
-        });
+        let has_process = processes.any(|it| self.is_its_node(&it.path()));
         let is_started = || {
             let mut ask = Command::new("systemctl");
             let state = ask.args(["is-active", "quorate"]).stdin(Stdio::null()).output();
@@ -169,6 +236,30 @@ impl Host {
             state.is_ok_and(|it| it.stdout.starts_with(b"activ"))
         };
         has_process || (self.is_system() && is_started())
+    }
+
+    /// Whether the process of this directory in `/proc` is a node with the settings of this host.
+    fn is_its_node(&self, process: &Path) -> bool {
+        let line = fs::read(process.join("cmdline")).unwrap_or_default();
+        let words = Vec::from_iter(line.split(|byte| *byte == 0));
+        let identity = |dir: &Path| fs::metadata(dir).map(|it| (it.dev(), it.ino()));
+        // Paths say little: another container has other files under the same ones, and a sandbox may have the same files.
+        let is_config = |word: &&[u8]| {
+            let path =
+                Path::new(OsStr::from_bytes(word.strip_prefix(b"--config=").unwrap_or(word)));
+            let Some(dir) = path.parent().filter(|_| path.ends_with("node.toml")) else {
+                return false;
+            };
+            let seen = match dir.strip_prefix("/") {
+                Ok(dir) => process.join("root").join(dir),
+                Err(_) => process.join("cwd").join(dir),
+            };
+            match identity(&seen) {
+                Ok(found) => identity(&self.dir).is_ok_and(|own| own == found),
+                Err(error) => error.kind() == io::ErrorKind::PermissionDenied && dir == self.dir,
+            }
+        };
+        words.contains(&&b"node"[..]) && words.iter().any(is_config)
     }
 
     /// The files outside the data directory. `was_set_up` says that `init`, `join` or `container` has made the directory.
@@ -192,7 +283,6 @@ impl Host {
                 files.own.push(file);
             }
         }
-        files.own.sort_by_key(|path| (path.ends_with(RECORD), path.ends_with("node.toml")));
         Ok(files)
     }
 }

@@ -38,20 +38,35 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
 }
 
 pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
-    let commands = |text: &str| match parse_commands(text, bound) {
-        Ok(commands) => Ok(Vec::from_iter(commands.into_iter().map(|it| Step::Command(it.into())))),
-        Err(error) => Err(Fail::usage(format!("error parsing query: {error}"))),
+    let commands = |text: &str| {
+        let step = |it: Command| Step::Command(it.into());
+        parse_commands(text, bound).map(|all| Vec::from_iter(all.into_iter().map(step)))
     };
-    let whole_or_by_line = |text: &str| {
-        let by_line = || text.lines().map(commands).collect::<Result<Vec<_>, _>>();
-        commands(text).or_else(|error| {
-            Ok::<_, Fail>(by_line().or(Err(error))?.into_iter().flatten().collect())
+    // The error of a text that has this many lines before it.
+    let error = |text: &str, before: usize| {
+        let error = commands(&("\n".repeat(before) + text)).err();
+        error.map(|it| it.to_string()).unwrap_or_default()
+    };
+    let whole_or_by_line = |text: &str, before: usize| {
+        commands(text).or_else(|_| {
+            let mut steps = Vec::new();
+            for (at, line) in (before..).zip(text.lines()) {
+                steps.extend(commands(line).map_err(|_| {
+                    // The reading that gets further is the one that was meant.
+                    let (whole, alone) = (error(text, before), error(line, at));
+                    let reached = position(&alone).unwrap_or((at + 1, usize::MAX));
+                    let is_by_line = position(&whole).is_some_and(|it| it < reached);
+                    let error = if is_by_line { alone } else { whole };
+                    Fail::usage(format!("error parsing query: {error}"))
+                })?);
+            }
+            Ok::<_, Fail>(steps)
         })
     };
     // A line that begins with INSERT may also lie in a comment.
     commands(text).or_else(|_| {
-        let (mut steps, mut pending) = (Vec::new(), String::new());
-        for line in text.split_inclusive('\n') {
+        let (mut steps, mut pending, mut before) = (Vec::new(), String::new(), 0);
+        for (at, line) in text.split_inclusive('\n').enumerate() {
             let step = if let Some(rest) = after(line, "insert") {
                 let insert = Insert::new(rest);
                 insert.batch(0)?;
@@ -63,12 +78,20 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
                 pending.push_str(if line.trim_start().starts_with('#') { "\n" } else { line });
                 continue;
             };
-            steps.extend(whole_or_by_line(&std::mem::take(&mut pending))?);
+            steps.extend(whole_or_by_line(&std::mem::take(&mut pending), before)?);
             steps.push(step);
+            before = at + 1;
         }
-        steps.extend(whole_or_by_line(&pending)?);
+        steps.extend(whole_or_by_line(&pending, before)?);
         Ok(steps)
     })
+}
+
+/// The line and the character that an error of the parser names.
+fn position(error: &str) -> Option<(usize, usize)> {
+    let (line, rest) = error.rsplit_once(" at line ")?.1.split_once(", char ")?;
+    let character = rest.split(|it: char| !it.is_ascii_digit()).next()?;
+    Some((line.parse().ok()?, character.parse().ok()?))
 }
 
 /// The rest of a text whose first word is this one, in any case.

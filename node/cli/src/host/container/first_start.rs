@@ -1,7 +1,8 @@
 //! Creates the database and the users of a container, and runs its scripts, on a node without a gateway.
 //!
 //! Invariants: a script that has succeeded never runs again, and one that has failed runs at the next start. Once a first
-//! start has ended with a user or a token, the variables change no password.
+//! start has ended with a user or a token, the variables change no password. A generated password is printed only by the start
+//! that gets through all scripts.
 
 use std::{
     fs::{self, File},
@@ -61,9 +62,10 @@ pub(super) async fn run(
     };
     let work = async {
         wait_for_member(&client, &record.name).await.map_err(Fail::failed)?;
+        let mut generated = Vec::new();
         if !record.is_finished || !is_closed().await? {
             init::record_certificates(host, &client, env.unix_time()).await?;
-            create(&client, variables).await?;
+            generated = create(&client, variables).await?;
         }
         for script in scripts {
             run_script(host, script, variables.database.as_deref(), is_open).await?;
@@ -71,6 +73,9 @@ pub(super) async fn run(
                 .scripts
                 .extend(script.file_name().map(|name| name.to_string_lossy().into_owned()));
             host.save(record)?;
+        }
+        for note in &generated {
+            tell(note);
         }
         (record.is_finished, record.is_closed) = (true, is_closed().await?);
         host.save(record)
@@ -81,16 +86,17 @@ pub(super) async fn run(
     ended
 }
 
+/// Returns the notes that tell the generated passwords.
 async fn create(
     client: &Client,
     Variables { database, users, .. }: &Variables,
-) -> Result<(), Fail> {
-    let admin = client.admin();
+) -> Result<Vec<String>, Fail> {
+    let (admin, mut notes) = (client.admin(), Vec::new());
     if let Some(database) = database {
         admin.create_database(database).await?;
     }
     if users.is_empty() {
-        return Ok(());
+        return Ok(notes);
     }
     init::admin_token(client, TOKEN).await?;
     for User { name, password: (variable, given), access } in users {
@@ -122,10 +128,13 @@ async fn create(
                 .await?;
         }
         if given.is_none() {
-            tell(&format!("note: {variable} is not set, so the password of {name} is {password}"));
+            notes.push(format!(
+                "note: {variable} is not set, so the password of {name} is {password}"
+            ));
         }
     }
-    Ok(admin.revoke_token(TOKEN).await?)
+    admin.revoke_token(TOKEN).await?;
+    Ok(notes)
 }
 
 async fn run_script(
