@@ -210,7 +210,7 @@ pub struct DataDir {
     path: PathBuf,
     disk: std::sync::Arc<dyn Disk>,
     /// Held while the identity is read and replaced.
-    identity_turn: Mutex<()>,
+    identity_guard: Mutex<()>,
     _lock: Lock,
 }
 
@@ -223,7 +223,7 @@ impl DataDir {
             LockError::Held(_) => DataError::Locked(path.to_owned()),
             LockError::Io(source) => DataError::Io { path: path.join("LOCK"), source },
         })?;
-        Ok(Self { path: path.to_owned(), disk, identity_turn: Mutex::default(), _lock: lock })
+        Ok(Self { path: path.to_owned(), disk, identity_guard: Mutex::default(), _lock: lock })
     }
 
     /// Bytes that may still be written here.
@@ -359,7 +359,7 @@ impl DataDir {
         &self,
         change: impl FnOnce(&mut Identity),
     ) -> Result<(), DataError> {
-        let _turn = self.identity_turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.identity_guard.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.join("identity.json");
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
         let bytes = self.read(&path)?.unwrap_or_default();

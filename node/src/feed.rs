@@ -45,7 +45,7 @@ pub(crate) struct Feeds {
     shards: ShardStore,
     by_shard: RwLock<ByShard>,
     /// Held while feeds are added or removed.
-    turn: Mutex<()>,
+    guard: Mutex<()>,
     /// The feeds that have got a batch since the last sync.
     stirred: Mutex<Vec<Arc<Feed>>>,
     /// The last synced record of the journal.
@@ -140,7 +140,7 @@ impl Feeds {
             config,
             shards,
             by_shard: RwLock::default(),
-            turn: Mutex::default(),
+            guard: Mutex::default(),
             stirred: Mutex::default(),
             durable: AtomicU64::new(0),
             distrusted: AtomicU64::new(0),
@@ -277,7 +277,7 @@ impl Feeds {
         wake: &Arc<Wake>,
         index: usize,
     ) -> Joined {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
         let durable = self.durable();
         let feed = self.feed(shard).unwrap_or_else(|| self.make(shard));
         let mut inner = feed.lock();
@@ -324,7 +324,7 @@ impl Feeds {
 
     /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
         let removed = self.by_shard_mut().remove(&shard);
         drop(removed);
     }
@@ -332,7 +332,7 @@ impl Feeds {
     /// Removes the feeds that have had no follower for `keep_ms`.
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
         let unused = |(shard, feed): (&ShardId, &Arc<Feed>)| {
             let inner = feed.lock();
             (inner.followers.is_empty() && inner.idle.elapsed() >= keep).then_some(*shard)

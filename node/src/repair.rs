@@ -104,7 +104,7 @@ pub(crate) struct Repairs {
     /// Says whether this node's data directory is an old copy, which vouches for nothing.
     membership: Arc<Membership>,
     /// Limits the repairs that run at once.
-    turns: Semaphore,
+    permits: Semaphore,
     pub(crate) pace: Pace,
     refill: Refill,
     fills: Fills,
@@ -163,7 +163,7 @@ impl Repairs {
             replicas,
             marks,
             membership,
-            turns: Semaphore::new(AT_ONCE),
+            permits: Semaphore::new(AT_ONCE),
             pace,
             refill: Refill::default(),
             fills: Fills::default(),
@@ -175,8 +175,8 @@ impl Repairs {
     }
 
     /// Waits until fewer than [`AT_ONCE`] repairs run. The semaphore is never closed, so the result is never `None`.
-    pub(crate) async fn take_turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.turns.acquire().await.ok()
+    pub(crate) async fn take_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.permits.acquire().await.ok()
     }
 
     /// Returns once this node has the map at `index` on its disk, and every live write that an older map admitted is
@@ -211,7 +211,7 @@ impl Repairs {
         task: Task,
         progress: &watch::Sender<Repaired>,
     ) -> Result<Unheard, Failure> {
-        let _turn = self.take_turn().await;
+        let _permit = self.take_permit().await;
         self.cx.owned(task.shard, self.cx.routing.index()).await?;
         let snapshot = self.cx.routing.current();
         let Some(place) = snapshot.shard(task.shard) else {

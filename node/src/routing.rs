@@ -112,7 +112,7 @@ pub(crate) struct RoutingTable {
     node: NodeId,
     current: ArcSwap<Snapshot>,
     /// Held while the next snapshot is built.
-    turn: Mutex<()>,
+    guard: Mutex<()>,
     index: watch::Sender<MetaIndex>,
     /// The index of the newest map that was not made by a deletion alone.
     layout: watch::Sender<MetaIndex>,
@@ -124,7 +124,7 @@ impl RoutingTable {
         Self {
             node,
             current: ArcSwap::default(),
-            turn: Mutex::default(),
+            guard: Mutex::default(),
             index: watch::Sender::new(MetaIndex(0)),
             layout: watch::Sender::new(MetaIndex(0)),
         }
@@ -132,7 +132,7 @@ impl RoutingTable {
 
     /// Takes a map, unless it is older than the present one.
     pub(crate) fn install(&self, map: Arc<ClusterMap>) {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
         let index = map.index;
         if index <= self.index() {
             return;

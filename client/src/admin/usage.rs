@@ -155,8 +155,8 @@ impl Admin<'_> {
         let wanted = |shard: &&Shard| {
             let (mut owners, down): (Vec<NodeId>, Vec<NodeId>) =
                 shard.owners.iter().partition(|node| report.status_of(**node).is_some());
-            let turn = shard.id.0.checked_rem(owners.len() as u64).unwrap_or(0);
-            owners.rotate_left(turn as usize);
+            let offset = shard.id.0.checked_rem(owners.len() as u64).unwrap_or(0);
+            owners.rotate_left(offset as usize);
             // Shard 0 stands for hints whose shards are not known.
             let lacks = |node| [shard.id, ShardId(0)].map(|shard| behind.contains(&(shard, node)));
             owners.sort_by_key(|node| Reverse(lacks(*node)));

@@ -94,8 +94,8 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
     let is_able = |connection: &&Arc<Connection>| connection.welcome().minor >= MetaSync::MINOR;
     let able: Vec<&Arc<Connection>> = up.iter().filter(is_able).collect();
     let failed = &CancellationToken::new();
-    let asked = able.iter().enumerate().map(|(turn, connection)| async move {
-        if turn > 0 {
+    let asked = able.iter().enumerate().map(|(position, connection)| async move {
+        if position > 0 {
             let _ = tokio::time::timeout(HEDGE, failed.cancelled()).await;
         }
         sync(core, connection, timeout).await

@@ -28,17 +28,17 @@ const MAX_LAG: Duration = Duration::from_millis(500);
 
 /// Follows the map until the client is closed. Each client starts at a random node, to spread watchers across nodes.
 pub(crate) async fn follow(core: Arc<Core>) {
-    let mut turn = usize::from(core.env.entropy.next_u64() as u16);
+    let mut attempt = usize::from(core.env.entropy.next_u64() as u16);
     let mut changes = core.pool.changes();
     loop {
         changes.mark_unchanged();
-        let is_offline = core.any(turn).is_none();
+        let is_offline = core.any(attempt).is_none();
         tokio::select! {
             biased;
             () = core.cancel.cancelled() => return,
-            () = listen(&core, turn) => {}
+            () = listen(&core, attempt) => {}
         }
-        turn = turn.wrapping_add(1);
+        attempt = attempt.wrapping_add(1);
         tokio::select! {
             biased;
             () = core.cancel.cancelled() => return,
@@ -50,8 +50,8 @@ pub(crate) async fn follow(core: Arc<Core>) {
 }
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
-async fn listen(core: &Core, turn: usize) {
-    let Some(connection) = core.any(turn).filter(|it| core.continues(it)) else { return };
+async fn listen(core: &Core, attempt: usize) {
+    let Some(connection) = core.any(attempt).filter(|it| core.continues(it)) else { return };
     // The stream continues the map that the client has now.
     let mut reloads = core.topology.watch_reloads();
     let own = connection.own_identity();
@@ -91,16 +91,16 @@ async fn listen(core: &Core, turn: usize) {
         _ = reloads.changed() => {}
         () = received => {}
         () = behind => {}
-        () = renewed(core, turn, &connection) => {}
+        () = renewed(core, attempt, &connection) => {}
     }
 }
 
 /// Returns when there is a connection with the client's new certificate. Otherwise the map stream would keep the old
 /// connection open.
-async fn renewed(core: &Core, turn: usize, old: &Connection) {
+async fn renewed(core: &Core, attempt: usize, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
-    while core.any(turn).is_none_or(|it| it.own() == old.own()) {
+    while core.any(attempt).is_none_or(|it| it.own() == old.own()) {
         if changes.changed().await.is_err() {
             std::future::pending().await
         }

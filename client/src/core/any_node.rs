@@ -72,8 +72,8 @@ impl Core {
     ) -> Result<(Arc<Connection>, Reply<R>), Error> {
         let mut last = Error::refused(Code::NoLeader, "no node answered in time");
         let most = self.config.transport.max_message as usize;
-        for turn in 0.. {
-            if let Some(connection) = self.any(turn) {
+        for attempt in 0.. {
+            if let Some(connection) = self.any(attempt) {
                 if connection.welcome().minor < minor {
                     return Err(self.too_old(&connection));
                 }

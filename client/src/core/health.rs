@@ -77,14 +77,14 @@ impl Core {
         self.pool.peer(node)?.connection()
     }
 
-    /// Picks a live connection, rotating with `turn`, and prefers healthy nodes. Before the first map, the connection
+    /// Picks a live connection, rotating with `attempt`, and prefers healthy nodes. Before the first map, the connection
     /// leads to a seed.
-    pub(crate) fn any(&self, turn: usize) -> Option<Arc<Connection>> {
+    pub(crate) fn any(&self, attempt: usize) -> Option<Arc<Connection>> {
         let mut up = self.pool.up();
         if up.iter().any(|connection| self.is_healthy(connection.node())) {
             up.retain(|connection| self.is_healthy(connection.node()));
         }
-        let index = turn.checked_rem(up.len())?;
+        let index = attempt.checked_rem(up.len())?;
         up.get(index).cloned()
     }
 

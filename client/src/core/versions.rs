@@ -65,12 +65,12 @@ impl Reported {
 }
 
 /// The position of a live write in the order of its client's writes, from its start until its caller has the result.
-pub(crate) struct Turn {
+pub(crate) struct Ticket {
     versions: Arc<Versions>,
     number: u64,
 }
 
-impl Turn {
+impl Ticket {
     /// The version that the write gets if it is sent now.
     pub(crate) fn version(&self) -> Version {
         self.versions.order().version(self.number, None)
@@ -124,7 +124,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Ticket {
     fn drop(&mut self) {
         self.versions.order().end(self.number);
     }
@@ -145,19 +145,19 @@ impl Versions {
     }
 
     /// Registers a write that begins now.
-    pub(crate) fn begin(self: &Arc<Self>) -> Turn {
-        self.turn(false)
+    pub(crate) fn begin(self: &Arc<Self>) -> Ticket {
+        self.ticket(false)
     }
 
     /// Registers a writer's batch, which goes on taking points.
-    pub(crate) fn begin_batch(self: &Arc<Self>) -> Turn {
-        self.turn(true)
+    pub(crate) fn begin_batch(self: &Arc<Self>) -> Ticket {
+        self.ticket(true)
     }
 
-    fn turn(self: &Arc<Self>, is_batch: bool) -> Turn {
+    fn ticket(self: &Arc<Self>, is_batch: bool) -> Ticket {
         let wall = self.wall.wall_ns();
         let number = self.order().begin(wall, is_batch);
-        Turn { versions: Arc::clone(self), number }
+        Ticket { versions: Arc::clone(self), number }
     }
 
     /// How long it takes the clock to reach a version.

@@ -164,8 +164,8 @@ impl Shards {
             let from_start = self.starting || shard.is_new;
             if !shard.source.is_some_and(|node| owners.contains(&node) && usable(&node)) {
                 // Each shard starts with a different owner, to spread the load.
-                let turn = usize::try_from(id.0).unwrap_or(0) % owners.len().max(1);
-                let (last, first) = owners.split_at(turn.min(owners.len()));
+                let offset = usize::try_from(id.0).unwrap_or(0) % owners.len().max(1);
+                let (last, first) = owners.split_at(offset.min(owners.len()));
                 let candidates = first.iter().chain(last).filter(|node| usable(node));
                 let late = |node: &NodeId| {
                     shard.owners.get(node).is_none_or(|owner| owner.is_late(from_start))

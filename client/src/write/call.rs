@@ -40,7 +40,7 @@ use crate::{
     config::WriteOptions,
     core::{
         Core,
-        versions::{Reported, Turn},
+        versions::{Reported, Ticket},
     },
     error::{Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
@@ -111,9 +111,9 @@ pub(super) struct Call<'a> {
     /// Whether the version is the one with which all attempts are sent.
     pub(super) stamped: bool,
     /// The position of a live write among the client's writes. A write that was given its version has none.
-    pub(super) turn: Option<Arc<Turn>>,
+    pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether the live write ends with this call. A writer makes further attempts itself.
-    pub(super) ends_turn: bool,
+    pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
     pub(super) notes: Notes,
@@ -142,8 +142,8 @@ impl<'a> Call<'a> {
             started,
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
-            turn: options.version.is_none().then(|| Arc::new(core.versions.begin())),
-            ends_turn: true,
+            ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
+            ends_ticket: true,
             drops: Drops::default(),
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
@@ -176,7 +176,7 @@ impl<'a> Call<'a> {
         while let Some(rows) = self.once_more().await {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
-        let version = (self.version, self.turn.as_deref().filter(|_| self.ends_turn));
+        let version = (self.version, self.ticket.as_deref().filter(|_| self.ends_ticket));
         let mut result = self.outcomes.finish(version, index, self.goal.level, &self.notes);
         if let Err(error) = &mut result {
             self.retries.doubt(&mut error.failed);
@@ -356,7 +356,7 @@ impl<'a> Call<'a> {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
             self.core.heard(&owners, self.halfway_deadline()).await;
         }
-        let version = self.turn.as_deref().map_or(self.version, Turn::send);
+        let version = self.ticket.as_deref().map_or(self.version, Ticket::send);
         if version == self.version {
             return routed;
         }
@@ -366,8 +366,8 @@ impl<'a> Call<'a> {
     }
 
     fn take_version(&mut self) {
-        if let Some(turn) = self.turn.as_ref().filter(|_| !self.stamped) {
-            self.version = turn.version();
+        if let Some(ticket) = self.ticket.as_ref().filter(|_| !self.stamped) {
+            self.version = ticket.version();
         }
     }
 
@@ -475,7 +475,7 @@ impl<'a> Call<'a> {
                     reported: Reported::default(),
                     notes: self.notes.part(),
                 };
-                let result = part::start(self.core, part, self.goal, share, self.turn.clone());
+                let result = part::start(self.core, part, self.goal, share, self.ticket.clone());
                 let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
                 self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
             }

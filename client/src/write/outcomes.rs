@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{covered::Covered, part::PartResult, route::Selection, rows::row_ids};
 use crate::{
-    core::versions::Turn,
+    core::versions::Ticket,
     error::{Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
@@ -122,10 +122,10 @@ impl Outcomes {
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
-    /// The result of a write that was first sent with `version`. With a `turn`, the live write ends here.
+    /// The result of a write that was first sent with `version`. With a `ticket`, the live write ends here.
     pub(super) fn finish(
         self,
-        (version, turn): (Version, Option<&Turn>),
+        (version, ticket): (Version, Option<&Ticket>),
         meta_index: MetaIndex,
         level: Level,
         notes: &Notes,
@@ -152,7 +152,7 @@ impl Outcomes {
             return Ok(Receipt { version: highest.unwrap_or(version), ..receipt });
         }
         let mut error = WriteError { receipt: Box::new(receipt), failed };
-        let raised = turn.and_then(|turn| turn.version_for_resend(&error));
+        let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
         error.receipt.version = raised.unwrap_or(version);
         Err(error)
     }

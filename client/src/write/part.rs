@@ -40,7 +40,7 @@ use crate::{
     core::{
         Core,
         backlog::Seat,
-        versions::{Reported, Turn},
+        versions::{Reported, Ticket},
     },
     error::Certainty,
     history::{Notes, Step},
@@ -102,8 +102,8 @@ impl Part {
 /// The write that waits for a part's result.
 struct Caller {
     answer: oneshot::Sender<PartResult>,
-    /// Only a live write has a turn, and may take a new version.
-    turn: Option<Arc<Turn>>,
+    /// Only a live write has a ticket, and may take a new version.
+    ticket: Option<Arc<Ticket>>,
 }
 
 /// What the caller of the write asked for.
@@ -142,10 +142,10 @@ pub(crate) fn start(
     part: Part,
     goal: Goal,
     share: Share,
-    turn: Option<Arc<Turn>>,
+    ticket: Option<Arc<Ticket>>,
 ) -> oneshot::Receiver<PartResult> {
     let (answer, result) = oneshot::channel();
-    begin(core, part, goal, Arc::new(share), Caller { answer, turn });
+    begin(core, part, goal, Arc::new(share), Caller { answer, ticket });
     result
 }
 
@@ -289,8 +289,8 @@ impl Collector {
         let start = (self.part.batch.0 % carried.len().max(1) as u128) as usize;
         for (index, owner) in owners.iter().enumerate().filter(|(index, _)| !up[*index]) {
             // The part's random id picks the first holder, so that holders share the load.
-            for turn in 0..copies {
-                let slot = (start + index + turn) % carried.len();
+            for step in 0..copies {
+                let slot = (start + index + step) % carried.len();
                 // The gate cannot be closed yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();

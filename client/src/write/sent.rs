@@ -14,7 +14,7 @@ use tracing::Instrument;
 use super::{Call, Full, outcomes::Outcomes, report::Report};
 use crate::{
     config::WriteOptions,
-    core::{Core, versions::Turn},
+    core::{Core, versions::Ticket},
     error::WriteError,
     history::Notes,
     receipt::Receipt,
@@ -24,7 +24,7 @@ use crate::{
 #[must_use = "only its outcome says whether the rows are stored"]
 pub struct Sent {
     version: Version,
-    turn: Option<Arc<Turn>>,
+    ticket: Option<Arc<Ticket>>,
     meta_index: MetaIndex,
     level: Level,
     notes: Notes,
@@ -45,8 +45,8 @@ pub(crate) async fn send(
     let start = call.start(database, options.retention_policy.as_deref(), None);
     let started = start.instrument(report.span.clone()).await;
     let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
-    let Call { version, turn, notes, outcomes, .. } = call;
-    Sent { version, turn, meta_index, level, notes, outcomes, report }
+    let Call { version, ticket, notes, outcomes, .. } = call;
+    Sent { version, ticket, meta_index, level, notes, outcomes, report }
 }
 
 impl Sent {
@@ -67,7 +67,7 @@ impl Sent {
         for part in std::mem::take(&mut self.outcomes.covered) {
             self.outcomes.doubt(part);
         }
-        let version = (self.version, self.turn.as_deref());
+        let version = (self.version, self.ticket.as_deref());
         let result = self.outcomes.finish(version, self.meta_index, self.level, &self.notes);
         self.report.end(&result);
         result

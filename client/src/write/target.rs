@@ -15,7 +15,7 @@ use crate::{
     admin::PolicyOptions,
     cluster,
     config::WriteOptions,
-    core::{Core, versions::Turn},
+    core::{Core, versions::Ticket},
     error::{Error, WriteError},
     receipt::Receipt,
 };
@@ -33,17 +33,17 @@ impl Target {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
-    /// Writes a batch, or these rows of it, with the version in `options`. A live write comes with its turn.
+    /// Writes a batch, or these rows of it, with the version in `options`. A live write comes with its ticket.
     pub(crate) async fn write(
         &self,
         batch: &Batch,
         only: Option<&Selection>,
         options: &WriteOptions,
-        turn: Option<&Arc<Turn>>,
+        ticket: Option<&Arc<Ticket>>,
     ) -> Result<Receipt, WriteError> {
         let mut call = Call::new(&self.core, &self.database, batch, only, options, Full::Wait);
         let create = self.create.as_ref().filter(|_| !self.was_found.load(Ordering::Relaxed));
-        (call.create, call.turn, call.ends_turn) = (create, turn.cloned(), false);
+        (call.create, call.ticket, call.ends_ticket) = (create, ticket.cloned(), false);
         let result = call.reported(&self.database, only, options).await;
         if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
             self.was_found.store(true, Ordering::Relaxed);

@@ -17,7 +17,7 @@ use super::{PushError, Pushed, Shared, key::Key, stats::Counters};
 use crate::{
     backoff::Backoff,
     config::WriteOptions,
-    core::versions::Turn,
+    core::versions::Ticket,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
     write::{interrupted, route::Selection, selection},
@@ -31,7 +31,7 @@ pub(super) struct Points {
     pub(super) batch: Batch,
     pub(super) pushes: Vec<Push>,
     /// The batch's place among the client's writes, which decides the version of its points.
-    pub(super) turn: Turn,
+    pub(super) ticket: Ticket,
     /// When the first point was pushed.
     pub(super) begun: Instant,
 }
@@ -48,8 +48,8 @@ pub(super) struct Push {
 }
 
 impl Points {
-    pub(super) const fn new(batch: Batch, turn: Turn, begun: Instant) -> Self {
-        Self { batch, pushes: Vec::new(), turn, begun }
+    pub(super) const fn new(batch: Batch, ticket: Ticket, begun: Instant) -> Self {
+        Self { batch, pushes: Vec::new(), ticket, begun }
     }
 }
 
@@ -92,8 +92,8 @@ pub(super) async fn send(mut slot: Slot, points: Points) {
 }
 
 async fn write(slot: &mut Slot, points: Points) {
-    let Points { batch, mut pushes, turn, begun } = points;
-    let (version, turn) = (turn.send(), Arc::new(turn));
+    let Points { batch, mut pushes, ticket, begun } = points;
+    let (version, ticket) = (ticket.send(), Arc::new(ticket));
     let shared = Arc::clone(&slot.shared);
     let (core, config) = (&shared.core, &shared.config);
     let until = || {
@@ -109,14 +109,14 @@ async fn write(slot: &mut Slot, points: Points) {
     for attempts in 1.. {
         let left = until().saturating_duration_since(Instant::now());
         let options = attempt_options(&shared, version, left);
-        let result = attempt(&shared, &batch, only.as_ref(), &options, &turn).await;
+        let result = attempt(&shared, &batch, only.as_ref(), &options, &ticket).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
         let mut failed = resolve(&shared, pushes, &result, version);
         if failed.is_empty() {
             return;
         }
         if attempts >= config.attempts || next >= until() || core.cancel.is_cancelled() {
-            let version = version_for_resend(&turn, &result, version);
+            let version = version_for_resend(&ticket, &result, version);
             failed.iter_mut().for_each(|(_, error)| error.version = Some(version));
             return fail(&shared, failed);
         }
@@ -139,24 +139,24 @@ pub(super) async fn attempt(
     batch: &Batch,
     only: Option<&Selection>,
     options: &WriteOptions,
-    turn: &Arc<Turn>,
+    ticket: &Arc<Ticket>,
 ) -> Result<Receipt, WriteError> {
     let core = &shared.core;
     // Nothing is sent if the client is closed already.
     let certainty =
         if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
-    let write = shared.target.write(batch, only, options, Some(turn));
+    let write = shared.target.write(batch, only, options, Some(ticket));
     let result = core.cancel.run_until_cancelled(write).await;
     result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
 }
 
 /// Ends the live write of a batch that was sent with `version`, and returns the version of its failed points.
 pub(super) fn version_for_resend(
-    turn: &Turn,
+    ticket: &Ticket,
     result: &Result<Receipt, WriteError>,
     version: Version,
 ) -> Version {
-    result.as_ref().err().and_then(|error| turn.version_for_resend(error)).unwrap_or(version)
+    result.as_ref().err().and_then(|error| ticket.version_for_resend(error)).unwrap_or(version)
 }
 
 /// The options for one attempt, when the time `left` remains for all attempts.

@@ -50,15 +50,15 @@ impl Stall {
 
 /// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
-    let Points { batch, mut pushes, turn, begun } = points;
-    let (version, turn) = (turn.send(), Arc::new(turn));
+    let Points { batch, mut pushes, ticket, begun } = points;
+    let (version, ticket) = (ticket.send(), Arc::new(ticket));
     let shared = Arc::clone(&slot.shared);
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
     let (core, stall) = (&shared.core, &shared.stall);
     let attempt = async {
-        let result = attempt(&shared, &batch, None, &options, &turn).await;
+        let result = attempt(&shared, &batch, None, &options, &ticket).await;
         if result.is_ok() {
             stall.set(false);
         }
@@ -76,7 +76,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
         None => {
             stall.set(true);
             // The attempt in flight and the spool must give the points the same version.
-            let version = turn.hand_over(slot.key.shard());
+            let version = ticket.hand_over(slot.key.shard());
             let (written, in_flight) = oneshot::channel();
             let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
             let kept = store.keep(entry, Some(in_flight)).await;
@@ -106,7 +106,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let failed = resolve(&shared, pushes, &result, version);
     slot.waiting = failed.len();
     if !failed.is_empty() {
-        let version = version_for_resend(&turn, &result, version);
+        let version = version_for_resend(&ticket, &result, version);
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
         match store.keep(Entry::new(&batch, &rows, version, policy), None).await {
             Ok(()) => {

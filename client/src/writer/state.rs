@@ -106,8 +106,8 @@ impl ShardQueues {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key)
             && let Some(points) = shard_queue.filling()
         {
-            if points.turn.takes_more() {
-                points.turn.refresh();
+            if points.ticket.takes_more() {
+                points.ticket.refresh();
             } else {
                 shard_queue.cut();
             }
@@ -280,7 +280,7 @@ mod tests {
         let key = state.key(map, "db", None, point, 0);
         let new = || Points::new(Batch::new(), clock.begin_batch(), Instant::now());
         let (points, _) = state.fill(key, new);
-        (key, points.turn.version().0)
+        (key, points.ticket.version().0)
     }
 
     #[test]
@@ -305,7 +305,7 @@ mod tests {
         let between = clock.begin().version().0;
         let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
         let (_, sent) = state.shard_queues.get_mut(&key).unwrap().send(1).unwrap();
-        assert_eq!(sent.turn.version().0, first);
+        assert_eq!(sent.ticket.version().0, first);
         assert!(first < between && between < second, "{first} {between} {second}");
     }
 

@@ -386,7 +386,7 @@ async fn compare(
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
     // Reads wait for the comparisons after a start, and missing writes are due within minutes. So only the comparison of a
     // whole shard queues behind repairs.
-    let _turn = if job.is_whole { Some(anti_entropy.repairs.take_turn().await) } else { None };
+    let _permit = if job.is_whole { Some(anti_entropy.repairs.take_permit().await) } else { None };
     let (mut differing, mut unreadable) = (Vec::new(), None);
     for (from, to) in job.ranges.iter().copied() {
         let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };

@@ -169,9 +169,9 @@ impl Feeds {
         follower: &mut impl Follower,
     ) -> Result<bool, Disconnected> {
         // A follower that waits for its turn holds no batch.
-        let mut turn = outlet.0.lock().await;
+        let mut permits = outlet.0.lock().await;
         let headroom =
-            &*turn.get_or_insert_with(|| Arc::new(Semaphore::new(self.send_bytes() as usize)));
+            &*permits.get_or_insert_with(|| Arc::new(Semaphore::new(self.send_bytes() as usize)));
         for _ in 0..BATCHES_IN_A_ROW {
             let Some(joined) = &shard.joined else { return Ok(false) };
             let durable = self.durable();

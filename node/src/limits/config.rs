@@ -57,7 +57,7 @@ pub struct LimitsConfig {
     /// The share of `answer_bytes` that clients with one certificate may have; at least the largest frame.
     /// Default: derived from `memory`.
     pub peer_answer_bytes: u32,
-    /// Queries of all clients that the node works on at once. Default 128. Further ones wait for their turn.
+    /// Queries of all clients that the node works on at once. Default 128. Further ones wait.
     /// A read that has turned out to be slow no longer counts here; `query_bytes` limits such reads.
     pub queries: u32,
     /// The share of `queries` that clients with one certificate may have. Default 32.

@@ -1,6 +1,6 @@
 //! Chooses the moves of a plan that begin now, and those that are cancelled.
 //!
-//! Invariants: a node takes part in only a few moves at a time. Less urgent moves never use up the turns of more urgent
+//! Invariants: a node takes part in only a few moves at a time. Less urgent moves never use up the slots of more urgent
 //! ones, and neither do moves that wait for a silent node. A move begins only if the nodes that it needs have answered.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,16 +16,16 @@ use super::{Plan, Planned};
 
 /// The moves that a node takes part in at a time.
 const MOVES: u64 = 2;
-/// A shard of this size or more takes a full turn. Smaller ones take a share, so that they do not wait for the leader.
+/// A shard of this size or more takes a full slot. Smaller ones take a share, so that they do not wait for the leader.
 const FULL_TURN_BYTES: u64 = 64 << 20;
-/// The least share of a turn, as a size.
+/// The least share of a slot, as a size.
 const LEAST_TURN_BYTES: u64 = FULL_TURN_BYTES / 4;
 
-/// The turns that each node has given out, as sizes by reason.
+/// The slots that each node has given out, as sizes by reason.
 #[derive(Default)]
-struct Turns(BTreeMap<(NodeId, MoveReason), u64>);
+struct Slots(BTreeMap<(NodeId, MoveReason), u64>);
 
-impl Turns {
+impl Slots {
     fn take(&mut self, planned: &Planned<'_>) {
         for node in planned.from.into_iter().chain(planned.to) {
             *self.0.entry((node, planned.reason)).or_default() +=
@@ -44,19 +44,19 @@ impl Turns {
 impl Plan<'_> {
     /// The moves that may begin now. The caller must fence the owners of those that count at once.
     pub(crate) fn next_moves(&self) -> Vec<NewMove> {
-        let mut turns = Turns::default();
+        let mut slots = Slots::default();
         let advancing = self.running.iter().filter(|it| self.absentee(it).is_none());
-        advancing.for_each(|running| turns.take(running));
+        advancing.for_each(|running| slots.take(running));
         let mut moving: BTreeSet<ShardId> = self.map.moves.iter().map(|it| it.shard).collect();
         let mut next = Vec::new();
         for planned in &self.planned {
             let Planned { place, from, to, reason, .. } = *planned;
             let counts_at_once = self.counts_at_once(planned);
             if moving.insert(place.shard.id)
-                && (counts_at_once || turns.is_free(planned))
+                && (counts_at_once || slots.is_free(planned))
                 && self.delay(planned).is_none()
             {
-                turns.take(planned);
+                slots.take(planned);
                 let (shard, epoch) = (place.shard.id, place.shard.epoch);
                 next.push(NewMove { shard, epoch, from, to, reason, counts_at_once });
             }
@@ -73,7 +73,7 @@ impl Plan<'_> {
             && (has_lost || Unfinished::of(place.database).is_some())
     }
 
-    /// What keeps a move from beginning, apart from its turn.
+    /// What keeps a move from beginning, apart from its slot.
     pub(super) fn delay(&self, planned: &Planned<'_>) -> Option<String> {
         let known = self.map.not_whole_of(planned.place.shard.id);
         let is_lost = planned.reason == MoveReason::LostCopy;

@@ -34,7 +34,7 @@ pub(super) async fn fetch(
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
 ) -> Result<Vec<Range<i64>>, AgreeError> {
-    let _turn = repairs.take_turn().await;
+    let _permit = repairs.take_permit().await;
     let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
     let sources = try_join_all(sources).await?;
     let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;

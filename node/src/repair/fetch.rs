@@ -26,7 +26,7 @@ use crate::shard::SeriesRows;
 /// How long the other owner may be silent while it sends rows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a repair checks whether the shard takes more rows, and how long it waits for that. The wait is bounded
-/// because other repairs want its turn, and merges may fail for good.
+/// because other repairs want its permit, and merges may fail for good.
 const PAUSE: Duration = Duration::from_millis(100);
 const ROOM_TIMEOUT: Duration = Duration::from_secs(120);
 

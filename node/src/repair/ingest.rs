@@ -1,6 +1,6 @@
 //! Takes in rows that a restore or a former owner sends, as a repair takes in those that it pulls.
 //!
-//! Invariant: the rows wait for a turn among the repairs, so all of them together hold a bounded number of decoded runs.
+//! Invariant: the rows wait for a permit among the repairs, so all of them together hold a bounded number of decoded runs.
 
 use bytes::Bytes;
 use quorate_protocol::{code::Code, id::ShardId, message::Failure};
@@ -15,7 +15,7 @@ use crate::shard::SeriesRows;
 impl Repairs {
     /// Ingests the entries of a frame, run by run. Some of them may be stored after a failure.
     pub(crate) async fn ingest(&self, shard: ShardId, payload: Bytes) -> Result<(), Failure> {
-        let _turn = self.take_turn().await;
+        let _permit = self.take_permit().await;
         let page = Page::from_iter(Some(payload).filter(|payload| !payload.is_empty()));
         self.ingest_page(shard, page).await.map_err(|error| match error {
             AgreeError::Here(failure) => failure,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
 
-/// How long an owner may take for a frame of rows, including its wait for a turn.
+/// How long an owner may take for a frame of rows, including its wait for a permit.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a removed node offers its shards, and the pause in between. It must stop even if their owners are down.
 const TRIES: u32 = 3;

@@ -93,7 +93,7 @@ impl Checks {
             return check(snapshot, batch, &self.known.load());
         }
         // The semaphore is never closed, and no part has more rows than it has permits.
-        let _turn = self.rows.acquire_many(batch.header().rows).await;
+        let _permit = self.rows.acquire_many(batch.header().rows).await;
         let (snapshot, known) = (Arc::clone(snapshot), self.known.load_full());
         let checked = self.executor.run(move || check(&snapshot, batch, &known)).await;
         checked.unwrap_or_else(|stopped| {

@@ -163,11 +163,11 @@ mod tests {
         let large = intake.receive(4_000).unwrap();
         assert!(intake.receive(1).is_none());
         drop(large);
-        let turn = intake.store(30).await.unwrap();
+        let permit = intake.store(30).await.unwrap();
         let wait = Duration::from_secs(1);
         assert!(tokio::time::timeout(wait, intake.store(11)).await.is_err());
         let small = intake.store(10).await.unwrap();
-        drop((turn, small));
+        drop((permit, small));
         assert!(intake.store(4_000).await.is_some());
     }
 

@@ -104,7 +104,7 @@ impl Core {
             return reply.fail(self.cx.failure(Code::TooLarge, detail)).await;
         }
         // The semaphore is never closed.
-        let _turn = self.transfers.pieces.acquire().await;
+        let _permit = self.transfers.pieces.acquire().await;
         let mut portions = match self.shards.read_image(shard, stamp, (offset, length)).await {
             Ok(piece) => self.repairs.pace.portions(piece),
             Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,

@@ -206,16 +206,16 @@ impl ShardStore {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        let turn = self.verification_turn().await;
+        let permit = self.verification_permit().await;
         self.run_repair(move || {
-            let _turn = turn;
+            let _permit = permit;
             work()
         })
         .await
     }
 
-    /// The work must own its turn, because it goes on if the caller goes away. The semaphore is never closed.
-    async fn verification_turn(&self) -> Option<OwnedSemaphorePermit> {
+    /// The work must own its permit, because it goes on if the caller goes away. The semaphore is never closed.
+    async fn verification_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.inner.verifications).acquire_owned().await.ok()
     }
 
@@ -238,9 +238,9 @@ impl ShardStore {
         &self,
         mut verification: Verification,
     ) -> Result<(Verification, Option<VerifyReport>), ShardError> {
-        let (store, turn) = (self.clone(), self.verification_turn().await);
+        let (store, permit) = (self.clone(), self.verification_permit().await);
         let next = self.inner.executor.run(move || {
-            let _turn = turn;
+            let _permit = permit;
             let done = verification.step_and_act(&store);
             (verification, done)
         });

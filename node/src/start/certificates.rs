@@ -62,7 +62,7 @@ fn take(cx: &Context, server: &Server, credentials: Credentials) -> Result<(), r
 
 /// Adds the revocations of the metadata to new credentials, or to those in use.
 fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(), rustls::Error> {
-    let _turn = server.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = server.renewal.lock().unwrap_or_else(PoisonError::into_inner);
     let map = cx.meta.map();
     let revoked =
         map.definitions.iter().filter_map(|it| it.as_certificate().filter(|it| it.is_revoked));

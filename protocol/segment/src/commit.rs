@@ -235,8 +235,8 @@ impl<L: Log> Front<L> {
         room: OwnedSemaphorePermit,
     ) -> Result<L::Output, SubmitError> {
         let (reply, outcome) = oneshot::channel();
-        if let Some(turn) = self.shared.enqueue(Job { item, bytes, reply, room })? {
-            tokio::task::block_in_place(|| turn.commit());
+        if let Some(round) = self.shared.enqueue(Job { item, bytes, reply, room })? {
+            tokio::task::block_in_place(|| round.commit());
         }
         outcome.await.map_err(|_| SubmitError::Died)
     }
@@ -263,7 +263,7 @@ impl<L: Log> Shared<L> {
     }
 
     /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
-    fn enqueue(&self, job: Job<L>) -> Result<Option<Turn<'_, L>>, SubmitError> {
+    fn enqueue(&self, job: Job<L>) -> Result<Option<Round<'_, L>>, SubmitError> {
         let mut state = self.lock();
         if state.died {
             return Err(SubmitError::Died);
@@ -276,14 +276,14 @@ impl<L: Log> Shared<L> {
             return Ok(None);
         }
         if self.in_place && may_block() {
-            return Ok(self.turn(&mut state));
+            return Ok(self.round(&mut state));
         }
         self.wanted.notify_one();
         Ok(None)
     }
 
     /// The log and the next group, if both are there.
-    fn turn(&self, state: &mut CommitState<L>) -> Option<Turn<'_, L>> {
+    fn round(&self, state: &mut CommitState<L>) -> Option<Round<'_, L>> {
         let first = state.jobs.front()?;
         let (mut count, mut bytes) = (1, first.bytes);
         while bytes < self.group_bytes
@@ -293,7 +293,7 @@ impl<L: Log> Shared<L> {
             count += 1;
         }
         let log = state.log.take()?;
-        Some(Turn { shared: self, log: Some(log), jobs: state.jobs.drain(..count).collect() })
+        Some(Round { shared: self, log: Some(log), jobs: state.jobs.drain(..count).collect() })
     }
 
     /// The thread's loop: commits queued items whenever no caller is committing.
@@ -303,9 +303,9 @@ impl<L: Log> Shared<L> {
             if state.died {
                 return;
             }
-            if let Some(turn) = self.turn(&mut state) {
+            if let Some(round) = self.round(&mut state) {
                 drop(state);
-                turn.commit();
+                round.commit();
                 state = self.lock();
             } else if state.stopping
                 && let Some(mut log) = state.log.take()
@@ -320,14 +320,14 @@ impl<L: Log> Shared<L> {
 }
 
 /// The right to commit: one at a time.
-struct Turn<'a, L: Log> {
+struct Round<'a, L: Log> {
     shared: &'a Shared<L>,
     /// Back in the shared state at the end, unless committing has panicked.
     log: Option<L>,
     jobs: Vec<Job<L>>,
 }
 
-impl<L: Log> Turn<'_, L> {
+impl<L: Log> Round<'_, L> {
     /// Commits the group, gives the log back and answers. Items that arrived meanwhile are left to the thread, so that
     /// the caller can return with its answer.
     fn commit(mut self) {
@@ -348,7 +348,7 @@ impl<L: Log> Turn<'_, L> {
     }
 }
 
-impl<L: Log> Drop for Turn<'_, L> {
+impl<L: Log> Drop for Round<'_, L> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         match self.log.take() {

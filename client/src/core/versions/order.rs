@@ -1,6 +1,6 @@
 //! The order of one client's live writes, and the versions that they have or would get. It has no clock and no tasks.
 //!
-//! Invariants: the versions of open writes ascend with their turns, and only ever rise. Once a write has its final version
+//! Invariants: the versions of open writes ascend with their tickets, and only ever rise. Once a write has its final version
 //! in a shard, neither that write nor an earlier one is raised there. A write thus takes at most one new version in each
 //! shard, and never passes a later one.
 
@@ -38,12 +38,12 @@ pub(super) struct Order {
     /// The highest version that was adopted from elsewhere.
     adopted: Version,
     open: BTreeMap<u64, Open>,
-    turns: u64,
-    /// The first turn after the last write that has been sent.
+    tickets: u64,
+    /// The first ticket after the last write that has been sent.
     first_unsent: u64,
-    /// The first turn after the last write that was no writer's batch.
+    /// The first ticket after the last write that was no writer's batch.
     after_direct: u64,
-    /// The last turn that has its final version in each shard, while it or an earlier turn is open.
+    /// The last ticket that has its final version in each shard, while it or an earlier ticket is open.
     finished: BTreeMap<Option<ShardId>, u64>,
 }
 
@@ -54,64 +54,64 @@ impl Order {
             clock: HybridClock::new(skew),
             adopted: Version(0),
             open: BTreeMap::new(),
-            turns: 0,
+            tickets: 0,
             first_unsent: 0,
             after_direct: 0,
             finished: BTreeMap::new(),
         }
     }
 
-    /// Opens a write, and returns its turn.
+    /// Opens a write, and returns its ticket.
     pub(super) fn begin(&mut self, wall: u64, is_batch: bool) -> u64 {
         let was_idle = wall.saturating_sub(self.clock.last().0) > IDLE;
-        let turn = self.append(wall, was_idle);
+        let ticket = self.append(wall, was_idle);
         if !is_batch {
-            self.after_direct = self.turns;
+            self.after_direct = self.tickets;
         }
-        turn
+        ticket
     }
 
     fn append(&mut self, wall: u64, was_idle: bool) -> u64 {
-        let (turn, version) = (self.turns, self.clock.next(wall));
-        self.turns += 1;
-        self.open.insert(turn, Open { version, pins: Vec::new(), was_idle });
-        turn
+        let (ticket, version) = (self.tickets, self.clock.next(wall));
+        self.tickets += 1;
+        self.open.insert(ticket, Open { version, pins: Vec::new(), was_idle });
+        ticket
     }
 
-    pub(super) fn end(&mut self, turn: u64) {
-        self.open.remove(&turn);
+    pub(super) fn end(&mut self, ticket: u64) {
+        self.open.remove(&ticket);
         let oldest = self.open.first_key_value().map_or(u64::MAX, |(oldest, _)| *oldest);
-        if turn < oldest {
+        if ticket < oldest {
             self.finished.retain(|_, last| *last >= oldest);
         }
     }
 
-    pub(super) fn version(&self, turn: u64, shard: Option<ShardId>) -> Version {
-        self.open.get(&turn).map_or(self.clock.last(), |open| open.version_in(shard))
+    pub(super) fn version(&self, ticket: u64, shard: Option<ShardId>) -> Version {
+        self.open.get(&ticket).map_or(self.clock.last(), |open| open.version_in(shard))
     }
 
-    pub(super) fn was_idle(&self, turn: u64) -> bool {
-        self.open.get(&turn).is_some_and(|open| open.was_idle)
+    pub(super) fn was_idle(&self, ticket: u64) -> bool {
+        self.open.get(&ticket).is_some_and(|open| open.was_idle)
     }
 
-    pub(super) const fn takes_more(&self, turn: u64) -> bool {
-        turn >= self.after_direct
+    pub(super) const fn takes_more(&self, ticket: u64) -> bool {
+        ticket >= self.after_direct
     }
 
-    /// Gives an unsent write the version of one that begins now, and returns its turn.
-    pub(super) fn refresh(&mut self, turn: u64, wall: u64) -> u64 {
-        let version = self.version(turn, None);
+    /// Gives an unsent write the version of one that begins now, and returns its ticket.
+    pub(super) fn refresh(&mut self, ticket: u64, wall: u64) -> u64 {
+        let version = self.version(ticket, None);
         if version > self.adopted && wall <= version.0.saturating_add(FRESH) {
-            return turn;
+            return ticket;
         }
-        let was_idle = self.was_idle(turn);
-        self.end(turn);
+        let was_idle = self.was_idle(ticket);
+        self.end(ticket);
         self.append(wall, was_idle)
     }
 
-    pub(super) fn send(&mut self, turn: u64) -> Version {
-        self.first_unsent = self.first_unsent.max(turn + 1);
-        self.version(turn, None)
+    pub(super) fn send(&mut self, ticket: u64) -> Version {
+        self.first_unsent = self.first_unsent.max(ticket + 1);
+        self.version(ticket, None)
     }
 
     /// Adopts a version if it is plausible at this time. Returns whether later writes get a higher one.
@@ -132,32 +132,32 @@ impl Order {
     /// pinned by this one, so they must get above the report now too.
     pub(super) fn settle(
         &mut self,
-        turn: u64,
+        ticket: u64,
         shard: ShardId,
         earlier: Version,
         wall: u64,
     ) -> Version {
         self.raise(0, earlier, wall);
-        self.finish(turn, Some(shard))
+        self.finish(ticket, Some(shard))
     }
 
     /// Makes the version of a write final in a shard, or in all, and returns it.
-    pub(super) fn finish(&mut self, turn: u64, shard: Option<ShardId>) -> Version {
+    pub(super) fn finish(&mut self, ticket: u64, shard: Option<ShardId>) -> Version {
         let last = self.finished.entry(shard).or_default();
-        *last = turn.max(*last);
-        self.version(turn, shard)
+        *last = ticket.max(*last);
+        self.version(ticket, shard)
     }
 
-    /// Raises the open writes from turn `first` on, as little as puts them above a version and keeps them in order.
+    /// Raises the open writes from ticket `first` on, as little as puts them above a version and keeps them in order.
     fn raise(&mut self, first: u64, mut above: Version, wall: u64) {
         if !self.observe(above, wall) {
             return;
         }
-        for (turn, open) in self.open.range_mut(first..) {
+        for (ticket, open) in self.open.range_mut(first..) {
             if open.version > above {
                 return;
             }
-            for (shard, _) in self.finished.iter().filter(|(_, last)| *last >= turn) {
+            for (shard, _) in self.finished.iter().filter(|(_, last)| *last >= ticket) {
                 if open.pins.iter().all(|(pinned, _)| pinned != shard) {
                     open.pins.push((*shard, open.version));
                 }
@@ -183,8 +183,8 @@ mod tests {
 
     fn with_writes<const N: usize>() -> (Order, [u64; N]) {
         let mut order = Order::new(IDLE);
-        let turns = [(); N].map(|()| order.begin(WALL, false));
-        (order, turns)
+        let tickets = [(); N].map(|()| order.begin(WALL, false));
+        (order, tickets)
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
         order.end(gone);
         order.raise_unsent(AHEAD, WALL);
         let third = order.begin(WALL, false);
-        let versions = [first, second, third].map(|turn| order.version(turn, None));
+        let versions = [first, second, third].map(|ticket| order.version(ticket, None));
         assert_eq!(versions, [5_001, 5_002, 5_003].map(Version));
         order.raise_unsent(Version(4_000), WALL);
         order.raise_unsent(Version(WALL + IDLE + 1), WALL);
@@ -236,20 +236,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn final_versions_never_change_and_follow_the_turns_in_each_shard(
+        fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
         ) {
             let (mut order, mut open) = (Order::new(IDLE), Vec::new());
             let mut finals = [BTreeMap::new(), BTreeMap::new()];
             for (step, which, shard, lead) in steps {
                 let heard = Version(WALL + lead);
-                let turn = open.get(which % open.len().max(1)).copied();
-                let (turn, version) = match (step, turn) {
-                    (1, Some(turn)) => (turn, order.settle(turn, SHARDS[shard], heard, WALL)),
-                    (2, Some(turn)) => (turn, order.finish(turn, Some(SHARDS[shard]))),
-                    (3, Some(turn)) => {
-                        open.retain(|other| *other != turn);
-                        order.end(turn);
+                let ticket = open.get(which % open.len().max(1)).copied();
+                let (ticket, version) = match (step, ticket) {
+                    (1, Some(ticket)) => (ticket, order.settle(ticket, SHARDS[shard], heard, WALL)),
+                    (2, Some(ticket)) => (ticket, order.finish(ticket, Some(SHARDS[shard]))),
+                    (3, Some(ticket)) => {
+                        open.retain(|other| *other != ticket);
+                        order.end(ticket);
                         continue;
                     }
                     (4, _) => {
@@ -261,10 +261,10 @@ mod tests {
                         continue;
                     }
                 };
-                prop_assert_eq!(*finals[shard].entry(turn).or_insert(version), version);
+                prop_assert_eq!(*finals[shard].entry(ticket).or_insert(version), version);
                 prop_assert!(finals[shard].values().is_sorted_by(|a, b| a < b));
             }
-            open.into_iter().for_each(|turn| order.end(turn));
+            open.into_iter().for_each(|ticket| order.end(ticket));
             prop_assert!(order.open.is_empty() && order.finished.is_empty());
         }
     }

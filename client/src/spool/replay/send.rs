@@ -47,7 +47,7 @@ pub(super) struct Sender {
     options: WriteOptions,
     pub(super) store: Arc<Store>,
     /// Only the record that holds this lock may retry.
-    turn: Mutex<Backoff>,
+    permit: Mutex<Backoff>,
     /// Number of successful attempts.
     successes: AtomicU64,
     /// Whether the current outage has been logged.
@@ -71,7 +71,7 @@ impl Sender {
             target,
             options,
             store,
-            turn: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
+            permit: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
             successes: AtomicU64::new(0),
             has_warned: AtomicBool::new(false),
         }
@@ -113,11 +113,11 @@ impl Sender {
         }
     }
 
-    /// Waits for this record's turn to retry. `successes` is the count of successes before the failed attempt. Returns
+    /// Waits for this record's permit to retry. `successes` is the count of successes before the failed attempt. Returns
     /// `None` if the writer is closing, which ends all retries.
-    async fn turn(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
+    async fn permit(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
-            let mut turn = self.turn.lock().await;
+            let mut permit = self.permit.lock().await;
             // If another record has succeeded in the meantime, the cluster is back and no delay is needed.
             if self.successes.load(Ordering::Relaxed) == successes {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {
@@ -125,14 +125,14 @@ impl Sender {
                     let db = &self.target.database;
                     tracing::warn!(db, %code, detail, "points wait in a spool until the cluster takes them");
                 }
-                sleep(turn.failed(&*self.core().env.entropy)).await;
+                sleep(permit.failed(&*self.core().env.entropy)).await;
             }
-            turn
+            permit
         };
         tokio::select! {
             biased;
             () = self.store.closing.cancelled() => None,
-            turn = wait => Some(turn),
+            permit = wait => Some(permit),
         }
     }
 }
@@ -163,7 +163,7 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         sent.refused.add(&entry, &error.to_string(), &entry.lines, points);
         return sent;
     }
-    let (mut only, mut turn): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
+    let (mut only, mut permit): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
         let result = tokio::select! {
@@ -186,15 +186,15 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         }
         let Some(why) = again.first() else {
             sender.successes.fetch_add(1, Ordering::Relaxed);
-            if let Some(turn) = &mut turn {
-                turn.reset();
+            if let Some(permit) = &mut permit {
+                permit.reset();
             }
             return sent;
         };
         only = Some(selection(&batch, again.iter().flat_map(|failed| &failed.rows)));
-        drop(turn.take());
-        turn = sender.turn(successes, why).await;
-        if turn.is_none() {
+        drop(permit.take());
+        permit = sender.permit(successes, why).await;
+        if permit.is_none() {
             sent.has_ended = false;
             return sent;
         }

@@ -15,7 +15,7 @@ impl Collector {
     /// The version that the part must have, now that it has reached its level.
     pub(super) fn final_version(&self, caller: &Caller) -> Version {
         let Part { shard, version, reported, .. } = &*self.part;
-        caller.turn.as_ref().map_or(*version, |turn| turn.settle(*shard, *version, reported))
+        caller.ticket.as_ref().map_or(*version, |ticket| ticket.settle(*shard, *version, reported))
     }
 
     /// The same rows with another version.

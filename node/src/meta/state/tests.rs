@@ -330,6 +330,7 @@ fn measurements_are_limited() {
 
 /// A step of a random history.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a history has few events")]
 enum Event {
     Change(Change),
     GroupDuration(u64),

@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[test]
-fn shards_whose_maps_exceed_the_address_space_take_turns() {
+fn shards_whose_maps_exceed_the_address_space_take_permits() {
     let dir = scratch();
     let map_bytes = crate::lmdb::address_space() as u64 / 64;
     let store = open(Config { map_bytes, ..Config::default() }, dir.path());

@@ -45,7 +45,7 @@ fn a_fold_that_failed_half_way_leaves_no_series_with_two_ids() {
 }
 
 #[test]
-fn shards_that_take_turns_keep_theirs_and_idle_ones_give_way() {
+fn shards_that_take_permits_keep_theirs_and_idle_ones_give_way() {
     let dir = scratch();
     // The budget holds the series of one shard and a few more.
     let config = Config {
