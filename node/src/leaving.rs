@@ -6,7 +6,7 @@
 //! others have agreed. So a node that sees no leader asks its peers for a newer map, which they give to any node.
 //! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed configuration without
 //! it, because without its vote the others might never agree on one. It records that it has left only when it has no
-//! pending hints.
+//! pending hints, and no revocations that a recovered cluster lacks.
 
 use std::{
     sync::{
@@ -109,6 +109,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
         sleep(POLL_INTERVAL).await;
     }
     push_missing::before_leaving(&departure.repairs).await;
+    departure.membership.bring_revocations_before_leaving().await;
     match departure.data.save_left() {
         Ok(()) => tracing::warn!("this node has left the cluster; it will not start again"),
         // After a restart, the node would learn of its removal again.

@@ -48,3 +48,28 @@ fn a_gateway_that_was_cut_off_makes_no_admin_for_a_revoked_token_or_a_demoted_us
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_node_that_is_cut_off_from_the_others_does_not_keep_a_revocation_from_a_gateway() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 6441).await;
+        let (client, ids) = (cluster.client().await, cluster.ids());
+        let rights = TokenRights::default().admin(true);
+        let secret = client.admin().create_token("old", &rights).await.unwrap();
+        let gate = cluster.client().await;
+        let here = "127.0.0.1:0".parse().unwrap();
+        let gateway = Gateway::start(gate, here, GatewayConfig::default()).await.unwrap();
+        let request = query("GET", "SHOW DATABASES", &format!("&u=any&p={}", secret.reveal()));
+        assert_eq!(ask(gateway.addr(), &request).await.unwrap().status, 200);
+
+        // The gateway asks the first node first, and still reaches it.
+        ids[1..].iter().for_each(|other| cluster.net().partition(host(ids[0]), host(*other)));
+        sleep(Duration::from_secs(15)).await;
+        client.admin().revoke_token("old").await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(ask(gateway.addr(), &request).await.unwrap().status, 401);
+        cluster.net().heal_all();
+        drop(gateway);
+        cluster.finish().await;
+    });
+}

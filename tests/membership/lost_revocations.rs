@@ -15,7 +15,7 @@ use quorate_tests::harness::{
     observe::{TIME_LIMIT, create_database, wait_for, wait_until},
     ql::{notices, ql},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::access::revoked_certificates::revocation;
 
@@ -154,6 +154,14 @@ fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
         let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6421).await).await;
         client.admin().change_metadata(Change::Leave { node: LOST[0] }).await.unwrap();
         cluster.restart(LOST[0]).await;
+        // The command stops a node as soon as it has left.
+        wait_for("the departure", TIME_LIMIT, async || {
+            cluster.renew().await;
+            let left = timeout(Duration::from_secs(5), cluster.node(LOST[0]).left()).await;
+            left.map_err(|late| late.to_string())
+        })
+        .await;
+        cluster.stop(LOST[0]).await;
         let wanted = "client app r, token kept r, demoted rw, regranted -, revoked r, root admin";
         wait_access(&mut cluster, &client, wanted).await;
         assert!(is_refused(&mut cluster, &former).await);

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     code::{Class, Code},
     id::MetaIndex,
@@ -19,14 +20,16 @@ use crate::error::Error;
 
 /// The pause before the next node is asked.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The longest that a silent node keeps the next one from being asked.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Sends the request that `request` builds from the client's map index. Skips nodes with a minor version below
     /// `minor`.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if no node was ever reached. [`Error::Refused`] with the code of the last node that was
-    /// asked, [`Code::Unsupported`] if all are too old, [`Code::Unavailable`] if none is up within `timeout`.
+    /// [`Error::Unreachable`] if no node was ever reached. [`Error::Refused`] with the code of the last node that has
+    /// failed, [`Code::Unsupported`] if all are too old, [`Code::Unavailable`] if none is up within `timeout`.
     pub(crate) async fn ask_any<R: Request>(
         &self,
         minor: u16,
@@ -39,20 +42,29 @@ impl Core {
         let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
         // If no node connects in time, the loop below reports that.
         let _ = timeout_at(deadline, up).await;
-        let (mut failed, most) = (None, self.config.transport.max_message as usize);
-        for connection in self.pool.up() {
-            if connection.welcome().minor < minor {
-                failed.get_or_insert_with(|| self.too_old(&connection));
-                continue;
-            }
-            let request = request(self.topology.map().index);
-            match connection.exchange(&request, Bytes::new(), deadline, most).await {
-                Ok(answer) => return Ok(answer),
-                Err(RequestError::Failure(failure)) => {
-                    failed = Some(Error::refused(failure.code, failure.detail));
-                }
-                Err(other) => failed = Some(Error::refused(other.code(), other.to_string())),
-            }
+        let most = self.config.transport.max_message as usize;
+        let (mut able, old): (Vec<_>, Vec<_>) =
+            self.pool.up().into_iter().partition(|it| it.welcome().minor >= minor);
+        let mut failed = old.first().map(|connection| self.too_old(connection));
+        able.reverse();
+        let mut asked = FuturesUnordered::new();
+        loop {
+            asked.extend(able.pop().map(|connection| {
+                let request = request(self.topology.map().index);
+                async move { connection.exchange(&request, Bytes::new(), deadline, most).await }
+            }));
+            // A node that is cut off from the others waits for the client's map, so the next one is asked beside it.
+            let answer = tokio::select! {
+                biased;
+                answer = asked.next() => answer,
+                () = sleep((timeout / 4).min(PATIENCE)), if !able.is_empty() => continue,
+            };
+            failed = Some(match answer {
+                None => break,
+                Some(Ok(answer)) => return Ok(answer),
+                Some(Err(RequestError::Failure(it))) => Error::refused(it.code, it.detail),
+                Some(Err(other)) => Error::refused(other.code(), other.to_string()),
+            });
         }
         Err(failed.unwrap_or_else(|| Error::refused(Code::Unavailable, "no node is up")))
     }

@@ -87,6 +87,15 @@ impl Membership {
     pub(crate) fn note_refused_join(&self, addresses: &[String]) {
         self.lost_revocations.refused_by.get_or_init(|| addresses.to_vec());
     }
+
+    /// Waits until this node, which was removed, has brought its revocations. It never starts again once it has left.
+    pub(crate) async fn bring_revocations_before_leaving(&self) {
+        let map = Arc::clone(&self.cx.routing.current().map);
+        self.note_refused_join(&Vec::from_iter(map.active_nodes().map(|it| it.addr.clone())));
+        let mut stage = self.lost_revocations.stage.subscribe();
+        // The sender lives as long as `self`.
+        let _ = stage.wait_for(|stage| matches!(stage, Stage::Brought(_))).await;
+    }
 }
 
 /// Runs until all revocations are brought, and no doubt is left.
@@ -269,8 +278,9 @@ const fn recovered_at_ns(cluster: ClusterId) -> u64 {
 
 /// Commits a change. Returns the reason if the cluster refuses it for good, and fails if another attempt may succeed.
 async fn commit(membership: &Membership, change: Change) -> Result<Option<String>, String> {
-    let (cx, is_member) = (&membership.cx, membership.cx.meta.map().index.0 > 0);
-    let asked = match membership.lost_revocations.refused_by.get().filter(|_| !is_member) {
+    let (cx, refused_by) = (&membership.cx, membership.lost_revocations.refused_by.get());
+    let is_member = refused_by.is_none();
+    let asked = match refused_by {
         Some(members) => ask_members(cx, members, &change).await,
         None => cx.propose(change, PROPOSE_MS).await,
     };
