@@ -222,3 +222,17 @@ fn a_host_that_is_about_to_join_is_dialled_as_a_client_would() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_host_that_is_cut_off_from_a_node_learns_from_the_third_that_it_runs() {
+    simulated(async {
+        let site = Site::start(3, 6_409).await;
+        site.cluster.net().partition(host(ONE), host(THREE));
+        sleep(SOON).await;
+        let survey = Snapshot::take(&site.gateways[&ONE]).await.survey;
+        let complaints = survey.complaints().join("; ");
+        assert!(survey.complete() && complaints.contains("cannot reach n3 at"), "{complaints}");
+        site.heals().await;
+        site.cluster.finish().await;
+    });
+}

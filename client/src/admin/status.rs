@@ -2,7 +2,8 @@
 //!
 //! Invariants: one node answers for all members, and its map decides who they are. If it does not answer, another node
 //! is asked. A connected node that is reported as silent is asked too, because the first node may be the one that is
-//! cut off. A member counts as silent only if it has answered none of the asked nodes.
+//! cut off. If a member is still silent then, one more node is asked, because this client may be cut off from it too.
+//! A member counts as silent only if it has answered none of the asked nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -74,12 +75,17 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
     let (mut asked, mut failed) = (Vec::new(), None);
     let mut known: Option<ClusterReport> = None;
     loop {
+        let unasked = || core.pool.up().into_iter().filter(|it| !asked.contains(&it.node()));
         let may_add = |connection: &Arc<Connection>| {
-            let node = connection.node();
-            !asked.contains(&node)
-                && known.as_ref().is_none_or(|known| known.status_of(node).is_none())
+            known.as_ref().is_none_or(|known| known.status_of(connection.node()).is_none())
         };
-        let Some(connection) = core.pool.up().into_iter().find(may_add) else { break };
+        let mut next = unasked().find(may_add);
+        let has_gap = known.as_ref().is_some_and(|it| it.members.iter().any(|it| it.1.is_err()));
+        if next.is_none() && has_gap && asked.len() == 1 {
+            core.first_dials(Instant::now() + timeout).await;
+            next = unasked().next();
+        }
+        let Some(connection) = next else { break };
         asked.push(connection.node());
         match ask(admin, &connection, request, Instant::now() + timeout + GRACE).await {
             Ok(report) => known = known.into_iter().chain([report]).reduce(ClusterReport::merge),

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use quorate_certs::Invitation;
 use quorate_client::{Client, Code, Env, Error, admin::Dialler};
 use quorate_node::{endpoint::BindError, start::StandIn};
-use quorate_protocol::map::Node;
+use quorate_protocol::{map::Node, message::Relay};
 use quorate_status::{STATUS_TIMEOUT, Survey, cannot_reach};
 use tokio::time::{Instant, sleep};
 
@@ -65,7 +65,16 @@ pub(super) async fn before_joining(
     }
     checked.map_err(|why| {
         Fail::failed(format!("{why}; {name} has not joined, so repeat this command afterwards"))
-    })
+    })?;
+    let (map, admin) = (client.map(), client.admin());
+    let is_old = |node: &&Node| admin.minor_version(node.id).is_some_and(|it| it < Relay::MINOR);
+    for Node { name: old, .. } in map.active_nodes().filter(is_old) {
+        tell(&format!(
+            "warning: {old} runs an earlier version, and cannot check that it reaches {name} at {advertised}; a firewall on \
+             this host must let that UDP port in from every source port, or writes through {old} may fail"
+        ));
+    }
+    Ok(())
 }
 
 /// The directions that fail between the living members and the node `name`, which is to be at `addr`.
