@@ -352,7 +352,8 @@ impl Client {
     /// [`Self::aggregate_by`], but the caller has to merge the shares of different shards and series.
     ///
     /// The nodes answer in tables. What the owners cannot answer that way, or differ in, comes by series: as the rows of the
-    /// query's pick, which must then have the same windows, or else as windows. The limits of the query are ignored.
+    /// query's pick, which must then have the same windows, or else as windows. With a pick, only the selected values of
+    /// a table have a meaning. The limits of the query are ignored.
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.

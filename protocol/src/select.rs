@@ -67,6 +67,16 @@ impl Selection {
         Self { output, grouping: Some(Box::new(grouping)), ..self }
     }
 
+    /// The selector, if each series adds only its first or its last value to a table.
+    #[must_use]
+    pub fn end(&self) -> Option<Selector> {
+        let grouping = self.grouping.as_ref().filter(|it| it.only_ends && it.grid.every() == 0)?;
+        match (&grouping.selectors[..], &self.fields[..]) {
+            ([end @ (Selector::First | Selector::Last)], [_]) => Some(*end),
+            _ => None,
+        }
+    }
+
     /// The first minor version of the protocol that can answer it.
     #[must_use]
     pub const fn minor(&self) -> u16 {
@@ -132,6 +142,9 @@ pub struct Grouping {
     pub bytes: u32,
     /// Whether a table that has digests leaves out its fields. A client sets this for the owners that only confirm another's table.
     pub only_digests: bool,
+    /// Whether a series may add only its first or its last value, so that counts and sums mean nothing. That happens if the
+    /// selection has one field, one window, and one of those two selectors alone.
+    pub only_ends: bool,
 }
 
 impl Grouping {
@@ -147,6 +160,7 @@ impl Grouping {
             has_times: false,
             bytes,
             only_digests: false,
+            only_ends: false,
         }
     }
 }

@@ -55,7 +55,8 @@ pub(crate) async fn reduce(
 ) -> Result<ReducedStream, Error> {
     let by_series =
         if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) };
-    let grouping = Grouping { has_times: grouping.has_times || query.pick.is_some(), ..grouping };
+    let only_ends = query.pick.is_some();
+    let grouping = Grouping { has_times: grouping.has_times || only_ends, only_ends, ..grouping };
     let query = Query { pick: None, limit: None, limit_per_series: None, ..query };
     query.check_without_rows()?;
     let by_series = compile(query.selection(by_series), 0)?;

@@ -115,7 +115,7 @@ impl Evaluator {
                 *newest_first
             }
             Output::Picked(pick) => pick.selector == Selector::Last && pick.grid.every() == 0,
-            Output::Windows(_) => false,
+            Output::Windows(_) => self.selection().end() == Some(Selector::Last),
         }
     }
 

@@ -40,6 +40,8 @@ pub struct Reducer {
     grouping: Grouping,
     grouper: Grouper,
     most_bytes: usize,
+    /// See [`Selection::end`](super::Selection::end).
+    end: Option<Selector>,
     table: OpenTable,
     /// The table that has ended before the current series, encoded.
     ended: Vec<u8>,
@@ -74,6 +76,8 @@ struct Series {
     group: Option<usize>,
     rows: usize,
     has_values: bool,
+    /// Whether it has added its first or last value, and no other is wanted.
+    is_done: bool,
     /// The size of the table before this series.
     bytes: usize,
 }
@@ -89,6 +93,7 @@ impl Reducer {
             grouping: Grouping { only_digests, ..grouping.clone() },
             grouper: Grouper::new(&grouping.tags),
             most_bytes: evaluator.most_bytes.min(grouping.bytes as usize),
+            end: evaluator.selection().end(),
             table: OpenTable::default(),
             ended: Vec::new(),
             series: None,
@@ -101,17 +106,25 @@ impl Reducer {
     pub fn begin(&mut self, key: Bytes) -> bool {
         let verdict = self.evaluator.verdict(&key);
         let filters = verdict.is_none();
-        let series = Series { key, filters, group: None, rows: 0, has_values: false, bytes: 0 };
+        let series = Series {
+            key,
+            filters,
+            group: None,
+            rows: 0,
+            has_values: false,
+            is_done: false,
+            bytes: 0,
+        };
         self.series = (verdict != Some(false) && !self.has_declined).then_some(series);
         let is_extreme = |it: &Selector| matches!(it, Selector::Min | Selector::Max);
         let needs_rows = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
-        !filters && !needs_rows && self.evaluator.seed.is_none()
+        !filters && !needs_rows && self.end.is_none() && self.evaluator.seed.is_none()
     }
 
     /// Whether further rows of the current series count.
     #[must_use]
     pub const fn wants_rows(&self) -> bool {
-        self.series.is_some() && !self.has_declined
+        matches!(self.series, Some(Series { is_done: false, .. })) && !self.has_declined
     }
 
     /// Whether the reducer has declined in an earlier series, so that it will give no further entry.
@@ -122,16 +135,34 @@ impl Reducer {
 
     /// Takes the next piece of the series, as [`SeriesEvaluator::push`](super::SeriesEvaluator::push) does.
     pub fn push(&mut self, rows: Rows) {
-        let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
+        let is_open = |series: &&mut Series| !series.is_done && !self.has_declined;
+        let Some(series) = self.series.as_mut().filter(is_open) else { return };
         let rows = self.evaluator.selected(rows);
-        series.rows += rows.len();
-        if !series.filters {
-            return self.add((rows.borrowed(), 0..rows.len()), true, true);
+        let mut passes = series.filters.then(|| self.evaluator.matcher().rows(&series.key, &rows));
+        let mut range = 0..rows.len();
+        if let Some(end) = self.end {
+            let answered = rows.columns.iter().filter(|it| self.evaluator.answers(&it.name));
+            let counts = |row: &usize| {
+                passes.as_ref().is_none_or(|it| it[*row])
+                    && answered.clone().any(|it| it.present.get(*row))
+            };
+            let mut found = range.clone().filter(counts);
+            if let Some(row) = if end == Selector::Last { found.next_back() } else { found.next() }
+            {
+                range = if end == Selector::Last { row..range.end } else { 0..row + 1 };
+                series.is_done = true;
+            }
         }
-        let kept = rows.filter(&self.evaluator.matcher().rows(&series.key, &rows));
+        series.rows += range.len();
+        let Some(passes) = &mut passes else {
+            return self.add((rows.borrowed(), range), true, true);
+        };
+        passes[..range.start].fill(false);
+        passes[range.end..].fill(false);
+        let kept = rows.filter(passes);
         // A row that one owner rejects may pass once it is merged with that of another.
         if self.evaluator.seed.is_some() {
-            self.add((rows.borrowed(), 0..rows.len()), true, false);
+            self.add((rows.borrowed(), range), true, false);
         }
         self.add((kept.borrowed(), 0..kept.len()), false, true);
     }
@@ -140,9 +171,15 @@ impl Reducer {
     /// would have to be merged, filtered or narrowed first.
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
-        let Some(series) = &mut self.series else { return true };
+        let Some(series) = self.series.as_mut().filter(|it| !it.is_done) else { return true };
         let fits = !series.filters && self.evaluator.is_plain(rows, &range);
         if fits {
+            let range = match self.end {
+                None => range,
+                Some(Selector::Last) => range.end - 1..range.end,
+                Some(_) => range.start..range.start + 1,
+            };
+            series.is_done = self.end.is_some();
             series.rows += range.len();
             self.add((rows, range), true, true);
         }

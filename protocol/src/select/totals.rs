@@ -58,6 +58,17 @@ impl Totals {
 
     /// Adds the present values of a column.
     pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[Run]) {
+        if let (Some(sums), Values::Float(slots)) = (&mut self.floats, &column.values) {
+            for (cell, rows) in runs {
+                let run = if column.present.is_all() {
+                    sum_of(&slots[rows.clone()])
+                } else {
+                    let present = rows.clone().filter(|row| column.present.get(*row));
+                    present.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)))
+                };
+                sums[*cell] = plus(sums[*cell], run);
+            }
+        }
         if column.present.is_all() {
             self.add_rows(times, &column.values, runs.iter().cloned());
         } else {
@@ -76,12 +87,6 @@ impl Totals {
         runs.clone().for_each(|(cell, rows)| self.counts[cell] += rows.count() as u64);
         match values {
             Values::Float(slots) => {
-                if let Some(sums) = &mut self.floats {
-                    for (cell, rows) in runs.clone() {
-                        let run = rows.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)));
-                        sums[cell] = plus(sums[cell], run);
-                    }
-                }
                 self.select(times, runs, |row| float_rank(slots[row]));
             }
             Values::Integer(slots) => {
@@ -193,6 +198,29 @@ impl Totals {
             }
         }
     }
+}
+
+/// The sum of some floats and its rounding error. Long runs are added in lanes, so that no step waits for the one before.
+#[inline]
+fn sum_of(values: &[f64]) -> (f64, f64) {
+    const LANES: usize = 4;
+    let (mut sum, mut rest) = ((0.0, 0.0), values);
+    if values.len() >= 4 * LANES {
+        let (mut highs, mut lows) = ([0.0; LANES], [0.0; LANES]);
+        let (chunks, tail) = values.as_chunks::<LANES>();
+        for chunk in chunks {
+            for ((high, low), value) in highs.iter_mut().zip(&mut lows).zip(chunk) {
+                let (sum, error) = two_sum(*high, *value);
+                (*high, *low) = (sum, *low + error);
+            }
+        }
+        let all = highs.into_iter().zip(lows).fold(sum, plus);
+        // Huge values that cancel each other in their order may overflow in a lane.
+        if all.0.is_finite() {
+            (sum, rest) = (all, tail);
+        }
+    }
+    rest.iter().fold(sum, |sum, value| plus(sum, (*value, 0.0)))
 }
 
 /// Adds two sums of floats, each of which has its rounding error beside it.

@@ -147,6 +147,8 @@ fn statement(dice: &Dice) -> String {
         "sum(n), count(s)",
         "max(n)",
         "min(x)",
+        "last(n)",
+        "first(x)",
         "first(n), last(x), spread(n), mean(n)",
         "min(n), max(n), sum(x)",
     ]);

@@ -15,9 +15,10 @@ use crate::operator::Aggregate;
 pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
     let Work::Reduce { reductions, beside, .. } = &scan.work else { return None };
     let grid = match &scan.query.pick {
-        // A node stops reading a series at its first or last value, whereas a table covers the whole range.
+        // A node stops reading a series at its first or last values, but for a table only if there is one field.
         Some(pick)
             if pick.grid.every() == 0
+                && scan.query.fields.len() != 1
                 && matches!(pick.selector, Selector::First | Selector::Last) =>
         {
             return None;

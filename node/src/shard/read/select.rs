@@ -115,6 +115,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
             let is_an_end = matches!(pick.selector, Selector::First | Selector::Last);
             (u64::from(is_an_end && pick.grid.every() == 0), None)
         }
+        Output::Windows(_) if selection.end().is_some() => (1, None),
         Output::Windows(grid) => (0, Some(grid.clone())),
     };
     // The evaluator passes over a row that a test of a field rejects, and goes on until each named field has a value.

@@ -218,7 +218,7 @@ proptest! {
             };
             if let Some((grid, selectors)) = grouping {
                 let (tags, bytes) = (["rack", "host"][..cut % 3].iter().map(|it| Bytes::from(*it)), 30 * cut as u32);
-                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0 };
+                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0, only_ends: cut % 4 > 0 };
                 let by_group = selection.clone().grouped(grouping);
                 let evaluator = Evaluator::new(by_group).unwrap().with_digest(seed);
                 let expected = expected_tables(&model, &evaluator);

@@ -28,8 +28,12 @@ fn entries(evaluator: &Evaluator, all: &[Series], cut: i64) -> Vec<Bytes> {
     let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
     for (number, series) in all.iter().enumerate() {
         reducer.begin(key(number));
-        reducer.push(rows(series, i64::MIN..cut, cut % 2 == 0));
-        reducer.push(rows(series, cut..i64::MAX, false));
+        let mut pieces =
+            [rows(series, i64::MIN..cut, cut % 2 == 0), rows(series, cut..i64::MAX, false)];
+        if evaluator.reads_newest_first() {
+            pieces.reverse();
+        }
+        pieces.into_iter().for_each(|piece| reducer.push(piece));
         entries.push(Vec::new());
         reducer.end(entries.last_mut().unwrap());
     }
@@ -77,7 +81,16 @@ fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
     let grouping = (grid, tags, any::<bool>(), selectors, bytes).prop_map(
         |(grid, tags, sums, selectors, bytes)| {
             let tags = tags.into_iter().map(Bytes::from).collect();
-            Grouping { grid, tags, sums, selectors, has_times: true, bytes, only_digests: false }
+            Grouping {
+                grid,
+                tags,
+                sums,
+                selectors,
+                has_times: true,
+                bytes,
+                only_digests: false,
+                only_ends: false,
+            }
         },
     );
     let condition = prop_oneof![Just(Condition::default()), condition()];
@@ -165,6 +178,32 @@ proptest! {
             let confirming = digests.table().unwrap().unwrap();
             prop_assert!(confirming.fields().is_empty() && table.differences(&confirming).is_empty());
         }
+    }
+
+    #[test]
+    fn the_ends_of_series_give_the_first_and_last_values_of_all_rows(
+        all in vec(table(), 1..10),
+        (selection, grouping) in selection(),
+        selector in prop::sample::select(vec![Selector::First, Selector::Last]),
+        cut in -30_i64..30,
+    ) {
+        let read = |only_ends, cut| {
+            let (selectors, grid, bytes) = (vec![selector], Grid::WHOLE, 1 << 20);
+            let grouping = Grouping { only_ends, selectors, grid, bytes, ..grouping.clone() };
+            let selection = Selection { fields: vec!["f".into()], ..selection.clone() }.grouped(grouping);
+            entries(&Evaluator::new(selection).unwrap().with_digest(Some(3)), &all, cut)
+        };
+        let values = |entries: Vec<Bytes>| {
+            let mut found = Vec::new();
+            for table in entries.iter().filter_map(|entry| decoded(entry).1) {
+                for ((group, cells), field) in table.groups().iter().flat_map(|it| table.fields().iter().map(move |field| (it, field))) {
+                    found.push((group.clone(), field.selected(selector, cells.start)));
+                }
+            }
+            found
+        };
+        prop_assert_eq!(read(true, cut), read(true, i64::MIN));
+        prop_assert_eq!(values(read(true, cut)), values(read(false, cut)));
     }
 
     #[test]
