@@ -72,7 +72,7 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
         // If no node connects in time, the error below reports that.
         let _ = timeout_at(Instant::now() + timeout, up).await;
     }
-    let (mut asked, mut failed) = (Vec::new(), None);
+    let (mut asked, mut failed, end) = (Vec::new(), None, Instant::now() + timeout);
     let mut known: Option<ClusterReport> = None;
     loop {
         let unasked = || core.pool.up().into_iter().filter(|it| !asked.contains(&it.node()));
@@ -82,7 +82,7 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
         let mut next = unasked().find(may_add);
         let has_gap = known.as_ref().is_some_and(|it| it.members.iter().any(|it| it.1.is_err()));
         if next.is_none() && has_gap && asked.len() == 1 {
-            core.first_dials(Instant::now() + timeout).await;
+            core.first_dials(end).await;
             next = unasked().next();
         }
         let Some(connection) = next else { break };

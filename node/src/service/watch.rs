@@ -4,6 +4,8 @@
 //! Nothing waits for a watcher, and nothing is queued for it except what it has not read of the last update. Any
 //! node answers; one that may be behind tries to catch up first ([`super::current`]).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
@@ -11,12 +13,15 @@ use quorate_protocol::{
     id::{MetaIndex, Version},
     message::{MetaChanged, MetaGet, MetaState, MetaWatch},
 };
+use tokio::time::sleep;
 
 use super::Core;
 use crate::session::{Gone, Peer, ReplySink};
 
 const WATCHERS: &str = "quorate_meta_watchers";
 const SENT: &str = "quorate_meta_news_bytes_total";
+/// How often a watch looks whether its node has a leader. It ends if there is none twice in a row.
+const LOOK: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Returns the updates since the requester's map.
@@ -26,17 +31,26 @@ impl Core {
         (MetaState { index: news.index }, news.joined())
     }
 
-    /// Streams the updates of the map until the watcher disconnects or this node stops.
+    /// Streams the updates of the map until the watcher disconnects, or this node stops or has no leader.
     pub(crate) async fn meta_watch(&self, peer: &Peer, request: MetaWatch, mut reply: ReplySink) {
         let _watching = Watching::new();
         let stopping = reply.stopping();
-        tokio::select! {
+        // The others may have a majority, and an idle gateway would never hear of what they revoke.
+        let leaderless = async {
+            let mut looks = 0;
+            while looks < 2 {
+                sleep(LOOK).await;
+                looks = if self.cx.meta.leaderless().is_some() { looks + 1 } else { 0 };
+            }
+        };
+        let code = tokio::select! {
             biased;
             // The watcher's stream is closed, so no failure can be sent.
             Err(Gone) = self.tell(peer, request.after, &mut reply) => return,
-            () = stopping => {}
-        }
-        reply.fail(self.cx.failure(Code::ShuttingDown, "watch another node")).await;
+            () = stopping => Code::ShuttingDown,
+            () = leaderless => Code::NoLeader,
+        };
+        reply.fail(self.cx.failure(code, "watch another node")).await;
     }
 
     async fn tell(

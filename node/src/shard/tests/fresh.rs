@@ -8,6 +8,7 @@ use quorate_protocol::select::{
 };
 
 use super::{
+    rules::host,
     select::{answers, end, expected, model_of, of_cpu, write},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
@@ -74,19 +75,19 @@ fn a_read_of_few_series_does_not_index_large_batches() {
     let all = of_cpu(Condition::default(), ROWS).selection().clone();
     let not = |condition| Condition::Not(Box::new(condition));
     for selection in [
-        Selection { condition: hosts(&["100"]), ..all.clone() },
-        Selection { condition: hosts(&["2", "260"]), from: 3, to: 21, ..all.clone() },
+        Selection { condition: hosts(&["102"]), ..all.clone() },
+        Selection { condition: hosts(&["2", "a b,256"]), from: 3, to: 21, ..all.clone() },
         Selection {
             condition: Condition::Any(vec![hosts(&["4"]), hosts(&["398"])]),
             ..all.clone()
         },
-        Selection { condition: hosts(&["90", "92"]).and(not(hosts(&["90"]))), ..all.clone() },
-        Selection { series: vec!["cpu,host=180".into()], fields: vec!["f1".into()], ..all.clone() },
+        Selection { condition: hosts(&["94", "92"]).and(not(hosts(&["94"]))), ..all.clone() },
+        Selection { series: vec!["cpu,host=182".into()], fields: vec!["f1".into()], ..all.clone() },
     ] {
         assert_eq!(indexed_by(&store, &journal, &Evaluator::new(selection).unwrap()), 0);
     }
     // The first batches have few of these hosts, and are searched. The last one has many.
-    let many = Vec::from_iter((130..200).map(|it| (2 * it).to_string()));
+    let many = Vec::from_iter((130..200).map(|it| host(2 * it)));
     let many = of_cpu(hosts(&Vec::from_iter(many.iter().map(String::as_str))), ROWS);
     let some = indexed_by(&store, &journal, &many);
     assert!(0 < some && some < indexed_by(&store, &journal, &of_cpu(hosts(&["", "4"]), ROWS)));
@@ -101,7 +102,7 @@ fn a_fold_removes_only_its_own_batches_from_the_index() {
     let read = of_cpu(Condition::default(), ROWS);
     let mut before = indexed_by(&store, &journal, &read);
     for left in (0..6).rev() {
-        fold(&store, SHARD).unwrap();
+        assert!(store.inner.fold(&store.inner.slot(SHARD).unwrap()).unwrap());
         let now = store.inner.reads().indexed.used();
         assert!(now < before && (now > 0) == (left > 0), "{before}, then {now} bytes");
         assert_eq!(indexed_by(&store, &journal, &read), now, "nothing is indexed again");
