@@ -150,24 +150,28 @@ fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since()
 
 #[test]
 fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
-    simulated(async {
-        let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6421).await).await;
-        client.admin().change_metadata(Change::Leave { node: LOST[0] }).await.unwrap();
-        cluster.restart(LOST[0]).await;
-        // The command stops a node as soon as it has left.
-        wait_for("the departure", TIME_LIMIT, async || {
-            cluster.renew().await;
-            let left = timeout(Duration::from_secs(5), cluster.node(LOST[0]).left()).await;
-            left.map_err(|late| late.to_string())
-        })
-        .await;
-        cluster.stop(LOST[0]).await;
-        let wanted = "client app r, token kept r, demoted rw, regranted -, revoked r, root admin";
-        wait_access(&mut cluster, &client, wanted).await;
-        assert!(is_refused(&mut cluster, &former).await);
-        cluster.bury(LOST[1]).await;
-        cluster.finish().await;
-    });
+    // A node learns of its removal only if it has the address of a member.
+    for knows_members in [false, true] {
+        simulated(async {
+            let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6421).await).await;
+            client.admin().change_metadata(Change::Leave { node: LOST[0] }).await.unwrap();
+            cluster.restart(LOST[0]).await;
+            if knows_members {
+                timeout(TIME_LIMIT, cluster.node(LOST[0]).outlived()).await.unwrap();
+                cluster.stop(LOST[0]).await;
+                cluster.try_restart_among_all(LOST[0]).await.unwrap();
+                // The command stops a node as soon as it has left.
+                timeout(TIME_LIMIT, cluster.node(LOST[0]).left()).await.unwrap();
+                cluster.stop(LOST[0]).await;
+            }
+            let wanted =
+                "client app r, token kept r, demoted rw, regranted -, revoked r, root admin";
+            wait_access(&mut cluster, &client, wanted).await;
+            assert!(is_refused(&mut cluster, &former).await);
+            cluster.bury(LOST[1]).await;
+            cluster.finish().await;
+        });
+    }
 }
 
 #[test]
