@@ -118,7 +118,7 @@ def native(saved: Run) -> str:
 
 def write_tables(page: Path, saved: Run) -> None:
     parts = {
-        "setup": "All figures are of commit {commit}, on {machine}.".format(**saved["setup"]),
+        "setup": "The figures are of commit {commit}, on {machine}.".format(**saved["setup"]),
         "prometheus": writes(saved, "prometheus", "sample"),
         "lines": writes(saved, "lines", "row"),
         "disk": disk(saved),
