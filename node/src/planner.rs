@@ -49,6 +49,8 @@ enum Obstacle {
     NoRoomForDrain(NodeId),
     /// No node has room for a missing copy of a shard that has, or will have, this many.
     NoRoomForCopy { copies: usize },
+    /// This node is the emptiest, but has no room to take shards for balance.
+    NoRoomForBalance(NodeId),
     /// A restore has not finished loading a shard into this drained node.
     Uploading(NodeId),
     /// This member does not answer.
@@ -79,11 +81,17 @@ impl<'m> Plan<'m> {
     #[must_use]
     pub fn new(map: &'m ClusterMap, loads: &'m Loads) -> Self {
         let mut layout = Layout::new(map, loads);
-        let obstacles = copies::plan(map, &mut layout);
+        let mut obstacles = copies::plan(map, &mut layout);
         // A silent member may have the only copy whose size matters, and its free space is unknown.
-        let only_refines = map.wishes.rebalance
-            && layout.hosts.iter().all(|host| !host.is_silent)
-            && balance::rebalance(&mut layout);
+        let balances = map.wishes.rebalance && layout.hosts.iter().all(|host| !host.is_silent);
+        let only_refines = balances && balance::rebalance(&mut layout);
+        if balances
+            && layout.running.is_empty()
+            && layout.planned.is_empty()
+            && let Some(node) = balance::without_room(&mut layout)
+        {
+            obstacles.insert(Obstacle::NoRoomForBalance(node), Vec::new());
+        }
         let nodes = layout.hosts.iter().map(Host::forecast).collect();
         let Layout { running, planned, .. } = layout;
         Self { map, loads, running, planned, obstacles, nodes, only_refines }

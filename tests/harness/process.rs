@@ -58,8 +58,8 @@ pub struct Processes {
     authority: Authority,
     binary: PathBuf,
     root: TempDir,
-    /// The configuration file of all nodes, if they have one.
-    config: Option<PathBuf>,
+    /// The configuration file of all nodes.
+    config: PathBuf,
 }
 
 struct Member {
@@ -106,6 +106,15 @@ pub struct Ended {
     pub stderr: String,
 }
 
+/// Writes the nodes' configuration. Unless the test sets `low_space_bytes`, it is 0, because health and moves would
+/// otherwise depend on how many gigabytes are free on the machine that runs the tests.
+fn write_config(root: &Path, config: &str) -> PathBuf {
+    let reserve = if config.contains("low_space_bytes") { "" } else { "low_space_bytes = 0\n" };
+    let file = root.join("node.toml");
+    std::fs::write(&file, format!("{reserve}{config}")).unwrap();
+    file
+}
+
 impl Processes {
     /// Starts `nodes` voting nodes. `binary` is the command under test.
     pub async fn start(binary: &str, nodes: u64) -> Self {
@@ -129,9 +138,7 @@ impl Processes {
             Existing::Refuse,
         )
         .unwrap();
-        let file = root.path().join("node.toml");
-        std::fs::write(&file, config).unwrap();
-        let config = (!config.is_empty()).then_some(file);
+        let config = write_config(root.path(), config);
         let binary = PathBuf::from(binary);
         let mut cluster = Self { members: Vec::new(), authority, binary, root, config };
         for id in 1..=nodes {
@@ -151,10 +158,9 @@ impl Processes {
     /// ports than they had.
     pub async fn reopen(binary: &str, root: TempDir, nodes: u64, config: &str) -> Self {
         let authority = Authority::open(&root.path().join("pki"), CertsConfig::default()).unwrap();
-        let file = root.path().join("node.toml");
-        std::fs::write(&file, config).unwrap();
+        let config = write_config(root.path(), config);
         let binary = PathBuf::from(binary);
-        let mut cluster = Self { members: Vec::new(), authority, binary, root, config: Some(file) };
+        let mut cluster = Self { members: Vec::new(), authority, binary, root, config };
         for id in 1..=nodes {
             let (name, addr) = (format!("n{id}"), "127.0.0.1:0".to_owned());
             cluster.members.push(Member { name, addr, http: None, gateway: None, process: None });
@@ -193,7 +199,7 @@ impl Processes {
     /// The configuration file of all nodes.
     #[must_use]
     pub fn config(&self) -> PathBuf {
-        self.config.clone().unwrap()
+        self.config.clone()
     }
 
     /// The data directory of a node.
@@ -286,9 +292,7 @@ impl Processes {
         let member = self.member(id);
         assert!(member.process.is_none(), "node {id} runs already");
         let mut args = self.node_args(&member.name, &member.addr, &self.data(id), &mode);
-        if let Some(config) = &self.config {
-            args.extend(["--config".into(), config.into()]);
-        }
+        args.extend(["--config".into(), self.config().into()]);
         let mut words = wrapper.iter().cloned();
         let mut command = match words.next() {
             Some(program) => {

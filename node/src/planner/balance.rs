@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_protocol::map::MoveReason;
+use quorate_protocol::{id::NodeId, map::MoveReason};
 
 use super::layout::Layout;
 
@@ -34,6 +34,15 @@ pub(super) fn rebalance(layout: &mut Layout<'_>) -> bool {
     let before = layout.planned.len();
     Balance::new(layout).pass(Balance::for_room);
     is_even && layout.planned.len() == before
+}
+
+/// The emptiest node, if a rebalance leaves the nodes uneven because that node has no room for more.
+pub(super) fn without_room(layout: &mut Layout<'_>) -> Option<NodeId> {
+    let balance = Balance::new(layout);
+    let hosts = &balance.layout.hosts;
+    let emptiest = balance.hosts.iter().copied().min_by_key(|host| hosts[*host].bytes)?;
+    let lacks_room = balance.spare(emptiest) < balance.largest_shard();
+    (lacks_room && !balance.keeps_promise()).then(|| hosts[emptiest].node.id)
 }
 
 fn spread_over_zones(layout: &mut Layout<'_>) {
@@ -87,8 +96,11 @@ impl<'l, 'm> Balance<'l, 'm> {
     fn keeps_promise(&self) -> bool {
         let bytes = || self.hosts.iter().map(|host| self.layout.hosts[*host].bytes);
         let (emptiest, fullest) = (bytes().min().unwrap_or(0), bytes().max().unwrap_or(0));
-        let largest = self.layout.shards.iter().map(|planned| planned.bytes).max().unwrap_or(0);
-        fullest - emptiest <= largest.max(emptiest / PROMISE)
+        fullest - emptiest <= self.largest_shard().max(emptiest / PROMISE)
+    }
+
+    fn largest_shard(&self) -> u64 {
+        self.layout.shards.iter().map(|planned| planned.bytes).max().unwrap_or(0)
     }
 
     /// Visits all pairs of nodes, the fullest and the emptiest first, and moves the shards that `limit` allows.

@@ -133,6 +133,11 @@ impl Plan<'_> {
                 more_room(),
                 fewer_copies(copies)
             ),
+            Obstacle::NoRoomForBalance(node) => format!(
+                "node {} takes no more shards for balance, because it keeps twice its low_space_bytes free: add a node, \
+                 or free some space on it, and then run 'quorate node-ctl rebalance'",
+                map.name_of(node)
+            ),
             Obstacle::Uploading(node) => format!(
                 "the drain of node {} waits for {shards}, because {}",
                 map.name_of(node),
@@ -196,7 +201,10 @@ impl Obstacle {
             | Self::NoRoomForDrain(node)
             | Self::Uploading(node)
             | Self::LastVoter(node) => Some(node),
-            Self::NoRoomForCopy { .. } | Self::Silent(_) | Self::CopiesLost => None,
+            Self::NoRoomForCopy { .. }
+            | Self::NoRoomForBalance(_)
+            | Self::Silent(_)
+            | Self::CopiesLost => None,
         }
     }
 }

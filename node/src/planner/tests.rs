@@ -372,3 +372,18 @@ fn a_rebalance_fills_no_small_disk_and_relieves_a_full_one() {
     world.settle();
     assert!((1..=10 * GIB).contains(&world.bytes()[3]), "{:?}", world.bytes());
 }
+
+#[test]
+fn a_rebalance_that_moves_nothing_for_lack_of_room_says_so() {
+    let mut world = World::new(&[""], 1, 10);
+    world.grow(&[""]);
+    world.disks.insert(NodeId(2), 2 * GIB);
+    world.wish(Wish::Rebalance).unwrap();
+    let lines = |world: &World| Plan::new(&world.map, &world.loads()).obstacle_lines();
+    let said = lines(&world).concat();
+    assert!(said.contains("takes no more shards for balance"), "{said}");
+    assert!(Plan::new(&world.map, &world.loads()).has_balanced());
+    world.disks.clear();
+    world.settle();
+    assert_eq!(lines(&world), [""; 0]);
+}
