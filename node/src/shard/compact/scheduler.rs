@@ -16,6 +16,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -31,6 +32,12 @@ use crate::{
     executor::{Executor, Worker},
     shard::{Inner, config::Config, error::ShardError, store::slot::Slot},
 };
+
+/// A shard that is still being written, but has fewer fresh bytes than this, gets a trickle. Each fold writes about that
+/// much in pages of the file, however little it stores.
+const TRICKLE_BYTES: u64 = 256 << 10;
+/// The number of ticks after which a trickle is folded too.
+const TRICKLE_TICKS: usize = 6;
 
 /// A job for one shard.
 enum Job {
@@ -66,10 +73,8 @@ struct Plan {
     failed: BTreeSet<ShardId>,
     /// The shards whose last merge failed. Their folds do not wait for the next merge.
     unmergeable: BTreeSet<ShardId>,
-    /// Batches up to this record are old enough to be folded.
-    old: Sequence,
-    /// The value that `old` takes at the next tick.
-    seen: Sequence,
+    /// The last accepted record at each of the latest ticks, the newest first.
+    seen: [Sequence; TRICKLE_TICKS],
     /// The shard that was merged last.
     turn: ShardId,
     /// The idle shards that wait for a dense pass.
@@ -80,6 +85,15 @@ struct Plan {
     resting: BTreeMap<ShardId, Instant>,
     /// The shards whose folds rest.
     resting_folds: BTreeMap<ShardId, Rest>,
+}
+
+impl Plan {
+    /// Whether fresh batches are old enough to be folded: a whole tick old, or more for a trickle.
+    fn is_due(&self, records: RangeInclusive<Sequence>, bytes: u64) -> bool {
+        let [_, old, .., oldest] = self.seen;
+        let is_trickle = bytes < TRICKLE_BYTES && *records.end() > old;
+        *records.start() <= if is_trickle { oldest } else { old }
+    }
 }
 
 /// A time in which the folds of a shard leave it to other work.
@@ -111,7 +125,9 @@ pub(crate) fn start(store: &Arc<Inner>) {
     let most = store.config.max_open_shards.saturating_sub(1);
     let merges = (threads - 1).min(most).max(1);
     let spare = usize::from(threads > 1 && merges < most);
-    let plan = Mutex::new(Plan { seen: store.accepted(), ..Plan::default() });
+    let mut plan = Plan::default();
+    plan.seen[0] = store.accepted();
+    let plan = Mutex::new(plan);
     let idle = store.config.dense_idle_ms.div_ceil(tick_ms(&store.config));
     let idle = u32::try_from(idle).unwrap_or(u32::MAX);
     let compactions = merges + spare;
@@ -202,7 +218,8 @@ impl Pool {
         plan.resting.retain(|_, until| *until > now);
         unpurged.retain(|id, _| !plan.resting.contains_key(id));
         plan.unpurged = unpurged;
-        plan.old = std::mem::replace(&mut plan.seen, self.store.accepted());
+        plan.seen.rotate_right(1);
+        plan.seen[0] = self.store.accepted();
         plan.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass runs.
         plan.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
@@ -286,12 +303,12 @@ impl Pool {
             if waits && slot.mergeable() >= store.config.max_runs {
                 continue;
             }
-            let (first, bytes, is_wanted) = {
+            let (first, last, bytes, is_wanted) = {
                 let fresh = slot.fresh();
-                (fresh.first(), fresh.bytes(), fresh.is_fold_wanted())
+                (fresh.first(), fresh.last(), fresh.bytes(), fresh.is_fold_wanted())
             };
             let Some(first) = first else { continue };
-            let worth = bytes >= enough || first <= plan.old || is_wanted;
+            let worth = bytes >= enough || plan.is_due(first..=last, bytes) || is_wanted;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));
             }

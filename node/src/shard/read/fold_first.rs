@@ -1,5 +1,5 @@
 //! Lets repairs and long lists wait for a fold of fresh batches. Other reads fold only if their rows do not fit into
-//! memory; see [`super::fresh_rows`].
+//! memory or into the index; see [`super::fresh_rows`].
 //!
 //! A repair reads all measurements, which the index of fresh batches does not cover, and it comes back to the same batches
 //! for each range that it compares.
@@ -233,6 +233,26 @@ mod tests {
             (0..20).for_each(|_| write());
             assert_eq!(read(&store, ScanFilter::default()), 800);
             assert_eq!(store.inner.slot(SHARD).unwrap().mergeable(), runs);
+        }
+    }
+
+    #[test]
+    fn a_second_round_folds_what_the_index_does_not_hold() {
+        // The index has room for the first batch only, or for both.
+        for (fresh_bytes, folds) in [(4 << 20, true), (64 << 20, false)] {
+            let dir = scratch();
+            let store =
+                open(Config { fresh_bytes, fold_bytes: 8, ..Config::default() }, dir.path());
+            let mut journal = Journal::default();
+            for series in [0..3_000, 3_000..9_000] {
+                let cells: Vec<_> = series.map(|series| cell(series, 1, 0, 1)).collect();
+                journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+            }
+            let all = read(
+                &store,
+                ScanFilter { measurement: Some("cpu".into()), ..ScanFilter::default() },
+            );
+            assert_eq!((all, store.stats().fresh_bytes == 0), (9_000, folds));
         }
     }
 

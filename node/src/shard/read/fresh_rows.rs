@@ -7,6 +7,7 @@
 //! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
 //! memory. If the wanted rows are more, the read first performs the folds that are worthwhile. If they still are more, it gets
 //! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
+//! A read that comes back to many rows outside the index also performs those folds, or its cost would grow with their square.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -145,15 +146,25 @@ pub(super) struct Collector {
     ceiling: Option<Bytes>,
     /// The most bytes of rows outside the index; `None` once only a fold could have helped.
     most: Option<usize>,
-    /// Whether the rows did not fit, and the read has been folding since.
+    /// Whether the read is folding, because the rows did not fit or each round would decode them again.
     is_folding: bool,
+    /// Whether the round has already tried to fold what it would decode again.
+    has_asked: bool,
     attempt: Option<Attempt>,
 }
 
 impl Collector {
     pub(super) fn new(access: &Access, round: Round, last: Sequence) -> Self {
         let most = Some(access.store.config.scan_fresh_bytes);
-        Self { round, last, ceiling: None, most, is_folding: false, attempt: None }
+        Self {
+            round,
+            last,
+            ceiling: None,
+            most,
+            is_folding: false,
+            has_asked: false,
+            attempt: None,
+        }
     }
 
     /// Collects the wanted rows. Returns `None` if the time slice is over first.
@@ -177,6 +188,10 @@ impl Collector {
                 Some(attempt) => attempt,
                 None => self.begin(access, slot, scope)?,
             };
+            if attempt.decodes_much_again && !std::mem::replace(&mut self.has_asked, true) {
+                self.is_folding = true;
+                continue;
+            }
             if !attempt.add_batch(access, scope) {
                 return Ok(Some(attempt.finish(scope)));
             }
@@ -223,6 +238,8 @@ impl Collector {
         if scope.after.is_some() || !scope.series.is_empty() {
             want_fold(access, &attempt.others);
         }
+        attempt.decodes_much_again =
+            self.round.after > scope.after && is_much(&access.store, &attempt.others);
         attempt.others.extend(searched.into_iter().flatten().rev());
         Ok(attempt)
     }
@@ -234,6 +251,8 @@ struct Attempt {
     next: Option<Round>,
     /// The batches outside the index that are still to be added, with the next one last.
     others: Vec<Arc<Entry>>,
+    /// Whether those batches are worth a fold, and an earlier round has decoded them already.
+    decodes_much_again: bool,
     search: Option<Search>,
     /// The wanted series of some lists, each with its position in the list and in `series`.
     lists: HashMap<u128, Arc<[(usize, usize)]>>,
@@ -271,8 +290,20 @@ impl Attempt {
             }
         }
         others.reverse();
-        let (positions, own, lists) = Default::default();
-        Self { next, others, search, lists, lease, sources, series, positions, own, bytes: 0 }
+        let (positions, own, lists, decodes_much_again, bytes) = Default::default();
+        Self {
+            next,
+            others,
+            decodes_much_again,
+            search,
+            lists,
+            lease,
+            sources,
+            series,
+            positions,
+            own,
+            bytes,
+        }
     }
 
     /// Adds the next batch outside the index, and returns whether there was one.

@@ -162,3 +162,22 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     sleep(Duration::from_millis(20)).await;
     assert_eq!(folded(), [true, true]);
 }
+
+#[test]
+fn a_trickle_is_folded_seldom_and_its_end_soon() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let mut folded_at = Vec::new();
+    for tick in 1..=20 {
+        if tick <= 14 {
+            journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, tick, 0, 1)]));
+        }
+        pool.tick();
+        while let Some(job) = pool.next() {
+            folded_at.extend(matches!(job, Job::Fold(_)).then_some(tick));
+            pool.run(&store.inner, job);
+        }
+    }
+    assert_eq!(folded_at, [6, 12, 15]);
+}
