@@ -42,12 +42,13 @@ impl RowsRef<'_> {
     /// Copies the rows at these positions, which belong to one series. Columns without a value there are left out.
     #[must_use]
     pub fn copy(&self, range: Range<usize>) -> Rows {
-        let columns = self.columns.iter().map(|column| column.slice(range.clone()));
+        // A block of many measurements has hundreds of columns, of which one series uses few.
+        let used = self.columns.iter().filter(|column| column.present.any_in(&range));
         let unknown = || vec![Version(0); range.len()];
         Rows {
             times: self.times[range.clone()].to_vec(),
             versions: self.versions.get(range.clone()).map_or_else(unknown, <[_]>::to_vec),
-            columns: columns.filter(|column| column.present.any()).collect(),
+            columns: used.map(|column| column.slice(range.clone())).collect(),
         }
     }
 }

@@ -78,6 +78,21 @@ impl Presence {
         }
     }
 
+    /// Whether some row of a range is present. The range must lie within the rows.
+    #[must_use]
+    #[inline]
+    pub fn any_in(&self, range: &Range<usize>) -> bool {
+        let Some(words) = self.bits.as_ref().filter(|_| !range.is_empty()) else {
+            return !range.is_empty();
+        };
+        let (first, last) = (range.start / 64, (range.end - 1) / 64);
+        (first..=last).any(|at| {
+            let low = if at == first { range.start % 64 } else { 0 };
+            let high = if at == last { (range.end - 1) % 64 } else { 63 };
+            words.get(at).is_some_and(|word| word << (63 - high) >> (63 - high) >> low != 0)
+        })
+    }
+
     /// How many rows are present.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -241,6 +256,7 @@ mod tests {
             whole.runs().for_each(|run| seen[run].fill(true));
             prop_assert_eq!(&seen, &bits);
             let range = from.min(to).min(bits.len())..to.max(from).min(bits.len());
+            prop_assert_eq!(whole.any_in(&range), bits[range.clone()].contains(&true));
             for start in [0, 1, 63, 64, 100] {
                 for first in [true, false] {
                     let mut built = presence(&vec![first; start]);

@@ -141,6 +141,15 @@ impl<S: Sink> Assembler<S> {
         if rows.is_empty() {
             return Ok(());
         }
+        // A block of many measurements has the columns of all of them. If they counted for each of its series, every series
+        // with rows in two such blocks would get a group of its own.
+        if !self.solo && sources.get(source).is_sparse(&rows) {
+            let (narrow, count) = (sources.get(source).rows(rows.clone()), rows.end - rows.start);
+            let narrow = sources.add(Source::of_rows(narrow));
+            let added = self.add(sources, narrow, 0..count);
+            sources.retire(narrow);
+            return added;
+        }
         sources.hold(source);
         self.current_rows += rows.len();
         self.current_bytes += rows.len() * sources.get(source).row_bytes;

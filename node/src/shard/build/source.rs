@@ -14,6 +14,9 @@ use quorate_protocol::{
 use super::splice::{Head, Splice, count, is_layout};
 use crate::shard::format::block::RowGroup;
 
+/// Up to this many columns, it is not worth looking which of them some rows use.
+const FEW_COLUMNS: usize = 32;
+
 /// Rows of one or more series, column by column: joined measurements of batches, a decoded block,
 /// or merged rows.
 #[derive(Debug)]
@@ -98,13 +101,19 @@ impl Source {
         Rows {
             times: self.times.get(range.clone()).unwrap_or_default().to_vec(),
             versions: self.versions.get(range.clone()).unwrap_or_default().to_vec(),
-            columns: self
-                .columns
-                .iter()
-                .map(|column| column.slice(range.clone()))
-                .filter(|column| column.present.any())
-                .collect(),
+            columns: self.used(&range).map(|column| column.slice(range.clone())).collect(),
         }
+    }
+
+    /// The columns that have values in a range of rows.
+    fn used(&self, range: &Range<usize>) -> impl Iterator<Item = &Column> {
+        self.columns.iter().filter(|column| column.present.any_in(range))
+    }
+
+    /// Whether the source has many columns, and a range of its rows uses few of them.
+    pub(crate) fn is_sparse(&self, range: &Range<u32>) -> bool {
+        let range = range.start as usize..range.end as usize;
+        self.columns.len() > FEW_COLUMNS && self.used(&range).nth(self.columns.len() / 8).is_none()
     }
 
     /// The number of rows before `time` in a range of one series.

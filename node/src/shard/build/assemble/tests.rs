@@ -160,3 +160,37 @@ fn long_strings_beside_many_short_ones_keep_their_groups_small() {
     let bytes = |group: &RowGroup| group.rows_of(0..group.times.len()).approximate_bytes();
     assert!(groups.iter().all(|group| bytes(group) <= 2 * limits.bytes));
 }
+
+#[test]
+fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
+    use quorate_protocol::{
+        batch::{Column, Presence, Values},
+        id::Version,
+    };
+    const SERIES: u32 = 200;
+    // Each series has one row in each block, and a field of its own. The blocks have no field in common.
+    let block = |time: u32| {
+        let column = |series: u32| {
+            let mut present = Presence::all(0);
+            (0..SERIES).for_each(|row| present.push(row == series));
+            let values = Values::Integer(vec![series.into(); SERIES as usize]);
+            Column { field: FieldId(time * SERIES + series), name: "v".into(), present, values }
+        };
+        let (times, versions) =
+            (vec![time.into(); SERIES as usize], vec![Version(1); SERIES as usize]);
+        Source::of_rows(Rows { times, versions, columns: (0..SERIES).map(column).collect() })
+    };
+    let mut sources = Sources::default();
+    let blocks = [0, 1].map(|time| sources.add(block(time)));
+    let mut assembler = Assembler::new(Collected::default(), Limits::of(&Config::default()));
+    for series in 0..SERIES {
+        assembler.begin(&mut sources, SeriesId::from(series) + 1).unwrap();
+        for block in blocks {
+            assembler.add(&mut sources, block, series..series + 1).unwrap();
+        }
+    }
+    let groups = assembler.finish(&mut sources).unwrap().0;
+    assert_eq!(Vec::from_iter(groups.iter().map(|group| group.spans.len())), [128, 72]);
+    let values = groups.iter().flat_map(|group| &group.columns).map(|it| it.present.count());
+    assert_eq!(values.sum::<usize>(), 400);
+}
