@@ -210,7 +210,8 @@ async fn a_tail_torn_at_any_byte_costs_only_what_is_torn() {
     }
     let path = last_written(&disk);
     let bytes = disk.content(&path).unwrap();
-    for cut in 0..bytes.len() {
+    let mut kept = Vec::new();
+    for cut in 0..=bytes.len() {
         let torn = disk.crash(Keep::All);
         torn.replace(&path, bytes[..cut].to_vec());
         let again = open(&torn);
@@ -218,9 +219,13 @@ async fn a_tail_torn_at_any_byte_costs_only_what_is_torn() {
         let found = again.records.len() as u64;
         assert_eq!(sequences(&again.records), up_to(found), "cut {cut}");
         assert_eq!(again.recovery.damaged_records, 0, "cut {cut}");
-        assert!(found >= 15, "cut {cut}");
         assert_eq!(append(&again.journal, found + 1).await.unwrap(), Sequence(found + 1));
+        kept.push(found);
     }
+    // The records of the last segment come back one by one as the cut moves on.
+    kept.dedup();
+    assert!((15..29).contains(&kept[0]), "{kept:?}");
+    assert_eq!(kept, Vec::from_iter(kept[0]..=30));
 }
 
 #[tokio::test]
