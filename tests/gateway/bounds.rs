@@ -54,7 +54,7 @@ fn a_gateway_lives_within_its_memory_and_answers_others_whatever_senders_do() {
         // While the buffer is full, a 503 is what others get, too.
         beside("large bodies", addr, &[204, 503], large_bodies(addr)).await;
         beside("packed bodies", addr, &[204, 503], bombs(addr, bomb)).await;
-        beside("connections", addr, &[204], connections(addr)).await;
+        connections(addr).await;
         let grown = gateway.peak() - before;
         println!("the gateway grew by {} of {} MiB", grown / MIB, GROWTH / MIB);
         assert!(grown <= GROWTH, "{grown} bytes, {GROWTH} allowed");
@@ -247,21 +247,30 @@ async fn hang(gateway: SocketAddr, bytes: &'static [u8]) -> Vec<Option<Answer>> 
     senders.join_all().await
 }
 
-/// More connections than allowed: the last is told to come again, and nobody who has one notices.
+/// More connections than allowed: idle ones make room. If all have a request, the last is told to come again, and nobody who
+/// has one notices.
 async fn connections(gateway: SocketAddr) {
     let ping = Request::new("GET /ping");
-    let mut open = Vec::new();
-    // One is taken by whoever writes beside this.
-    for _ in 0..59 {
-        open.push(served(gateway).await);
+    let (bytes, mut idle, mut busy) = (ping.bytes(), Vec::new(), Vec::new());
+    for _ in 0..150 {
+        idle.push(served(gateway).await);
+    }
+    // A gateway that is slow to close one connection closes the next too, so each is busy before the next one comes.
+    for _ in 0..60 {
+        let mut connection = served(gateway).await;
+        connection.send(&bytes[..5]).await.unwrap();
+        busy.push(connection);
+        wait_until("the head has begun", async || is_all_read(gateway)).await;
     }
     let refused = ask(gateway, &ping).await.unwrap();
     assert!(is_busy(&refused), "one connection too many was served: {}", refused.text());
-    for connection in &mut open {
-        assert_eq!(connection.ask(&ping).await.unwrap().status, 204);
+    for connection in &mut busy {
+        connection.send(&bytes[5..]).await.unwrap();
+        assert_eq!(connection.answer(true).await.unwrap().status, 204);
     }
-    open.pop();
-    served(gateway).await;
+    for connection in &mut idle {
+        assert!(connection.ask(&ping).await.is_err());
+    }
 }
 
 /// A connection that the gateway serves. The gateway may need a moment to notice that others were closed.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no password may appear in an answer or in a log.
 
-use quorate_tests::harness::{limit::real, observe::wait_until};
+use quorate_tests::harness::limit::real;
 
 use super::{
     http::{Answer, Request, ask},
@@ -14,7 +14,7 @@ const ADMIN: &str = "&u=boss&p=hunter2-a";
 const SENDER: &str = "&u=tel&p=hunter2-b";
 
 #[test]
-fn a_user_has_the_rights_of_its_grants_and_wrong_passwords_hold_up_nobody_else() {
+fn a_user_has_the_rights_of_its_grants() {
     real(async {
         let cluster = start_cluster(1).await;
         create_database(&cluster, "other").await;
@@ -82,16 +82,6 @@ fn a_user_has_the_rights_of_its_grants_and_wrong_passwords_hold_up_nobody_else()
             [401, 204]
         );
 
-        // Guesses that are sent together come faster than the limit lets attempts come back.
-        let guesses = Vec::from_iter((0..30).map(|at| format!("&u=tel&p=guess{at}")));
-        wait_until("the limit on guesses", async || {
-            let statuses =
-                futures_util::future::join_all(guesses.iter().map(|it| write("metrics", it))).await;
-            assert!(statuses.iter().all(|status| [401, 429, 503].contains(status)), "{statuses:?}");
-            statuses.contains(&429)
-        })
-        .await;
-        assert_eq!(write("metrics", "&u=tel&p=hunter2-d").await, 204);
         run("DROP USER tel", ADMIN).await;
         assert_eq!(write("metrics", "&u=tel&p=hunter2-d").await, 401);
 

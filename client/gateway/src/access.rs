@@ -27,6 +27,7 @@ use std::{
 
 use hyper::{HeaderMap, Method, StatusCode, header::HOST, http::uri::Authority};
 use quorate_client::{Access as Rights, Client, ClusterMap, Token};
+use quorate_influxql::{Name, Owner};
 use quorate_protocol::id::MetaIndex;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -141,12 +142,11 @@ impl Access {
         };
         let user =
             self.known.borrow().as_ref().and_then(|known| known.users.get(&login.user).cloned());
-        match user {
-            Some(token) if Box::pin(passwords.check(peer.ip(), &login, &token)).await? => {
-                Ok(Caller::Holder { token, is_user: true, map: self.map.clone() })
-            }
-            _ => Err(refusal),
+        let Some(user) = user else { return Err(refusal) };
+        if !Box::pin(passwords.check(peer.ip(), login, &user)).await? {
+            return Err(refusal);
         }
+        Ok(Caller::Holder { token: user.rights, is_user: true, map: self.map.clone() })
     }
 
     /// Who sends this, if they have a token or need none.
@@ -242,6 +242,26 @@ impl Caller {
         }
     }
 
+    /// The user, if they are one and no admin. Their continuous queries have only their rights.
+    pub(crate) fn owner(&self) -> Option<Owner> {
+        match self {
+            Self::Holder { token, is_user: true, .. } if !token.admin => Some(Owner::new(token)),
+            _ => None,
+        }
+    }
+
+    /// Whether they may delete in a database, drop its policies, and create and drop its continuous queries. Users need all
+    /// rights in that database, and tokens the role admin.
+    pub(crate) fn may_manage(&self, database: &str) -> Result<(), Refusal> {
+        let Some(user) = self.owner() else { return self.may_create() };
+        if self.rights(database) == Rights::ALL {
+            return Ok(());
+        }
+        let what = format!("delete, drop or create continuous queries in database {database:?}");
+        let grant = format!("GRANT ALL ON {} TO {}", Name(database), Name(user.name()));
+        Err(self.forbidden(&what, "", &grant))
+    }
+
     /// Whether they may write into a database. A token for all databases is also for one that does not exist yet: where
     /// the setting `create_databases` is on, the write creates it. No other token can create one by a write.
     pub(crate) fn may_write(&self, database: &str) -> Result<(), Refusal> {
@@ -299,7 +319,12 @@ impl Caller {
         match self {
             Self::Holder { token, .. } if !token.admin => {
                 let advice = "that takes a token with role admin, and a gateway whose certificate has it too";
-                Err(self.forbidden("create, alter, drop or delete", advice, "GRANT ALL PRIVILEGES"))
+                let what = match self.owner() {
+                    Some(_) => "do this without being an admin",
+                    None => "create, alter, drop or delete",
+                };
+                let grant = format!("GRANT ALL PRIVILEGES TO {}", Name(&token.name));
+                Err(self.forbidden(what, advice, &grant))
             }
             _ => Ok(()),
         }

@@ -76,7 +76,8 @@ pub struct GatewayConfig {
     /// milliseconds. Default 5,000.
     pub stop_timeout_ms: u64,
     /// Connections at the same time, and so requests too: a connection has one at a time. Default: derived from
-    /// `memory`. Further ones are answered 503 and closed. Each adds 11 KiB to the memory, and takes a file descriptor.
+    /// `memory`. A further one takes the place of the one that has been idle longest, and gets 503 if none is idle. Each
+    /// adds 11 KiB to the memory, and takes a file descriptor.
     pub max_connections: u32,
     /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.
     pub max_head_bytes: u32,

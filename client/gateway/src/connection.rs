@@ -2,7 +2,7 @@
 //!
 //! Hyper serves a connection only while it is in use, because hyper never frees its buffers. It also hands the
 //! connection back at a head that it refuses: a long one is then read by `head`, and a bad one gets an answer with a
-//! body. `memory` counts what each state takes.
+//! body. `memory` counts what each state takes, and `places` bounds the number of connections.
 //!
 //! Invariants: only hyper decides where a request ends. A connection changes hands only between two requests, together
 //! with the bytes that were read and not used.
@@ -34,11 +34,15 @@ use crate::{
 
 pub(crate) mod head;
 mod memory;
+mod places;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::memory::{BASE_BYTES, CONNECTION_BYTES, Connections};
 use self::{head::LongHead, memory::Buffers};
+pub(crate) use self::{
+    memory::{BASE_BYTES, CONNECTION_BYTES, Connections},
+    places::{Place, Places},
+};
 
 /// How long an idle connection keeps its buffers while memory is plentiful.
 const REST_AFTER: Duration = Duration::from_secs(2);
@@ -57,7 +61,8 @@ enum End {
 pub(crate) struct Connection<'a> {
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) peer: SocketAddr,
-    /// Cancelled when the gateway stops accepting requests.
+    pub(crate) pace: &'a Pace,
+    /// Cancelled when the gateway stops accepting requests, or needs the place of this connection.
     pub(crate) stop: &'a CancellationToken,
 }
 
@@ -67,13 +72,12 @@ impl Connection<'_> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let pace = Pace::new();
-        let stream = pace.clone().watch(stream);
+        let stream = self.pace.clone().watch(stream);
         tokio::select! {
             // The requests come first, because they are what begins a query.
             biased;
-            () = self.alternate(&stream, &pace) => {}
-            () = pace.overdue(&self.shared.config) => {}
+            () = self.alternate(&stream, self.pace) => {}
+            () = self.pace.overdue(&self.shared.config) => {}
             () = stream.clone().abandoned() => {}
         }
     }

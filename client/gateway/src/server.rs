@@ -1,9 +1,9 @@
 //! Accepts connections and serves them until it is stopped.
 //!
-//! Invariants: the number of connections is bounded, handshakes included. Further senders get a 503 at once, so no
-//! connection waits in the kernel. Other machines are served without TLS only if the settings allow it. A stopping
-//! gateway accepts no new requests, answers the requests in progress, delivers the queues of subscriptions, and only
-//! then hands its turn over.
+//! Invariants: the number of connections is bounded, handshakes included. A further sender gets the place of an idle
+//! one, or else a 503, so no connection waits in the kernel for long. Other machines are served without TLS only if the
+//! settings allow it. A stopping gateway accepts no new requests, answers the requests in progress, delivers the queues of
+//! subscriptions, and only then hands its turn over.
 
 use std::{
     io,
@@ -25,7 +25,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     access::Access,
     config::GatewayConfig,
-    connection::{Connection, Connections},
+    connection::{Connection, Connections, Place, Places},
     jobs,
     known_series::KnownSeries,
     memory_budget::MemoryBudget,
@@ -259,8 +259,8 @@ fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
 
 async fn accept_all(listener: TcpListener, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
-    let (slots, dismissals) = (
-        Arc::new(Semaphore::new(slots)),
+    let (mut places, dismissals) = (
+        Places::new(slots, service.stop.clone()),
         Arc::new(Semaphore::new(MAX_DISMISSALS.min(slots.max(128) / 4))),
     );
     let accepting = async {
@@ -268,10 +268,10 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
             let Some((stream, peer)) = accept(&listener).await else { continue };
             let service = service.clone();
             let Shared { connections: memory, memory_budget, .. } = &*service.shared;
-            let slot = Arc::clone(&slots).try_acquire_owned();
+            let slot = places.take().await;
             let slot =
-                slot.map_err(|_| Refusal::busy("too many connections at once (max_connections)"));
-            let slot = match slot.and_then(|slot| Ok((slot, memory.open(memory_budget)?))) {
+                slot.ok_or_else(|| Refusal::busy("too many connections at once (max_connections)"));
+            let slot = match slot.and_then(|place| Ok((memory.open(memory_budget)?, place))) {
                 Ok(slot) => slot,
                 Err(refusal) => {
                     if let Ok(permit) = Arc::clone(&dismissals).try_acquire_owned() {
@@ -287,7 +287,7 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
             connections.spawn(async move {
                 let open = metrics::gauge!("quorate_gateway_connections");
                 open.increment(1.0);
-                service.end.run_until_cancelled(service.serve(stream, peer)).await;
+                service.end.run_until_cancelled(service.serve(stream, peer, &slot.1)).await;
                 open.decrement(1.0);
                 drop(slot);
             });
@@ -326,16 +326,22 @@ struct Service {
 }
 
 impl Service {
-    async fn serve(&self, stream: TcpStream, peer: SocketAddr) {
-        let connection = Connection { shared: &self.shared, peer, stop: &self.stop };
+    async fn serve(&self, stream: TcpStream, peer: SocketAddr, Place { pace, stop, .. }: &Place) {
+        let connection = Connection { shared: &self.shared, peer, pace, stop };
         // The boxes keep a task from taking the memory of all its states.
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
+        // A connection is idle until its first byte.
+        let (limit, begun) = (self.shared.config.head_timeout(), Instant::now());
+        if stop.run_until_cancelled(Box::pin(timeout(limit, stream.readable()))).await.is_none() {
+            return;
+        }
         let Ok(share) = self.shared.connections.handshake(&self.shared.memory_budget) else {
             return;
         };
-        let accepting = Box::pin(tls.accept(stream, peer, self.shared.config.head_timeout()));
+        let accepting = Box::pin(tls.accept(stream, peer, limit.saturating_sub(begun.elapsed())));
+        let accepting = pace.shake_hands(accepting);
         // No request can arrive before the handshake is over, so a stop may interrupt the handshake.
-        let Some(Some(stream)) = self.stop.run_until_cancelled(accepting).await else { return };
+        let Some(Some(stream)) = stop.run_until_cancelled(accepting).await else { return };
         drop(share);
         Box::pin(connection.serve(Box::new(stream))).await;
     }
@@ -390,7 +396,9 @@ pub(crate) mod tests {
         let config = GatewayConfig { max_connections: 1, open: true, ..GatewayConfig::default() };
         let (gateway, _silent) = start(config).await;
         let mut first = TcpStream::connect(gateway.addr()).await.unwrap();
-        assert!(ping(&mut first).await.starts_with("HTTP/1.1 204 "));
+        let head = "POST /write?db=a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 6\r\n\r\n";
+        first.write_all(head.as_bytes()).await.unwrap();
+        first.read_exact(&mut [0; 25]).await.unwrap();
         let mut second = TcpStream::connect(gateway.addr()).await.unwrap();
         let head = ping(&mut second).await;
         assert!(
@@ -400,7 +408,8 @@ pub(crate) mod tests {
         let mut body = String::new();
         second.read_to_string(&mut body).await.unwrap();
         assert!(body.contains("max_connections"), "{body}");
-        assert!(ping(&mut first).await.starts_with("HTTP/1.1 204 "), "who has a place keeps it");
+        let open = first.try_read(&mut [0]).unwrap_err();
+        assert_eq!(open.kind(), io::ErrorKind::WouldBlock, "a request keeps its place");
 
         drop(first);
         let served = async {

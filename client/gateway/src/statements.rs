@@ -62,14 +62,17 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
             ));
         }
     }
+    let mut caller = request.caller.clone();
     if statements.iter().any(|it| permission::is_admin_change(it, parameters)) {
         // The last tenth of the time is for the answer.
         let timeout = request.deadline.saturating_duration_since(Instant::now()) * 9 / 10;
-        Box::pin(shared.access.confirm_admin(shared.store.client(), &request.caller, timeout))
-            .await?;
+        let client = shared.store.client();
+        caller = Box::pin(shared.access.confirm(client, &caller, timeout)).await?;
+        let map = client.map();
+        statements.iter().try_for_each(|it| permission::check(it, &caller, parameters, &map))?;
     }
-    let caller = request.caller.clone();
     let context = Context {
+        owner: caller.owner(),
         database: parameters.get("db").map(str::to_owned),
         policy: parameters.get("rp").map(str::to_owned),
         level: destination::of_reading(parameters)?,

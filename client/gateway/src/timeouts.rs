@@ -114,6 +114,20 @@ impl Pace {
         self.get().0 == Phase::Idle
     }
 
+    /// Since when the connection has been idle, if it is.
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        let (phase, since) = self.get();
+        (phase == Phase::Idle).then_some(since)
+    }
+
+    /// Runs a TLS handshake, during which the connection is not idle.
+    pub(crate) async fn shake_hands<T>(&self, handshake: impl Future<Output = T>) -> T {
+        self.set(Phase::Head);
+        let ended = handshake.await;
+        self.set(Phase::Idle);
+        ended
+    }
+
     /// Whether a query waits until its client reads.
     pub(crate) fn is_unread(&self) -> bool {
         self.get().0 == Phase::Unread

@@ -33,7 +33,7 @@ pub use self::{
     rule::Purpose,
 };
 use crate::{
-    Schedule,
+    Need, Owner, Schedule,
     admin::ContinuousQuery,
     ast::{Expr, Input, Matcher, Select},
     error::Error,
@@ -62,6 +62,8 @@ pub struct Query {
     mark: u64,
     /// Why it cannot be computed twice, whatever other queries do.
     unrepeatable: Option<&'static str>,
+    /// The user with whose rights it runs, and the rights that it needs.
+    owner: Option<(Owner, Vec<Need>)>,
 }
 
 impl Query {
@@ -70,7 +72,10 @@ impl Query {
     /// # Errors
     /// The text is no continuous query that could run.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        Self::of(&ContinuousQuery::parse(text)?, series_hash(text.as_bytes()))
+        let ((owner, statement), query) = (Owner::split(text), ContinuousQuery::parse(text)?);
+        // The results stay the query's own if it is created again by somebody else.
+        let parsed = Self::of(&query, series_hash(statement.as_bytes()))?;
+        Ok(Self { owner: owner.map(|owner| (owner, query.needs())), ..parsed })
     }
 
     pub(crate) fn of(query: &ContinuousQuery, hash: u64) -> Result<Self, Error> {
@@ -93,6 +98,7 @@ impl Query {
             // Clocks that count in whole microseconds never give a version that ends like this.
             mark: (hash % (1 << MARK_BITS)) | 0b111,
             unrepeatable,
+            owner: None,
         })
     }
 

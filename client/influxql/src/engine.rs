@@ -19,6 +19,7 @@ use crate::{
     limits::{Governor, Held, Limits},
     loss::Loss,
     manage,
+    owner::Owner,
     result::{Chunk, Chunks},
     rights::{Need, Role},
     running::{Running, RunningQuery},
@@ -51,6 +52,9 @@ pub struct Context {
     /// Whether many short series may share a chunk, which is faster. Only an [`Encoder`](crate::format::Encoder) can read
     /// such chunks. The default is false.
     pub shares_chunks: bool,
+    /// The caller, if it is a user who is no admin. The continuous queries that it creates run with its rights. By default
+    /// they run with all rights.
+    pub owner: Option<Owner>,
 }
 
 impl Default for Context {
@@ -63,6 +67,7 @@ impl Default for Context {
             now,
             visible: Arc::new(|_| true),
             shares_chunks: false,
+            owner: None,
         }
     }
 }

@@ -43,6 +43,7 @@ mod loss;
 mod manage;
 mod memory;
 mod operator;
+mod owner;
 mod plan;
 mod result;
 mod rights;
@@ -62,6 +63,7 @@ pub use self::{
     error::{Error, Limit},
     limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Scheduler, Turns},
     loss::Loss,
+    owner::Owner,
     result::{Chunk, Chunks, LaterSeries, Series},
     rights::{Need, Role},
     running::RunningQuery,

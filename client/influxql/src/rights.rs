@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    admin::{Admin, Command, List},
-    ast::{Action, Input, Manage, Measurement, Select, Show, Statement},
+    admin::{Admin, Command, ContinuousQuery, List},
+    ast::{Action, DeleteKind, Input, Manage, Measurement, Select, Show, Statement},
 };
 
 /// What somebody may do with a database.
@@ -87,6 +87,24 @@ impl Command {
         }
     }
 
+    /// The database whose users may run the statement without being admins, if they may read and write it. As in InfluxDB,
+    /// they delete points and series, drop policies, and create and drop continuous queries. A new query also has its own
+    /// [needs](ContinuousQuery::needs), and must get an [owner](crate::Context::owner).
+    pub fn managed_database<'a>(&'a self, default: Option<&'a str>) -> Option<&'a str> {
+        match self {
+            Self::Statement(Statement::Delete(it)) if it.kind != DeleteKind::Measurement => {
+                default.filter(|it| !it.is_empty())
+            }
+            Self::Statement(Statement::Manage(Manage {
+                database,
+                action: Action::DropPolicy(_),
+            }))
+            | Self::Admin(Admin::DropQuery { database, .. }) => Some(database),
+            Self::Admin(Admin::CreateQuery(query)) => Some(&query.database),
+            _ => None,
+        }
+    }
+
     /// As [`Statement::changes`].
     pub fn changes(&self) -> bool {
         match self {
@@ -98,6 +116,19 @@ impl Command {
     /// As [`Statement::needs_post`].
     pub fn needs_post(&self) -> bool {
         self.as_statement().map_or_else(|| self.changes(), Statement::needs_post)
+    }
+}
+
+impl ContinuousQuery {
+    /// What its owner needs, at its creation and at each run: to read and write its database, to read its sources, and to
+    /// write its target.
+    #[must_use]
+    pub fn needs(&self) -> Vec<Need> {
+        let mut named = vec![(Role::Read, None), (Role::Write, None)];
+        self.select.name_databases(&mut named);
+        let named = named.into_iter().map(|(role, it)| (role, it.unwrap_or(&self.database)));
+        let need = |(role, database): (Role, &str)| Need { role, database: database.to_owned() };
+        BTreeSet::from_iter(named).into_iter().map(need).collect()
     }
 }
 

@@ -1,10 +1,13 @@
 //! The state of the continuous queries, as `quorate cq ls` and the web page show it.
 
 use quorate_client::admin::{ClusterMap, Definitions};
-use quorate_influxql::continuous::{Query, Relations};
+use quorate_influxql::{
+    Owner,
+    continuous::{Query, Relations},
+};
 use serde_json::{Value, json};
 
-/// One object for each query, oldest first: `database`, `name`, `query`, `lag_s`, `error`, `backfill_percent`, `runner`,
+/// One object for each query, oldest first: `database`, `name`, `query`, `owner`, `lag_s`, `error`, `backfill_percent`, `runner`,
 /// `warnings`, `late_points`, and `why_no_late_points` if that is false.
 #[must_use]
 pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
@@ -20,10 +23,12 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
         let percent = backfill.map(|(asked, done)| {
             100 * u128::from(done.abs_diff(asked.from)) / u128::from(asked.to.abs_diff(asked.from))
         });
+        let (owner, statement) = Owner::split(&query.text);
         Some(json!({
             "database": map.database(query.database)?.name,
             "name": query.name,
-            "query": query.text,
+            "query": statement,
+            "owner": owner.as_ref().map(Owner::name),
             "lag_s": known.lag(query).as_secs(),
             "error": known.runs.of(query.id).and_then(|progress| progress.error.as_ref()),
             "backfill_percent": percent.map(|it| it as u8),

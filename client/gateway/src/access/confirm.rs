@@ -1,37 +1,37 @@
-//! Confirms with a majority that a caller is still an admin, before it changes users, drops or deletes.
+//! Confirms a caller's rights with a majority, before it changes users or continuous queries, drops or deletes.
 //!
-//! The gateway's copy of the tokens may come from a node that was away. Invariant: a caller whose token, password or role
-//! was revoked before its request began makes no such change. The cluster cannot check that, because it sees only the
+//! The gateway's copy of the tokens may come from a node that was away. Invariant: a caller whose token, password, role or
+//! grant was revoked before its request began makes no such change. The cluster cannot check that, because it sees only the
 //! gateway's certificate.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Code, Error, Token, admin::Definitions};
+use quorate_client::{Client, Code, Error, admin::Definitions};
 
-use super::{Access, Caller};
+use super::{Access, Caller, token_cache::Known};
 use crate::refusal::Refusal;
 
+const NO_ADMIN: &str = "authorization failed: this gateway's certificate lacks the role admin, so it cannot drop, delete \
+                        or create continuous queries for a user; send the statement to a gateway inside a node";
+
 impl Access {
-    /// Refuses a caller that the newest metadata would not admit as an admin.
-    pub(crate) async fn confirm_admin(
+    /// The caller with the rights that the newest metadata gives it. This refuses a caller that is gone, or no admin any more.
+    pub(crate) async fn confirm(
         &self,
         client: &Client,
         caller: &Caller,
         timeout: Duration,
-    ) -> Result<(), Refusal> {
-        let Some(known) = self.known.borrow().as_ref().map(|it| it.index).filter(|_| !self.open)
-        else {
-            return Ok(());
+    ) -> Result<Caller, Refusal> {
+        let Some(known) = self.known.borrow().clone().filter(|_| !self.open) else {
+            return Ok(caller.clone());
         };
-        let confirmed = async {
-            let map = client.current_map(timeout).await?;
-            if map.index <= known { Ok(true) } else { is_admin(client, caller, timeout).await }
-        };
-        match confirmed.await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(Refusal::unauthorised("authorization failed")),
+        if caller.owner().is_some() && !known.has_admin_role {
+            return Err(Refusal::forbidden(NO_ADMIN));
+        }
+        match present(client, &known, caller, timeout).await {
+            Ok(caller) => caller.ok_or_else(|| Refusal::unauthorised("authorization failed")),
             // With a node of an earlier version in it, a cluster can have no tokens.
-            Err(error) if error.code() == Code::Unsupported => Ok(()),
+            Err(error) if error.code() == Code::Unsupported => Ok(caller.clone()),
             Err(error) => Err(Refusal::passing(format!(
                 "the cluster cannot confirm the sender's rights ({error}); send it again"
             ))),
@@ -39,16 +39,33 @@ impl Access {
     }
 }
 
-/// Asks a node that has the client's map.
-async fn is_admin(client: &Client, caller: &Caller, timeout: Duration) -> Result<bool, Error> {
-    let Caller::Holder { token, is_user, .. } = caller else {
-        return Ok(!client.admin().tokens_if_changed(0, timeout).await?.any);
+/// Looks a caller up again. If the gateway's copy is older than the confirmed map, it asks a node that has that map.
+async fn present(
+    client: &Client,
+    known: &Known,
+    caller: &Caller,
+    timeout: Duration,
+) -> Result<Option<Caller>, Error> {
+    let (admin, is_behind) =
+        (client.admin(), client.current_map(timeout).await?.index > known.index);
+    let Caller::Holder { token, is_user, map } = caller else {
+        let any =
+            if is_behind { admin.tokens_if_changed(0, timeout).await?.any } else { known.any };
+        return Ok((!any).then(|| caller.clone()));
     };
-    let is_same = |now: &Token| now.admin && now.hash == token.hash;
-    if !is_user {
-        return Ok(client.admin().tokens(timeout).await?.iter().any(is_same));
-    }
-    let mut definitions = Definitions::default();
-    client.admin().update_definitions(&mut definitions, timeout).await?;
-    Ok(definitions.users().any(|it| it.rights.name == token.name && is_same(&it.rights)))
+    let now = match (is_user, is_behind) {
+        (false, false) => known.tokens.get(&token.hash).cloned(),
+        (true, false) => known.users.get(&token.name).map(|it| Arc::clone(&it.rights)),
+        (false, true) => {
+            admin.tokens(timeout).await?.into_iter().find(|it| it.hash == token.hash).map(Arc::new)
+        }
+        (true, true) => {
+            let mut definitions = Definitions::default();
+            admin.update_definitions(&mut definitions, timeout).await?;
+            let user = definitions.users().find(|it| it.rights.name == token.name);
+            user.map(|it| Arc::new(it.rights.clone()))
+        }
+    };
+    let now = now.filter(|now| now.hash == token.hash && (now.admin || !token.admin));
+    Ok(now.map(|token| Caller::Holder { token, is_user: *is_user, map: map.clone() }))
 }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: no type with a secret can be printed. For a token the name of the user means nothing: the secret decides.
 
+use std::borrow::Cow;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
 use quorate_client::{TokenHash, token_hash};
@@ -12,6 +14,7 @@ use crate::parameters::Parameters;
 const UNSET: (&str, &str) = ("root", "root");
 
 /// A name, which may be empty, and a password or the secret of a token.
+#[derive(Clone)]
 pub(super) struct Login {
     pub(super) user: String,
     pub(super) secret: String,
@@ -32,13 +35,19 @@ fn logins(headers: &HeaderMap, parameters: &Parameters) -> impl Iterator<Item = 
     let in_url = parameters
         .get("p")
         .and_then(|secret| Login::new(parameters.get("u").unwrap_or_default(), secret));
-    let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    in_url.into_iter().chain(header.into_iter().filter_map(in_header))
+    let header = headers.get(AUTHORIZATION).into_iter();
+    in_url.into_iter().chain(header.filter_map(|value| in_header(&text(value.as_bytes()))))
+}
+
+/// Reads UTF-8, or else Latin-1, in which the HTTP libraries of Python and Node.js send headers.
+fn text(bytes: &[u8]) -> Cow<'_, str> {
+    let latin = |_| bytes.iter().copied().map(char::from).collect();
+    std::str::from_utf8(bytes).map_or_else(latin, Cow::Borrowed)
 }
 
 fn in_header(value: &str) -> Option<Login> {
-    let (scheme, shown) = value.trim().split_once(' ')?;
-    let shown = shown.trim();
+    let (scheme, shown) = value.trim_ascii().split_once(' ')?;
+    let shown = shown.trim_ascii();
     match scheme.to_ascii_lowercase().as_str() {
         "token" => {
             let (user, secret) = shown.split_once(':').unwrap_or(("", shown));
@@ -46,7 +55,8 @@ fn in_header(value: &str) -> Option<Login> {
         }
         "bearer" => Login::new("", shown),
         "basic" => {
-            let decoded = String::from_utf8(STANDARD.decode(shown).ok()?).ok()?;
+            let bytes = STANDARD.decode(shown).ok()?;
+            let decoded = text(&bytes);
             let (user, password) = decoded.split_once(':')?;
             Login::new(user, password)
         }
@@ -102,6 +112,19 @@ mod tests {
         }
         // Only what is behind the first colon is the secret.
         assert_eq!(found("", Some(&basic("u:a:b"))), Some(token_hash("a:b")));
+    }
+
+    #[test]
+    fn a_login_may_have_letters_outside_ascii_in_utf_8_or_latin_1() {
+        for bytes in ["j\u{f6}rg:gr\u{fc}n\u{a0}".as_bytes(), b"j\xf6rg:gr\xfcn\xa0"] {
+            let basic = format!("Basic {}", STANDARD.encode(bytes));
+            for header in [[b"Token ", bytes].concat(), basic.into_bytes()] {
+                let value = HeaderValue::from_bytes(&header).unwrap();
+                let headers = HeaderMap::from_iter([(AUTHORIZATION, value)]);
+                let Login { user, secret } = login(&headers, &Parameters::default()).unwrap();
+                assert_eq!((&*user, &*secret), ("j\u{f6}rg", "gr\u{fc}n\u{a0}"));
+            }
+        }
     }
 
     #[test]

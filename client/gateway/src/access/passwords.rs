@@ -1,125 +1,330 @@
 //! Checks the passwords of users, and remembers the answers, because a node needs a tenth of a second for each.
 //!
-//! An answer is remembered for the address that it came from. Otherwise anybody could guess passwords at the speed of this
-//! cache. So an address that has used up its attempts goes on only with the passwords that it has shown before.
+//! A node judges each password once, whatever addresses it comes from. That memory must not let anybody guess faster. So the
+//! logins that are new for an address are judged one after the other, and only while the address has attempts left. A wrong
+//! one takes an attempt, and the next one waits until a node has computed its hash.
 //!
-//! Invariants: the cache is bounded, and has only salted hashes. A remembered login never waits. One address has at most one
-//! check under way, so a flood from it delays the first login of another address by one check.
+//! Invariants: only a password that a node has found wrong is refused for good, or takes an attempt. A login keeps its place
+//! when its sender hangs up, and its answer is remembered. A login that was answered for its address never waits. One address
+//! has at most one check under way, so a flood from it delays the first login of another address by one check. Memory is
+//! bounded, and the answers are kept under salted hashes.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{HashMap, HashSet, VecDeque},
+    hash::Hash,
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use hyper::StatusCode;
-use quorate_client::{Client, Token, TokenHash, token_hash};
-use tokio::time::{Instant, timeout};
+use futures_util::{FutureExt, future::BoxFuture};
+use quorate_client::{Client, TokenHash, token_hash};
+use quorate_protocol::id::MetaIndex;
+use tokio::{
+    sync::{OnceCell, Semaphore, watch},
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_util::sync::CancellationToken;
 
-use super::credentials::Login;
+use super::{credentials::Login, token_cache::Account};
 use crate::refusal::Refusal;
 
 /// An address may show this many different wrong passwords at once, and then one in each [`ATTEMPT`].
 const BURST: u32 = 5;
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// How long a login may wait for its check.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for the check of its login.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long the nodes may take for one check. It is long, because a hash whose answer is not awaited is wasted.
+const CHECK: Duration = Duration::from_secs(20);
+/// The checks that are at the nodes at once. A node computes one hash at a time, so the second only hides the round trip.
+const AT_NODES: usize = 2;
+/// The most logins that wait, and the most of one address. Half of the places are kept for the first login of an address.
+const WAITING: (usize, usize) = (2_048, 256);
 /// The most addresses, and the most answers of each kind, that are kept.
 const KEPT: usize = 16_384;
+/// The cluster accepts no password with more bytes.
+const LONGEST: usize = 1 << 10;
 
+/// The salted hash of a password, and of the stamp of the user that it was shown for.
+type Key = [u8; 16];
+/// Whether a password is right, or why that is not known.
+type Answer = Result<bool, Refusal>;
+/// The stamp of the user's password if a login has it, or why no node has said.
+type Checked = Result<Option<TokenHash>, String>;
+/// Has a node check a login, by a map at or beyond an index.
+type Nodes = Box<dyn Fn(Login, MetaIndex) -> BoxFuture<'static, Checked> + Send + Sync>;
+
+/// Dropping this ends all checks.
 pub(super) struct Passwords {
-    client: Client,
     salt: u128,
+    judge: Arc<Judge>,
+    end: CancellationToken,
+}
+
+struct Judge {
+    nodes: Nodes,
+    at_nodes: Semaphore,
     state: Mutex<State>,
+}
+
+/// A password for one state of a user.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Claim {
+    key: Key,
+    /// See [`Account::since`].
+    since: MetaIndex,
+}
+
+/// A login that is new for its address.
+#[derive(Clone)]
+struct Waiting {
+    claim: Claim,
+    login: Login,
+    stamp: TokenHash,
+    answer: watch::Sender<Option<Answer>>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The right and the wrong logins are kept apart, so that a flood of wrong ones cannot displace the right ones.
-    answers: [HashSet<TokenHash>; 2],
-    /// For each address, the time at which all of its attempts are back. The lock is held during a check.
-    addresses: HashMap<IpAddr, Arc<tokio::sync::Mutex<Instant>>>,
+    /// What the nodes have said.
+    checked: Answers<()>,
+    /// What each address has been told.
+    told: Answers<IpAddr>,
+    /// The checks that wait for a node. Addresses with the same login share one.
+    checks: HashMap<Claim, Arc<OnceCell<Answer>>>,
+    addresses: HashMap<IpAddr, Address>,
+    /// The logins in the queues of all addresses.
+    waiting: usize,
+}
+
+struct Address {
+    /// The time at which all of its attempts are back.
+    rested: Instant,
+    /// While there are any, a task judges the first.
+    queue: VecDeque<Waiting>,
+}
+
+/// Right and wrong logins are kept apart, so that a flood of wrong ones cannot displace the right ones.
+struct Answers<T> {
+    /// The stamp changes with the password, so an old answer is never found again.
+    right: HashSet<(T, Key)>,
+    /// A node also denies a password while its user shares no right with this gateway, so these end when the user changes.
+    wrong: HashSet<(T, Claim)>,
 }
 
 impl Passwords {
     pub(super) fn new(client: Client) -> Self {
-        Self { salt: client.env().next_u128(), client, state: Mutex::default() }
+        let salt = client.env().next_u128();
+        Self::over(salt, Box::new(move |login, index| ask(client.clone(), login, index).boxed()))
     }
 
+    fn over(salt: u128, nodes: Nodes) -> Self {
+        let judge = Judge { nodes, at_nodes: Semaphore::new(AT_NODES), state: Mutex::default() };
+        Self { salt, judge: Arc::new(judge), end: CancellationToken::new() }
+    }
+
+    /// Whether a login has the password of this user.
+    pub(super) async fn check(&self, address: IpAddr, login: Login, user: &Account) -> Answer {
+        if login.secret.len() > LONGEST {
+            return Ok(false);
+        }
+        let (address, stamp) = (network(address), user.rights.hash);
+        let number = u128::from_le_bytes(std::array::from_fn(|at| stamp[at]));
+        let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
+        let claim = Claim { key: std::array::from_fn(|at| hash[at]), since: user.since };
+        let (mut answer, is_first) = {
+            let mut state = self.judge.state();
+            if let Some(is_right) = state.answer_at_once(address, claim)? {
+                return Ok(is_right);
+            }
+            state.enqueue(address, Waiting { claim, login, stamp, answer: Default::default() })?
+        };
+        if is_first {
+            let judging = Arc::clone(&self.judge).judge_all(address);
+            tokio::spawn(self.end.clone().run_until_cancelled_owned(judging));
+        }
+        let _ = timeout(PATIENCE, answer.changed()).await;
+        let answer = answer.borrow().clone();
+        answer.unwrap_or_else(|| {
+            Err(Refusal::passing("the password is still being checked; send it again"))
+        })
+    }
+}
+
+impl Drop for Passwords {
+    fn drop(&mut self) {
+        self.end.cancel();
+    }
+}
+
+async fn ask(client: Client, login: Login, index: MetaIndex) -> Checked {
+    // The request names the client's map. A node that goes by an older one could deny a password that has just been set.
+    if timeout(CHECK, client.watch().wait_for(|map| map.index >= index)).await.is_err() {
+        return Err("the gateway's cluster map is behind".to_owned());
+    }
+    metrics::counter!("quorate_gateway_password_checks_total").increment(1);
+    let checked = client.admin().check_password(&login.user, &login.secret, CHECK).await;
+    checked.map_err(|error| error.to_string())
+}
+
+impl Judge {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn remembered(&self, key: &TokenHash) -> Option<bool> {
-        self.state().answers.iter().position(|answers| answers.contains(key)).map(|at| at == 1)
+    /// Answers the logins of an address in their order, until none is left.
+    async fn judge_all(self: Arc<Self>, address: IpAddr) {
+        let mut next = self.state().address(address).queue.front().cloned();
+        while let Some(waiting) = next {
+            let answer = self.judge(address, &waiting).await;
+            next = self.state().dequeue(address, waiting.claim, &answer);
+            waiting.answer.send_replace(Some(answer));
+        }
     }
 
-    /// Whether a login has the password of a user with these rights.
-    pub(super) async fn check(
-        &self,
+    async fn judge(&self, address: IpAddr, waiting: &Waiting) -> Answer {
+        let check = {
+            let mut state = self.state();
+            state.address(address).check_limit()?;
+            if let Some(is_right) = state.checked.get((), waiting.claim) {
+                return Ok(is_right);
+            }
+            Arc::clone(state.checks.entry(waiting.claim).or_default())
+        };
+        let begun = Instant::now();
+        let answer = check.get_or_init(|| self.have_checked(waiting)).await.clone();
+        if answer.is_err() {
+            // This takes no attempt, but it shows that the password is not a remembered one. So it must not be faster.
+            sleep_until(begun + ATTEMPT).await;
+        }
+        answer
+    }
+
+    async fn have_checked(&self, Waiting { claim, login, stamp, .. }: &Waiting) -> Answer {
+        let _place = self.at_nodes.acquire().await;
+        let answer = match (self.nodes)(login.clone(), claim.since).await {
+            Ok(Some(found)) if found != *stamp => {
+                Err(Refusal::passing("the password has just changed; send it again"))
+            }
+            Ok(found) => Ok(found.is_some()),
+            Err(why) => Err(Refusal::passing(format!("no node could check the password: {why}"))),
+        };
+        let mut state = self.state();
+        state.checks.remove(claim);
+        answer.inspect(|is_right| state.checked.put((), *claim, *is_right))
+    }
+}
+
+impl State {
+    fn address(&mut self, address: IpAddr) -> &mut Address {
+        let now = Instant::now();
+        if self.addresses.len() >= KEPT && !self.addresses.contains_key(&address) {
+            self.addresses.retain(|_, it| !it.queue.is_empty() || it.rested > now);
+            if self.addresses.len() > KEPT / 2 {
+                self.addresses.retain(|_, it| !it.queue.is_empty());
+            }
+        }
+        self.addresses.entry(address).or_insert(Address { rested: now, queue: VecDeque::new() })
+    }
+
+    /// The answer to a login that needs no node, and has no other login of its address before it.
+    fn answer_at_once(&mut self, address: IpAddr, claim: Claim) -> Result<Option<bool>, Refusal> {
+        if let Some(is_right) = self.told.get(address, claim) {
+            return Ok(Some(is_right));
+        }
+        let own = self.address(address);
+        own.check_limit()?;
+        // Without room for a wrong password, a right one must be refused too. Otherwise guesses would cost nothing.
+        if !own.queue.is_empty() || self.waiting >= WAITING.0 {
+            return Ok(None);
+        }
+        Ok(self.checked.get((), claim).inspect(|is_right| self.tell(address, claim, *is_right)))
+    }
+
+    /// Queues a login unless it waits already. Returns where its answer will be, and whether the queue needs a task.
+    fn enqueue(
+        &mut self,
         address: IpAddr,
-        login: &Login,
-        user: &Token,
-    ) -> Result<bool, Refusal> {
-        let address = network(address);
-        // The stamp changes with the password, so an old answer is never found again.
-        let stamp = u128::from_le_bytes(std::array::from_fn(|at| user.hash[at]));
-        let key = token_hash(&format!("{} {stamp} {address} {}", self.salt, login.secret));
-        if let Some(is_right) = self.remembered(&key) {
-            return Ok(is_right);
+        login: Waiting,
+    ) -> Result<(watch::Receiver<Option<Answer>>, bool), Refusal> {
+        let all = self.waiting;
+        let queue = &mut self.address(address).queue;
+        if let Some(same) = queue.iter().find(|it| it.claim == login.claim) {
+            return Ok((same.answer.subscribe(), false));
         }
-        let checked = timeout(TIMEOUT, self.ask(address, key, login, user)).await;
-        checked.unwrap_or_else(|_| {
-            Err(Refusal::passing("the password could not be checked in time; send it again"))
-        })
+        let (answer, is_first) = (login.answer.subscribe(), queue.is_empty());
+        let most = if is_first { WAITING.0 } else { WAITING.0 / 2 };
+        if all >= most || queue.len() >= WAITING.1 {
+            return Err(Refusal::passing("too many passwords wait for their check; send it again"));
+        }
+        queue.push_back(login);
+        self.waiting += 1;
+        Ok((answer, is_first))
     }
 
-    async fn ask(
-        &self,
-        address: IpAddr,
-        key: TokenHash,
-        login: &Login,
-        user: &Token,
-    ) -> Result<bool, Refusal> {
-        let attempts = self.attempts_of(address);
-        let mut rested = attempts.lock().await;
-        if let Some(is_right) = self.remembered(&key) {
-            return Ok(is_right);
+    /// Ends the first login of an address, and returns the next one.
+    fn dequeue(&mut self, address: IpAddr, claim: Claim, answer: &Answer) -> Option<Waiting> {
+        if let Ok(is_right) = answer {
+            self.tell(address, claim, *is_right);
         }
-        let before = (*rested).max(Instant::now());
-        if before > Instant::now() + ATTEMPT * (BURST - 1) {
-            metrics::counter!("quorate_gateway_logins_limited_total").increment(1);
-            let text = "too many wrong passwords have come from this address; wait a few seconds";
-            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, text));
+        self.waiting -= 1;
+        let queue = &mut self.address(address).queue;
+        queue.pop_front();
+        if queue.is_empty() {
+            queue.shrink_to_fit();
         }
-        // The attempt is charged first, because a sender can hang up before the answer.
-        *rested = before + ATTEMPT;
-        let answer = self.client.admin().check_password(&login.user, &login.secret, TIMEOUT).await;
-        if !matches!(answer, Ok(None)) {
-            *rested = before;
-        }
-        let stamp = answer.map_err(|error| {
-            Refusal::passing(format!("no node could check the password: {error}"))
-        })?;
-        if stamp.is_some_and(|stamp| stamp != user.hash) {
-            return Err(Refusal::passing("the password has just changed; send it again"));
-        }
-        let answers = &mut self.state().answers[usize::from(stamp.is_some())];
-        if answers.len() >= KEPT {
-            answers.clear();
-        }
-        answers.insert(key);
-        Ok(stamp.is_some())
+        queue.front().cloned()
     }
 
-    fn attempts_of(&self, address: IpAddr) -> Arc<tokio::sync::Mutex<Instant>> {
-        let addresses = &mut self.state().addresses;
-        if addresses.len() >= KEPT {
-            addresses.retain(|_, it| Arc::strong_count(it) > 1);
+    /// Notes the first answer to an address for a login.
+    fn tell(&mut self, address: IpAddr, claim: Claim, is_right: bool) {
+        self.told.put(address, claim, is_right);
+        if !is_right {
+            let rested = &mut self.address(address).rested;
+            *rested = Instant::now().max(*rested) + ATTEMPT;
         }
-        Arc::clone(addresses.entry(address).or_insert_with(|| Arc::new(Instant::now().into())))
     }
+}
+
+impl Address {
+    /// The login may be right, so the refusal is one after which senders keep their points.
+    fn check_limit(&self) -> Result<(), Refusal> {
+        if self.rested <= Instant::now() + ATTEMPT * (BURST - 1) {
+            return Ok(());
+        }
+        metrics::counter!("quorate_gateway_logins_limited_total").increment(1);
+        Err(Refusal::passing(
+            "too many wrong passwords have come from this address; wait a few seconds",
+        ))
+    }
+}
+
+impl<T> Default for Answers<T> {
+    fn default() -> Self {
+        Self { right: HashSet::new(), wrong: HashSet::new() }
+    }
+}
+
+impl<T: Copy + Eq + Hash> Answers<T> {
+    fn get(&self, place: T, claim: Claim) -> Option<bool> {
+        let is_right = self.right.contains(&(place, claim.key));
+        (is_right || self.wrong.contains(&(place, claim))).then_some(is_right)
+    }
+
+    fn put(&mut self, place: T, claim: Claim, is_right: bool) {
+        if is_right {
+            keep(&mut self.right, (place, claim.key));
+        } else {
+            keep(&mut self.wrong, (place, claim));
+        }
+    }
+}
+
+fn keep<T: Eq + Hash>(set: &mut HashSet<T>, item: T) {
+    if set.len() >= KEPT {
+        set.clear();
+    }
+    set.insert(item);
 }
 
 /// An IPv4 address, or the /64 of an IPv6 address, of which one machine can use all.
@@ -129,3 +334,6 @@ fn network(address: IpAddr) -> IpAddr {
         other => other,
     }
 }
+
+#[cfg(test)]
+mod tests;

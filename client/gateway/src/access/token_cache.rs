@@ -33,13 +33,32 @@ pub(super) struct Known {
     /// Whether the cluster has any token, even if none of them concerns this gateway.
     pub(super) any: bool,
     pub(super) tokens: Arc<HashMap<TokenHash, Arc<Token>>>,
-    /// The rights of the users who have a password, by name.
-    pub(super) users: Arc<HashMap<String, Arc<Token>>>,
+    /// The users who have a password, by name.
+    pub(super) users: Arc<HashMap<String, Account>>,
+    /// Whether the gateway's certificate has the role admin. It is known only if the cluster has a token.
+    pub(super) has_admin_role: bool,
     pub(super) index: MetaIndex,
     edition: u64,
 }
 
+/// A user who has a password.
+#[derive(Clone)]
+pub(super) struct Account {
+    pub(super) rights: Arc<Token>,
+    /// The index of the first map that the gateway has seen with this password and these rights.
+    pub(super) since: MetaIndex,
+}
+
 impl Known {
+    fn take_users(&mut self, definitions: &Definitions) {
+        let users = definitions.users().filter(|user| !user.is_locked()).map(|user| {
+            let same = self.users.get(&user.rights.name).filter(|it| *it.rights == user.rights);
+            let since = same.map_or(definitions.index, |it| it.since.min(definitions.index));
+            (user.rights.name.clone(), Account { rights: Arc::new(user.rights.clone()), since })
+        });
+        self.users = Arc::new(users.collect());
+    }
+
     /// Applies a report, unless it is older than the present state.
     pub(super) fn take(&mut self, news: TokenNews) {
         if news.index < self.index {
@@ -70,33 +89,29 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>
     wait_for_current_map(&client).await;
     let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
     let (mut definitions, mut reloads) = (Definitions::default(), 0);
+    // Which list the users are from.
+    let mut taken = (0, 0);
     loop {
         let now = client.admin().map_reloads();
         if replace(&mut reloads, now) != now {
             known.index = known.index.min(client.map().index);
         }
         let asked = async {
-            let (news, edition) = (
-                client.admin().tokens_if_changed(known.edition, TIMEOUT).await?,
-                definitions.edition,
-            );
+            let news = client.admin().tokens_if_changed(known.edition, TIMEOUT).await?;
             // The first password also changes the tokens, so a cluster without any has no user who can log in.
             if news.any {
                 definitions.index = definitions.index.max(news.index);
                 client.admin().update_definitions(&mut definitions, TIMEOUT).await?;
             }
-            Ok::<_, quorate_client::Error>((news, definitions.edition != edition))
+            Ok::<_, quorate_client::Error>(news)
         };
         match asked.await {
-            Ok((news, has_other_users)) => {
-                if has_other_users {
-                    let users = definitions.users().filter(|user| !user.is_locked());
-                    known.users = Arc::new(
-                        users
-                            .map(|it| (it.rights.name.clone(), Arc::new(it.rights.clone())))
-                            .collect(),
-                    );
+            Ok(news) => {
+                let list = (definitions.edition, definitions.map_reloads);
+                if replace(&mut taken, list) != list {
+                    known.take_users(&definitions);
                 }
+                known.has_admin_role = definitions.is_admin;
                 failing = false;
                 // The names of a new token's databases come with the map.
                 let _ = timeout(PAUSE, map.wait_for(|map| map.index >= news.index)).await;

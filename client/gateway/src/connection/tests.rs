@@ -144,6 +144,29 @@ async fn long_heads_share_a_bounded_memory_and_leave_room_for_other_requests() {
 }
 
 #[tokio::test]
+async fn a_new_connection_takes_the_place_of_the_one_that_has_been_idle_longest() {
+    let (gateway, _silent) = start(GatewayConfig { max_connections: 3, ..open() }).await;
+    let served = async |sender: &mut Sender| {
+        sender.write_all(ping(1, "").as_bytes()).await.unwrap();
+        assert_eq!(answer(sender).await.unwrap().0, 204);
+    };
+    let mut oldest = send(&gateway, "").await;
+    let (mut silent, mut used) = (send(&gateway, "").await, send(&gateway, "").await);
+    served(&mut used).await;
+    served(&mut oldest).await;
+    let mut new = Vec::new();
+    for closed in [&mut silent, &mut used] {
+        let mut sender = send(&gateway, "").await;
+        served(&mut sender).await;
+        assert_eq!(answer(closed).await, None);
+        new.push(sender);
+    }
+    for sender in new.iter_mut().chain([&mut oldest]) {
+        served(sender).await;
+    }
+}
+
+#[tokio::test]
 async fn connections_that_wait_hold_no_buffers() {
     // The buffers of 200 connections would be twice their memory, and the requests have none to lend.
     let config = GatewayConfig { max_connections: 200, buffer_bytes: 0, ..open() };

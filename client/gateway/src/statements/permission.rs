@@ -1,12 +1,14 @@
 //! Whether a caller may run a statement.
 //!
 //! Invariants: every database that a statement reads needs the role read, and every other one that it touches needs the
-//! role of its change. A link or an image cannot destroy or hide anything, because a browser must send such statements by POST.
+//! role of its change. Only for a user do all rights in a database stand in for the role admin, and only in the statements
+//! that InfluxDB allows such a user. A link or an image cannot destroy or hide anything, because a browser must send such statements by POST.
 
 use hyper::{HeaderMap, Method};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
     Command, Need, Role, Statement,
+    admin::Admin,
     ast::{Action, Manage},
 };
 
@@ -44,16 +46,22 @@ pub(super) fn check(
     {
         return Ok(());
     }
-    statement.needs(parameters.get("db")).iter().try_for_each(
-        |Need { role, database }| match role {
-            Role::Read => caller.may_read(database),
-            Role::Write => caller.may_write(database),
-            Role::Create | Role::Admin => caller.may_create(),
-        },
-    )
+    let needs = match (statement.managed_database(parameters.get("db")), statement) {
+        (Some(database), Command::Admin(Admin::CreateQuery(query))) => {
+            caller.may_manage(database)?;
+            query.needs()
+        }
+        (Some(database), _) => return caller.may_manage(database),
+        (None, _) => statement.needs(parameters.get("db")),
+    };
+    needs.iter().try_for_each(|Need { role, database }| match role {
+        Role::Read => caller.may_read(database),
+        Role::Write => caller.may_write(database),
+        Role::Create | Role::Admin => caller.may_create(),
+    })
 }
 
-/// Whether a statement makes a change that only an admin may make, other than creating a database or a policy.
+/// Whether a statement makes a change that takes the role admin in the cluster, other than creating a database or a policy.
 pub(super) fn is_admin_change(statement: &Command, parameters: &Parameters) -> bool {
     statement.changes()
         && statement.needs(parameters.get("db")).iter().any(|it| it.role == Role::Admin)

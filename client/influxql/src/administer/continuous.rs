@@ -9,7 +9,7 @@ use quorate_protocol::{definition::Edit, map::ClusterMap};
 
 use super::define;
 use crate::{
-    Bound, Command, Schedule,
+    Bound, Command, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
     ast::{Input, Measurement, Select, Statement},
     continuous,
@@ -20,12 +20,12 @@ use crate::{
 };
 
 impl ContinuousQuery {
-    /// Reads a stored `CREATE CONTINUOUS QUERY`.
+    /// Reads a stored `CREATE CONTINUOUS QUERY`, without its [`Owner`].
     ///
     /// # Errors
     /// The text is anything else.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let commands = parse_commands(text, &Bound::default())
+        let commands = parse_commands(Owner::split(text).1, &Bound::default())
             .map_err(|why| Error::statement(why.to_string()))?;
         match <[Command; 1]>::try_from(commands) {
             Ok([Command::Admin(Admin::CreateQuery(query))]) => Ok(*query),
@@ -93,7 +93,7 @@ impl Engine {
         query: &ContinuousQuery,
         context: &Context,
     ) -> Result<(), Error> {
-        self.create_continuous_query(query, context.now, None).await
+        self.create_for(context.owner.as_ref(), query, context.now, None).await
     }
 
     /// Creates a continuous query at the time `now`. With `from`, it makes up for all windows from that time on, and
@@ -103,6 +103,16 @@ impl Engine {
     /// The query could never write, another one has its name, or the cluster does not answer.
     pub async fn create_continuous_query(
         &self,
+        query: &ContinuousQuery,
+        now: i64,
+        from: Option<i64>,
+    ) -> Result<(), Error> {
+        self.create_for(None, query, now, from).await
+    }
+
+    async fn create_for(
+        &self,
+        owner: Option<&Owner>,
         query: &ContinuousQuery,
         now: i64,
         from: Option<i64>,
@@ -137,9 +147,31 @@ impl Engine {
 
         let due = from.map_or(now, |from| schedule.next_due(from).min(now));
         let from = from.unwrap_or_else(|| schedule.times(now).start);
-        let (text, ContinuousQuery { name, database, .. }) = (query.to_string(), query);
+        let (name, database) = (query.name.clone(), query.database.clone());
+        let text = owner.map_or_else(|| query.to_string(), |it| it.join(&query.to_string()));
         // A bound parameter can have a value that no literal can spell.
         ContinuousQuery::parse(&text)?;
-        define(self.cluster()?, Edit::CreateQuery { database, name, text, due, from }).await
+        match define(self.cluster()?, Edit::CreateQuery { database, name, text, due, from }).await {
+            Err(Error::Statement(_)) if self.runs_already(&query).await? => Ok(()),
+            created => created,
+        }
+    }
+
+    /// Whether the same query exists with another owner, which it then keeps. Scripts create their queries at every start.
+    async fn runs_already(&self, query: &ContinuousQuery) -> Result<bool, Error> {
+        let client = self.cluster()?;
+        let (known, map) = (client.admin().definitions().await?, client.map());
+        let (id, text) = (source::database(&map, Some(&query.database))?.id, query.to_string());
+        let stored = known.queries().find(|it| it.database == id && it.name == query.name);
+        match stored.map(|it| Owner::split(&it.text)).filter(|it| it.1.eq_ignore_ascii_case(&text))
+        {
+            Some((Some(owner), _)) => match owner.check(&query.needs(), &known, &map) {
+                Ok(()) => Ok(true),
+                Err(why) => {
+                    Err(Error::statement(format!("continuous query already exists, but {why}")))
+                }
+            },
+            same => Ok(same.is_some()),
+        }
     }
 }

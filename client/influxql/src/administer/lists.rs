@@ -18,6 +18,7 @@ use crate::{
     engine::{Context, Engine},
     error::Error,
     manage::fresh_map,
+    owner::Owner,
     result::{Chunk, DESTINATIONS},
     show::catalog::{list, texts},
     syntax::duration::clock,
@@ -44,7 +45,7 @@ impl Engine {
                 let own = || known.queries().filter(|query| query.database == database.id);
                 let columns = [
                     ("name", texts(own().map(|it| it.name.clone()))),
-                    ("query", texts(own().map(|it| it.text.clone()))),
+                    ("query", texts(own().map(|it| Owner::split(&it.text).1.to_owned()))),
                 ];
                 list(Some(database.name.as_bytes()), columns)
             })),

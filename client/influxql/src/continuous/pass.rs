@@ -2,18 +2,21 @@
 //!
 //! Invariants: the version of a result follows the cluster's time and bears the mark of its query. It is ahead of that time
 //! only as far as a value that it replaces, or a deletion, makes necessary. A run takes each version while its gateway has the
-//! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor.
+//! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
+//! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
 
 use std::{
     collections::{BTreeMap, HashSet},
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt, future::BoxFuture};
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Level, WriteOptions,
+    admin::Definitions,
     error::RowId,
     read::{Reduced, Rows, SeriesWindows},
 };
@@ -43,6 +46,8 @@ use crate::{
 const COMPARED: usize = 12;
 /// The most measurements that are named when they fail.
 const NAMED: usize = 16;
+/// How long a node may take to list the users.
+const LISTING: Duration = Duration::from_secs(5);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -58,6 +63,8 @@ pub struct Computer {
     clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
     /// The deletions of each database, as of a map.
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
+    /// The users, once a query with an owner has run.
+    users: tokio::sync::Mutex<Definitions>,
 }
 
 impl Computer {
@@ -67,11 +74,25 @@ impl Computer {
         engine: Engine,
         clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
     ) -> Self {
-        Self { client, engine, clock: Box::new(clock), deletions: Mutex::default() }
+        let (deletions, users) = Default::default();
+        Self { client, engine, clock: Box::new(clock), deletions, users }
     }
 
     fn now(&self) -> Result<i64, Error> {
         (self.clock)().ok_or(Error::Interrupted)
+    }
+
+    /// Fails if the owner of a query has lost a right that it needs, by this map or a later one.
+    async fn check_owner(&self, query: &Query, map: &ClusterMap) -> Result<(), Error> {
+        let Some((owner, needs)) = &query.owner else { return Ok(()) };
+        let (admin, mut users) = (self.client.admin(), self.users.lock().await);
+        if (users.map_reloads, users.index) < (admin.map_reloads(), map.index) {
+            // An update that fails must leave nothing that passes for current.
+            let mut newer = std::mem::take(&mut *users);
+            Box::pin(admin.update_definitions(&mut newer, LISTING)).await?;
+            *users = newer;
+        }
+        owner.check(needs, &users, map)
     }
 
     async fn deletions(&self, query: &Query, map: &ClusterMap) -> Result<Recorded, Error> {
@@ -239,6 +260,7 @@ impl Executor {
         // Of two runs with a result in one place, the later one decides.
         for run in runs.into_iter().rev() {
             let map = client.map();
+            self.computer.check_owner(&self.query, &map).await?;
             let recorded = self.computer.deletions(&self.query, &map).await?;
             let deleted = recorded.get(&self.query.target.0).map(|set| set.version());
             let (version, times) =
@@ -356,6 +378,7 @@ impl Running {
         let Executor { query, computer, .. } = &**executor;
         // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
         let map = self.client().map();
+        computer.check_owner(query, &map).await?;
         let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
         let ignores_drops =
             *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());

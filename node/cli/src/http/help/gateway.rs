@@ -14,6 +14,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Open connections of senders to the gateway, TLS handshakes included.",
     ),
     (
+        "quorate_gateway_connections_displaced_total",
+        Counter,
+        "Idle connections that the gateway closed to make room for new ones, at max_connections.",
+    ),
+    (
         "quorate_gateway_continuous_query_failing",
         Gauge,
         "1 while a continuous query that this gateway runs has an error, by database and name.",
@@ -52,6 +57,11 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_gateway_open_queries",
         Gauge,
         "Queries that the gateway is running, or that wait for their turn.",
+    ),
+    (
+        "quorate_gateway_password_checks_total",
+        Counter,
+        "Passwords that the gateway had a node check, because it did not remember the answer.",
     ),
     (
         "quorate_gateway_points_total",
