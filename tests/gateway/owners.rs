@@ -63,6 +63,8 @@ fn only_a_user_with_all_rights_manages_a_database_and_nothing_beyond_it() {
         let mut scene = closed(6511, &format!("{CREATE_APP}; {others}; {other}")).await;
         let rights = TokenRights::default().database("metrics", Access::ALL);
         let token = scene.client.admin().create_token("all", &rights).await.unwrap();
+        // The gateway learns of the token.
+        pass(2).await;
         scene.put("default", "m,h=a v=1i 1\nm,h=b v=2i 1\nm,h=c v=3i 1").await;
         let own = create("metrics", "SELECT sum(v) INTO n FROM seen..m GROUP BY time(1h)");
         let allowed = [
