@@ -47,8 +47,43 @@ pub struct GatewayConfig {
     /// An address at which the gateway takes line protocol over UDP into `udp_database`, as Proxmox VE sends it. None by
     /// default. UDP has no authentication and no encryption: everybody who reaches the address can write.
     pub udp: Option<SocketAddr>,
-    /// The database of the points that come over UDP. None by default. Until it exists, they are dropped and counted.
+    /// The database of the lines that come to `udp`. None by default. Until it exists, they are dropped and counted.
     pub udp_database: Option<String>,
+    /// The retention policy of those lines. None by default: the default policy of the database.
+    pub udp_retention_policy: Option<String>,
+    /// The unit of the times in those lines: `n`, `u`, `ms`, `s`, `m` or `h`. Default `n`, for nanoseconds.
+    pub udp_precision: String,
+    /// Bytes that the kernel keeps for each UDP socket of `udp`, `graphite` and `collectd`, as far as the system allows
+    /// (`net.core.rmem_max`). Default 4 MiB. The datagrams of a burst that do not fit are dropped and counted.
+    pub udp_read_buffer_bytes: u32,
+    /// An address at which the gateway takes Graphite's plain text, over both TCP and UDP. None by default. Graphite has no
+    /// authentication and no encryption: everybody who reaches the address can write.
+    pub graphite: Option<SocketAddr>,
+    /// The database of Graphite's points. Default `graphite`. Until it exists, they are dropped and counted.
+    pub graphite_database: String,
+    /// The retention policy of Graphite's points. None by default: the default policy of the database.
+    pub graphite_retention_policy: Option<String>,
+    /// InfluxDB's templates, which divide Graphite's names into measurement, tags and field, such as
+    /// `servers.* .host.measurement.field*`. None by default: the whole name is the measurement, and the field is `value`.
+    pub graphite_templates: Vec<String>,
+    /// Tags such as `region=west` for all of Graphite's points, unless a template sets the same key. None by default.
+    pub graphite_tags: Vec<String>,
+    /// What joins the parts of a name that a template puts together. Default a dot.
+    pub graphite_separator: String,
+    /// A UDP address at which the gateway takes the packets of collectd's plugin `network`. None by default. There is no
+    /// authentication: everybody who reaches the address can write. Signatures are not checked, and encrypted packets are
+    /// dropped and counted.
+    pub collectd: Option<SocketAddr>,
+    /// The database of collectd's points. Default `collectd`. Until it exists, they are dropped and counted.
+    pub collectd_database: String,
+    /// The retention policy of collectd's points. None by default: the default policy of the database.
+    pub collectd_retention_policy: Option<String>,
+    /// collectd's file `types.db`, which names the values of each type, or a directory of such files. It is read at the
+    /// start. Default `/usr/share/collectd/types.db`.
+    pub collectd_typesdb: PathBuf,
+    /// How the values of a collectd plugin are named. With the default `split`, each is the field `value` of a measurement
+    /// such as `interface_rx`. With `join`, they are fields such as `rx` of the measurement `interface`.
+    pub collectd_parse_multivalue_plugin: String,
     /// How late a point may arrive and still be counted by continuous queries, in seconds. Default 86,400. With 0, no
     /// window is computed again, as in InfluxDB.
     pub late_points_s: u64,
@@ -124,6 +159,20 @@ impl Default for GatewayConfig {
             create_databases: false,
             udp: None,
             udp_database: None,
+            udp_retention_policy: None,
+            udp_precision: "n".to_owned(),
+            udp_read_buffer_bytes: 4 << 20,
+            graphite: None,
+            graphite_database: "graphite".to_owned(),
+            graphite_retention_policy: None,
+            graphite_templates: Vec::new(),
+            graphite_tags: Vec::new(),
+            graphite_separator: ".".to_owned(),
+            collectd: None,
+            collectd_database: "collectd".to_owned(),
+            collectd_retention_policy: None,
+            collectd_typesdb: "/usr/share/collectd/types.db".into(),
+            collectd_parse_multivalue_plugin: "split".to_owned(),
             late_points_s: 86_400,
             subscriptions: true,
             timeout_ms: 4_000,
