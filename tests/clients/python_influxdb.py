@@ -34,7 +34,14 @@ def look_around(client: InfluxDBClient, database: str) -> None:
 def read(client: InfluxDBClient, tags: dict[str, str], fields: dict[str, Value]) -> None:
     """Reads what was written: all types, windows with bound parameters, chunks, the schema, and an error."""
     rows = list(client.query("SELECT * FROM unit_ms").get_points())
-    assert rows == [{"time": "2023-11-14T22:13:20.001Z", **tags, **fields}], rows
+    assert rows == [{"time": "2023-11-14T22:13:20.001000Z", **tags, **fields}], rows
+
+    # A whole float stays a float, so that it can be written back.
+    assert client.write_points([{"measurement": "whole", "time": START * SECOND, "fields": {"v": 21.0}}])
+    for result in [client.query("SELECT v FROM whole"), *client.query("SELECT v FROM whole", chunked=True)]:
+        (row,) = result.get_points()
+        assert client.write_points([{"measurement": "whole", "time": row["time"], "fields": {"v": row["v"]}}])
+    tell("whole", {}, {"v": 21.0}, START * SECOND)
 
     statement = "SELECT max(n) FROM many WHERE time >= $first AND time < $end GROUP BY time(100s)"
     bound = {"first": START * SECOND, "end": (START + 400) * SECOND}

@@ -30,7 +30,7 @@ async fn get(gateway: SocketAddr, text: &str, more: &str) -> Answer {
 }
 
 /// Writes three small points, and one with a string of 1 KB.
-async fn load(gateway: SocketAddr) {
+pub async fn load(gateway: SocketAddr) {
     let lines =
         format!("m,h=a v=1 0\nm,h=a v=2.5 1\nm,h=b v=3 2\nlong s=\"{}\" 0", "x".repeat(1_000));
     let write = Request::new("POST /write?db=metrics&precision=s").body(lines);
@@ -38,7 +38,7 @@ async fn load(gateway: SocketAddr) {
 }
 
 /// A statement whose answer has so many rows of 1 KB.
-fn long(rows: u32) -> String {
+pub fn long(rows: u32) -> String {
     format!(
         "SELECT last(s) FROM long WHERE time >= 0 AND time < {rows}s GROUP BY time(1s) fill(previous)"
     )
@@ -85,7 +85,12 @@ fn answers_come_in_the_format_that_the_request_asks_for() {
         let answer = get(addr, "SELECT v FROM m; SHOW DATABASES", "&rp=no").await;
         assert_eq!((answer.status, &answer.json()["results"]), (200, &results));
         assert_eq!(get(addr, "SELECT v FROM m", "&consistency=most").await.status, 400);
-        let flux = ask(addr, &Request::new("POST /api/v2/query")).await.unwrap();
+        // Chronograf takes an answer in JSON for a server with Flux.
+        let probe = ask(addr, &Request::new("POST /api/v2/query")).await.unwrap();
+        let kind = probe.header("content-type");
+        assert_eq!((probe.status, kind), (403, Some("text/plain; charset=utf-8")));
+        let flux = Request::new("POST /api/v2/query").header("Content-Type", "application/json");
+        let flux = ask(addr, &flux).await.unwrap();
         assert!(flux.status == 403 && flux.error().contains("Flux"), "{flux:?}");
         let answer = get(addr, "CREATE DATABASE viaget", "").await;
         let warning = "deprecated use of 'CREATE DATABASE viaget' in a read only context, please use a POST request instead";

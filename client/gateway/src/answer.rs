@@ -11,6 +11,7 @@ use hyper::{
         X_CONTENT_TYPE_OPTIONS,
     },
 };
+use quorate_influxql::format::message_pack_error;
 use serde_json::{Value, json};
 
 use crate::{
@@ -21,6 +22,7 @@ use crate::{
 /// The version of InfluxDB whose write API this is. Clients decide by it what they may send.
 pub(crate) const INFLUXDB: &str = "1.8.10";
 
+pub(crate) const MESSAGE_PACK: &str = "application/x-msgpack";
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const VERSION_HEADER: HeaderName = HeaderName::from_static("x-influxdb-version");
@@ -97,6 +99,13 @@ pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
             json(refusal.status, &value)
         }
     };
+    explain(&mut answer, refusal);
+    answer
+}
+
+/// A refusal for a client of InfluxDB 1 that has asked for MessagePack.
+pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
+    let mut answer = body(refusal.status, MESSAGE_PACK, message_pack_error(&refusal.text).into());
     explain(&mut answer, refusal);
     answer
 }

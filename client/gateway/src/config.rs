@@ -54,7 +54,8 @@ pub struct GatewayConfig {
     /// The unit of the times in those lines: `n`, `u`, `ms`, `s`, `m` or `h`. Default `n`, for nanoseconds.
     pub udp_precision: String,
     /// Bytes that the kernel keeps for each UDP socket of `udp`, `graphite` and `collectd`, as far as the system allows
-    /// (`net.core.rmem_max`). Default 4 MiB. The datagrams of a burst that do not fit are dropped and counted.
+    /// (`net.core.rmem_max`). Default 4 MiB; 0 keeps the system's default. The datagrams of a burst that do not fit are
+    /// dropped and counted.
     pub udp_read_buffer_bytes: u32,
     /// An address at which the gateway takes Graphite's plain text, over both TCP and UDP. None by default. Graphite has no
     /// authentication and no encryption: everybody who reaches the address can write.
@@ -112,6 +113,7 @@ pub struct GatewayConfig {
     pub stop_timeout_ms: u64,
     /// Connections at the same time, and so requests too: a connection has one at a time. Default: derived from
     /// `memory`. Further ones are answered 503 and closed. Each adds 11 KiB to the memory, and takes a file descriptor.
+    /// `graphite` takes a quarter as many besides.
     pub max_connections: u32,
     /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.
     pub max_head_bytes: u32,

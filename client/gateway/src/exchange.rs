@@ -65,7 +65,7 @@ pub(crate) async fn answer(
         }
         Err(none) => {
             body::discard(headers, incoming, &shared.config).await;
-            no_endpoint(none, head.uri.path())
+            no_endpoint(none, head.uri.path(), headers)
         }
     };
     answer::share(&mut answer, headers);
@@ -124,6 +124,11 @@ fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer
     match endpoint {
         Endpoint::Otlp => otlp::refused(headers, refusal),
         Endpoint::Prometheus => prometheus::refused(headers, refusal),
+        Endpoint::Query | Endpoint::Lines(Dialect::V1)
+            if statements::preferred(headers) == answer::MESSAGE_PACK =>
+        {
+            answer::refused_in_message_pack(refusal)
+        }
         _ => answer::refused(refusal, endpoint.dialect()),
     }
 }
@@ -233,7 +238,7 @@ fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
     Ok(answer::body(StatusCode::OK, METRICS, page().into()))
 }
 
-fn no_endpoint(none: NoEndpoint, path: &str) -> Answer {
+fn no_endpoint(none: NoEndpoint, path: &str, headers: &HeaderMap) -> Answer {
     match none {
         NoEndpoint::Method(allowed) => {
             let mut answer = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
@@ -243,7 +248,11 @@ fn no_endpoint(none: NoEndpoint, path: &str) -> Answer {
         // InfluxDB 1.8 has this status while Flux is turned off.
         NoEndpoint::Path if path == "/api/v2/query" => {
             let text = "Flux is not supported; send InfluxQL to /query";
-            answer::refused(&Refusal::forbidden(text), Dialect::V2)
+            if headers.contains_key(CONTENT_TYPE) {
+                return answer::refused(&Refusal::forbidden(text), Dialect::V2);
+            }
+            // Chronograf's probe has no content, and concludes from any answer in JSON that Flux works.
+            answer::text(StatusCode::FORBIDDEN, &format!("{text}\n"))
         }
         NoEndpoint::Path if path.starts_with("/api/") => {
             answer::refused(&Refusal::missing("path not found"), Dialect::V2)

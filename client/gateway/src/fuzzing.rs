@@ -12,6 +12,7 @@ use crate::{
     destination, memory_budget::MemoryBudget, parameters::Parameters, route,
 };
 pub use crate::{
+    listeners::fuzzing::{collectd, graphite},
     otlp::fuzzing::{otlp_json, otlp_protobuf},
     prometheus::fuzzing::{remote_write, remote_write_cached},
     remote_read::fuzzing::remote_read,

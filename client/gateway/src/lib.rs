@@ -27,7 +27,7 @@
 //! and `escape` turns labels into tags. `batching` cuts a request into batches, `pipeline` keeps several batches in flight,
 //! and `store` writes each batch to the cluster. `content` streams large answers, `query_metrics` counts queries, `senders`
 //! counts points, `audit` logs changes, and `refusal` has all error answers. `jobs` runs continuous queries and
-//! subscriptions, `udp` takes lines over UDP, and `statistics` has the counters of `/debug/vars`.
+//! subscriptions, `listeners` takes UDP, Graphite and collectd, and `statistics` has the counters of `/debug/vars`.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
@@ -50,6 +50,7 @@ mod health;
 mod jobs;
 mod known_series;
 mod lines;
+mod listeners;
 mod memory;
 mod memory_budget;
 mod otlp;
@@ -75,7 +76,6 @@ mod statistics;
 mod store;
 mod timeouts;
 mod tls;
-mod udp;
 mod usage;
 
 pub use config::{GATEWAY_SOURCE, GatewayConfig};

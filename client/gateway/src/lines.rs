@@ -257,14 +257,14 @@ fn reason(reason: Reason) -> String {
 }
 
 /// Whether a batch has a tag or a field named `time`.
-fn names_time(batch: &Batch) -> bool {
+pub(crate) fn names_time(batch: &Batch) -> bool {
     batch.measurements().iter().any(|measurement| {
         measurement.has_tag(b"time") || measurement.columns().iter().any(|it| it.name() == "time")
     })
 }
 
 /// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
-fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
+pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
     let mut kept = Batch::new();
     for point in batch.points() {
         let name = SeriesName::parse(point.key());

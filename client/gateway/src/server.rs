@@ -28,6 +28,7 @@ use crate::{
     connection::{Connection, Connections},
     jobs,
     known_series::KnownSeries,
+    listeners::Listener,
     memory_budget::MemoryBudget,
     refusal::Refusal,
     reject::dismiss,
@@ -38,7 +39,6 @@ use crate::{
     statistics::Counters,
     store::Store,
     tls::{Pair, Tls, TlsError},
-    udp,
 };
 
 /// Maximum number of connections beyond `max_connections` that are being answered with 503. Further ones are closed at
@@ -75,6 +75,14 @@ pub enum GatewayError {
     /// The certificate for HTTPS cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The value of a setting cannot be used.
+    #[error("{name}: {why}")]
+    Setting {
+        /// The setting.
+        name: &'static str,
+        /// What is wrong with it.
+        why: String,
+    },
 }
 
 /// A running gateway. Dropping it closes all connections at once; [`Self::stop`] lets requests finish first.
@@ -103,13 +111,8 @@ impl Gateway {
         let listener = listen(addr, config.max_connections).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
-        let udp = match config.udp.zip(config.udp_database.clone()) {
-            Some((addr, database)) => Some((
-                udp::bind(addr).map_err(|source| GatewayError::Bind { addr, source })?,
-                database,
-            )),
-            None => None,
-        };
+        let others = Listener::all(&config)?.into_iter().map(|other| other.bind(&config));
+        let others = others.collect::<Result<Vec<_>, _>>()?;
         let (senders, counters) = (Arc::<Senders>::default(), Arc::<Counters>::default());
         let counted = (Arc::clone(&senders), Arc::clone(&counters));
         let engine = Engine::new(client.clone(), config.query.clone()).open(config.open);
@@ -144,13 +147,8 @@ impl Gateway {
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.connections.spawn(freeing);
-        if let Some((socket, database)) = udp {
-            gateway.connections.spawn(udp::serve(
-                Arc::clone(&service.shared),
-                socket,
-                database,
-                service.stop.clone(),
-            ));
+        for other in others {
+            other.spawn(&service.shared, &gateway.connections, (&service.stop, &service.end));
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
@@ -163,6 +161,7 @@ impl Gateway {
     /// # Errors
     /// See [`GatewayError`].
     pub fn check(addr: SocketAddr, config: &GatewayConfig) -> Result<(), GatewayError> {
+        Listener::all(config)?;
         protection(addr, config).map(drop)
     }
 
@@ -233,9 +232,6 @@ impl std::fmt::Debug for Gateway {
 
 /// The certificate for an address; none if the address may be served without TLS and no certificate is set.
 fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
-    if config.udp.is_some() != config.udp_database.is_some() {
-        return Err(GatewayError::Contradiction("udp and udp_database need each other"));
-    }
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
             Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
@@ -249,7 +245,7 @@ fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, 
 
 /// Listens with a backlog of `waiting` connections. With a smaller backlog, the kernel resets some connections of a
 /// burst.
-fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
+pub(crate) fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // A restarted gateway need not wait until the kernel has forgotten the old connections.
     socket.set_reuseaddr(true)?;
@@ -296,7 +292,7 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
     service.stop.run_until_cancelled(accepting).await;
 }
 
-async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+pub(crate) async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     match listener.accept().await {
         Ok((stream, peer)) => {
             // Answers are small, and senders wait for them.
@@ -306,7 +302,7 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
         }
         Err(error) => {
             // The process may be out of file descriptors, for example. The pause prevents a busy loop.
-            tracing::warn!(%error, "cannot accept an HTTP connection");
+            tracing::warn!(%error, "cannot accept a connection");
             sleep(ACCEPT_PAUSE).await;
             None
         }

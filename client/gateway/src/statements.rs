@@ -17,12 +17,12 @@
 use std::sync::Arc;
 
 use hyper::Method;
-use quorate_influxql::{Command, Context, Engine, Held, Statement, admin::Admin};
+use quorate_influxql::{Command, Context, Engine, Held, Statement, admin::Admin, format::Format};
 use tokio::time::Instant;
 
 use crate::{
     access::Caller,
-    answer::{self, Answer},
+    answer::{self, Answer, MESSAGE_PACK},
     destination,
     parameters::Parameters,
     refusal::Refusal,
@@ -35,6 +35,7 @@ mod reply;
 mod style;
 
 use self::reply::Reply;
+pub(crate) use self::style::preferred;
 
 /// Maximum size in bytes of a query, and of its parameters. Dashboards come close to it with long lists of hosts.
 const MAX_BYTES: usize = 1 << 20;
@@ -42,7 +43,11 @@ const MAX_BYTES: usize = 1 << 20;
 /// Executes the statements of a request.
 pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     let (kind, reply) = prepare(shared, request).await?;
-    answer::streamed(kind, reply.into_stream()).await
+    if kind != MESSAGE_PACK {
+        return answer::streamed(kind, reply.into_stream()).await;
+    }
+    let (format, pieces) = Box::pin(reply.settle()).await;
+    answer::streamed(if format == Format::MessagePack { kind } else { style::JSON }, pieces).await
 }
 
 /// Checks a request, and returns the content type and the source of its answer. This consumes the request, so that a

@@ -225,7 +225,7 @@ impl Column {
     }
 }
 
-fn is_same_text(one: &Bytes, other: &Bytes) -> bool {
+pub(crate) fn is_same_text(one: &Bytes, other: &Bytes) -> bool {
     std::ptr::eq(&one[..], &other[..])
 }
 

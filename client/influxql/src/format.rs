@@ -1,7 +1,7 @@
-//! Writes the answers to statements as InfluxDB's clients read them: JSON, chunked JSON and CSV.
+//! Writes the answers to statements as InfluxDB's clients read them: JSON, chunked JSON, CSV and MessagePack.
 //!
 //! Invariants: the encoder holds one chunk and one piece of text at a time, so an answer of any size takes constant
-//! memory. The text does not depend on where the engine has cut its chunks. A statement that fails says so in every
+//! memory. MessagePack is the exception, and [`Encoder::held_bytes`] tells its memory. The text does not depend on where the engine has cut its chunks. A statement that fails says so in every
 //! format, also after rows.
 //!
 //! ```
@@ -16,13 +16,24 @@
 
 use std::{mem::take, num::NonZeroUsize, sync::Arc};
 
+mod backlog;
 mod csv;
 mod json;
+mod message_pack;
 mod pretty;
 mod scalar;
 
-pub use self::scalar::{Epoch, write_decimal, write_time};
-use self::{csv::Csv, json::Json, pretty::Indenter};
+use self::{
+    backlog::{Backlog, Part},
+    csv::Csv,
+    json::Json,
+    message_pack::MessagePack,
+    pretty::Indenter,
+};
+pub use self::{
+    message_pack::message_pack_error,
+    scalar::{Epoch, write_decimal, write_time},
+};
 use crate::result::{Chunk, LaterSeries, Series};
 
 /// A piece of text ends with the first row that makes it this long.
@@ -41,6 +52,9 @@ pub enum Format {
     Csv,
     /// Like [`Self::Csv`], with an apostrophe before each text that a spreadsheet would run as a formula.
     Spreadsheet,
+    /// One MessagePack value with the results of all statements. Its lists begin with their lengths, so the encoder holds
+    /// the whole answer until [`Encoder::release`] or [`Encoder::finish`].
+    MessagePack,
 }
 
 /// How an answer is written.
@@ -52,6 +66,8 @@ pub struct Style {
     pub pretty: bool,
     /// The unit in which times are counted. Without one, JSON has times as text, and CSV counts nanoseconds.
     pub epoch: Option<Epoch>,
+    /// Whether JSON has `21.0` for a whole float. InfluxDB writes `21`, which readers take for an integer.
+    pub marks_floats: bool,
 }
 
 /// What a format does with the parts of an answer, which come in their order.
@@ -66,7 +82,11 @@ trait Writer: Send + std::fmt::Debug {
 /// Turns the chunks of any number of statements into the text of one answer.
 #[derive(Debug)]
 pub struct Encoder {
+    style: Style,
     writer: Box<dyn Writer>,
+    /// Whether all parts go into the backlog, and none comes out.
+    is_holding: bool,
+    backlog: Backlog,
     indenter: Option<Indenter>,
     chunk: Chunk,
     /// The first row of `chunk` that has not been written.
@@ -81,34 +101,79 @@ impl Encoder {
     #[must_use]
     pub fn new(style: Style) -> Self {
         let writer: Box<dyn Writer> = match style.format {
-            Format::Json => Box::new(Json::new(style.epoch, None)),
-            Format::Chunked(rows) => Box::new(Json::new(style.epoch, Some(rows))),
+            // The writer of MessagePack can be made only when the answer is complete.
+            Format::Json | Format::MessagePack => Box::new(Json::new(style, None)),
+            Format::Chunked(rows) => Box::new(Json::new(style, Some(rows))),
             Format::Csv => Box::new(Csv::new(style.epoch.unwrap_or_default(), false)),
             Format::Spreadsheet => Box::new(Csv::new(style.epoch.unwrap_or_default(), true)),
         };
         let is_json = matches!(style.format, Format::Json | Format::Chunked(_));
         let indenter = (style.pretty && is_json).then(Indenter::default);
-        Self { writer, indenter, chunk: Chunk::default(), row: 0, begun: 0, out: Vec::new() }
+        Self {
+            style,
+            writer,
+            is_holding: style.format == Format::MessagePack,
+            backlog: Backlog::default(),
+            indenter,
+            chunk: Chunk::default(),
+            row: 0,
+            begun: 0,
+            out: Vec::new(),
+        }
+    }
+
+    /// The format of the text, which only [`Self::release_as_json`] changes.
+    #[must_use]
+    pub const fn format(&self) -> Format {
+        self.style.format
+    }
+
+    /// Whether the encoder returns no text until the answer is complete.
+    #[must_use]
+    pub const fn is_holding(&self) -> bool {
+        self.is_holding
+    }
+
+    /// The memory of what the encoder has held back and has not written yet.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.backlog.bytes()
+    }
+
+    /// Says that the last statement has ended, so that [`Self::pull`] returns what was held back, piece by piece.
+    pub fn release(&mut self) {
+        if !self.is_holding {
+            return;
+        }
+        if !matches!(self.backlog.parts().back(), Some(Part::End { .. })) {
+            self.end_statement(None, None);
+        }
+        self.backlog.drop_failed_rows();
+        self.writer = Box::new(MessagePack::new(self.style.epoch, self.backlog.parts()));
+        self.is_holding = false;
+    }
+
+    /// Gives MessagePack up for an answer that is too large to hold. The whole answer is then [`Format::Json`].
+    pub const fn release_as_json(&mut self) {
+        if self.is_holding {
+            (self.is_holding, self.style.format) = (false, Format::Json);
+        }
     }
 
     /// Adds a chunk to the present statement. Its rows are written as [`Self::pull`] asks for them.
     pub fn push(&mut self, chunk: Chunk) {
-        self.write_rows(usize::MAX);
-        if !chunk.continues {
-            self.writer.begin_series(&mut self.out, &chunk.series);
-        }
-        (self.chunk, self.row, self.begun) = (chunk, 0, 0);
+        self.add(Part::Chunk(chunk));
     }
 
     /// The next piece of text, or `None` if everything that was added has been returned.
     pub fn pull(&mut self) -> Option<Vec<u8>> {
-        self.write_rows(PIECE_BYTES);
+        self.write(PIECE_BYTES);
         (!self.out.is_empty()).then(|| self.take_text())
     }
 
     /// Like [`Self::pull`], but keeps text back until it fills a piece. Many small chunks then share one buffer.
     pub fn pull_full(&mut self) -> Option<Vec<u8>> {
-        self.write_rows(PIECE_BYTES);
+        self.write(PIECE_BYTES);
         let text = (self.out.len() >= PIECE_BYTES).then(|| self.take_text())?;
         self.out.reserve(PIECE_BYTES + PIECE_BYTES / 8);
         Some(text)
@@ -116,8 +181,8 @@ impl Encoder {
 
     /// Ends the present statement, which has failed if there is an error. CSV has no place for the warning.
     pub fn end_statement(&mut self, warning: Option<&str>, error: Option<&str>) {
-        self.write_rows(usize::MAX);
-        self.writer.end_statement(&mut self.out, warning, error);
+        let [warning, error] = [warning, error].map(|text| text.map(str::to_owned));
+        self.add(Part::End { warning, error });
     }
 
     /// Ends the present statement with an error, behind which the connection will break. Chunked JSON repeats the error
@@ -129,8 +194,45 @@ impl Encoder {
 
     /// Ends the answer after its last statement has ended, and returns the remaining text.
     pub fn finish(&mut self) -> Vec<u8> {
+        self.release();
+        self.write(usize::MAX);
         self.writer.finish(&mut self.out);
         self.take_text()
+    }
+
+    fn add(&mut self, part: Part) {
+        if self.is_holding {
+            return self.backlog.push(part);
+        }
+        self.write(usize::MAX);
+        self.begin(part);
+    }
+
+    /// Turns to the next part, after all rows before it are written.
+    fn begin(&mut self, part: Part) {
+        match part {
+            Part::Chunk(chunk) => {
+                if !chunk.continues {
+                    self.writer.begin_series(&mut self.out, &chunk.series);
+                }
+                (self.chunk, self.row, self.begun) = (chunk, 0, 0);
+            }
+            Part::End { warning, error } => {
+                self.writer.end_statement(&mut self.out, warning.as_deref(), error.as_deref());
+            }
+        }
+    }
+
+    /// Writes until the text has so many bytes, or nothing is left.
+    fn write(&mut self, bytes: usize) {
+        self.write_rows(bytes);
+        while !self.is_holding
+            && self.out.len() < bytes
+            && let Some(part) = self.backlog.pop()
+        {
+            self.begin(part);
+            self.write_rows(bytes);
+        }
     }
 
     fn write_rows(&mut self, bytes: usize) {

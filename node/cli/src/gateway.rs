@@ -261,6 +261,7 @@ fn refused(error: GatewayError) -> Fail {
              data and tokens; add --tls-cert FILE --tls-key FILE, or --plain to allow it"
         )),
         GatewayError::Contradiction(why) => Fail::usage(why),
+        wrong @ GatewayError::Setting { .. } => Fail::usage(wrong),
         other => Fail::failed(other),
     }
 }

@@ -3,7 +3,8 @@
 //! Invariant: a failure never looks like a complete answer. While the status can still be chosen, it tells the failure
 //! wherever the text alone would not. After that, the text names the error. Clients parse plain JSON as a whole and
 //! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
-//! client does, so in those formats the connection breaks too.
+//! client does, so in those formats the connection breaks too. MessagePack is sent only when it is complete. It counts as
+//! memory of queries until then, and an answer that outgrows its share is sent as JSON.
 
 use std::{
     mem::{replace, take},
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
-    Chunks, Command, Context, Engine,
+    Budget, Chunks, Command, Context, Engine, Held,
     admin::Admin,
     format::{Encoder, Format, Style},
 };
@@ -60,6 +61,8 @@ pub(super) struct Reply {
     waiting: vec::IntoIter<Command>,
     state: State,
     encoder: Encoder,
+    /// The memory of what the encoder holds back, and its account.
+    held: Option<(Held, Budget)>,
     /// The bytes of text so far.
     sent: usize,
     /// Whether a statement has begun.
@@ -98,6 +101,7 @@ impl Reply {
         memory: impl Send + 'static,
     ) -> Self {
         let (encoder, waiting) = (Encoder::new(options.style), statements.into_iter());
+        let budget = encoder.is_holding().then(|| engine.governor().budget());
         Self {
             engine,
             context,
@@ -105,6 +109,7 @@ impl Reply {
             waiting,
             state: State::Ready,
             encoder,
+            held: budget.map(|budget| (budget.hold(), budget)),
             sent: 0,
             has_begun: false,
             has_written: false,
@@ -117,8 +122,28 @@ impl Reply {
         stream::unfold(self, |mut reply| async { Some((reply.next().await?, reply)) })
     }
 
+    /// Runs until the first piece exists, after which the format cannot change. Returns the format and all pieces.
+    pub(super) async fn settle(
+        mut self,
+    ) -> (Format, impl Stream<Item = Result<Bytes, Refusal>> + Send) {
+        let first = self.next().await;
+        (self.encoder.format(), stream::iter(first).chain(self.into_stream()))
+    }
+
+    /// Counts what the encoder holds back, and lets it go as JSON if that is too much.
+    fn count_held(&mut self) {
+        let Some((held, budget)) = &mut self.held else { return };
+        let bytes = self.encoder.held_bytes();
+        let may_be_too_much = self.encoder.is_holding() && bytes > HELD_BYTES.max(held.bytes());
+        if may_be_too_much && (bytes > budget.fair_bytes() || held.set(bytes).is_err()) {
+            self.encoder.release_as_json();
+        }
+        held.force(bytes);
+    }
+
     async fn next(&mut self) -> Option<Result<Bytes, Refusal>> {
         loop {
+            self.count_held();
             let is_running = matches!(self.state, State::Running { .. });
             let text = if is_running { self.encoder.pull_full() } else { self.encoder.pull() };
             if let Some(text) = text {
@@ -132,6 +157,10 @@ impl Reply {
                 State::Broken(refusal) => return Some(Err(refusal)),
                 State::Ended => return None,
                 state => match (self.waiting.next(), state) {
+                    (None, state) if self.encoder.is_holding() => {
+                        self.encoder.release();
+                        state
+                    }
                     (None, _) => return Some(Ok(self.encoder.finish().into())),
                     (Some(statement), State::Ready) => {
                         // Statements that each end within one step would never yield.
@@ -218,7 +247,8 @@ impl Reply {
             self.encoder = Encoder::new(self.options.style);
             return State::Broken(refusal);
         }
-        if self.options.style.format != Format::Json && (has_rows || has_status) {
+        let is_read_whole = matches!(self.encoder.format(), Format::Json | Format::MessagePack);
+        if !is_read_whole && (has_rows || has_status) {
             self.encoder.break_off(&refusal.text);
             return State::Broken(refusal);
         }

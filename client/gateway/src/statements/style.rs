@@ -7,17 +7,21 @@ use std::num::NonZeroUsize;
 use hyper::{HeaderMap, header::ACCEPT};
 use quorate_influxql::format::{Epoch, Format, Style};
 
-use crate::parameters::Parameters;
+use crate::{answer::MESSAGE_PACK, parameters::Parameters};
 
-const JSON: &str = "application/json";
+pub(super) const JSON: &str = "application/json";
 /// The default of `chunk_size`.
 const CHUNK_ROWS: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 
 /// The content type of the answer, and its style.
 pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static str, Style) {
     let is_set = |name| parameters.get(name) == Some("true");
-    let kind = preferred(headers);
-    let format = if kind != JSON {
+    let asked = preferred(headers);
+    // The Python package asks for MessagePack, and can read chunks only as JSON.
+    let kind = if asked == MESSAGE_PACK && is_set("chunked") { JSON } else { asked };
+    let format = if kind == MESSAGE_PACK {
+        Format::MessagePack
+    } else if kind != JSON {
         if is_set("spreadsheet") { Format::Spreadsheet } else { Format::Csv }
     } else if is_set("chunked") {
         let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
@@ -26,16 +30,17 @@ pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static 
         Format::Json
     };
     let epoch = parameters.get("epoch").map(Epoch::named);
-    (kind, Style { format, pretty: is_set("pretty"), epoch })
+    (kind, Style { format, pretty: is_set("pretty"), epoch, marks_floats: asked == MESSAGE_PACK })
 }
 
 /// The first of the client's types that the gateway writes.
-fn preferred(headers: &HeaderMap) -> &'static str {
+pub(crate) fn preferred(headers: &HeaderMap) -> &'static str {
     let lists = headers.get_all(ACCEPT).iter().filter_map(|list| list.to_str().ok());
     let mut kinds = lists.flat_map(|list| list.split([',', ';']));
     let known = kinds.find_map(|kind| match kind.trim() {
         "text/csv" => Some("text/csv"),
         "application/csv" => Some("application/csv"),
+        MESSAGE_PACK => Some(MESSAGE_PACK),
         JSON | "application/*" | "*/*" => Some(JSON),
         _ => None,
     });
@@ -52,7 +57,8 @@ mod tests {
     fn the_format_is_the_first_that_the_client_accepts() {
         let two = Format::Chunked(NonZeroUsize::new(2).unwrap());
         for (parameters, accept, wanted) in [
-            ("chunk_size=2", "application/x-msgpack", (JSON, Format::Json)),
+            ("chunk_size=2", MESSAGE_PACK, (MESSAGE_PACK, Format::MessagePack)),
+            ("chunked=true&chunk_size=2", MESSAGE_PACK, (JSON, two)),
             ("chunked=true&chunk_size=2", "*/*, text/csv", (JSON, two)),
             ("chunked=true&chunk_size=0", "", (JSON, Format::Chunked(CHUNK_ROWS))),
             ("chunked=true", "text/csv;q=1, application/json", ("text/csv", Format::Csv)),

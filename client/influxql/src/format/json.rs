@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use quorate_protocol::point::ValueRef;
 
 use super::{
-    Writer,
+    Style, Writer,
     scalar::{Epoch, write_integer, write_json_float, write_time, write_unsigned},
 };
 use crate::result::{Chunk, DESTINATIONS, Series};
@@ -19,6 +19,7 @@ const PARTIAL: &[u8] = br#","partial":true"#;
 #[derive(Debug)]
 pub(super) struct Json {
     epoch: Option<Epoch>,
+    marks_floats: bool,
     /// The most rows in an object, if the answer is chunked.
     chunk_rows: Option<NonZeroUsize>,
     statement: u64,
@@ -27,8 +28,9 @@ pub(super) struct Json {
 }
 
 impl Json {
-    pub(super) const fn new(epoch: Option<Epoch>, chunk_rows: Option<NonZeroUsize>) -> Self {
-        Self { epoch, chunk_rows, statement: 0, rows: None }
+    pub(super) const fn new(style: Style, chunk_rows: Option<NonZeroUsize>) -> Self {
+        let Style { epoch, marks_floats, .. } = style;
+        Self { epoch, marks_floats, chunk_rows, statement: 0, rows: None }
     }
 
     fn open_result(&self, out: &mut Vec<u8>) {
@@ -108,6 +110,13 @@ impl Writer for Json {
                 // InfluxDB has a list in this one cell, which Kapacitor reads. The engine has encoded it.
                 Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {
                     out.extend_from_slice(list);
+                }
+                // From 1e21 on, a float has an exponent.
+                Some(ValueRef::Float(value))
+                    if self.marks_floats && value.fract() == 0.0 && value.abs() < 1e21 =>
+                {
+                    write_json_float(out, value);
+                    out.extend_from_slice(b".0");
                 }
                 value => write_value(out, value),
             }

@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::{scalar::write_json_float, *};
 use crate::column::Column;
 
-const CSV: Style = Style { format: Format::Csv, pretty: false, epoch: None };
+const CSV: Style = Style { format: Format::Csv, pretty: false, epoch: None, marks_floats: false };
 
 fn chunked(rows: usize) -> Style {
     let format = Format::Chunked(NonZeroUsize::new(rows).unwrap());
-    Style { format, pretty: false, epoch: Some(Epoch::named("s")) }
+    Style { format, epoch: Some(Epoch::named("s")), ..Style::default() }
 }
 
 fn series(name: Option<&str>, tags: &[(&str, &str)], columns: &[&str]) -> Arc<Series> {

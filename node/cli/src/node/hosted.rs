@@ -5,7 +5,7 @@
 //! gateway, so its settings are defined here; they share the node's configuration file.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket},
     path::Path,
     time::Duration,
 };
@@ -46,11 +46,18 @@ impl Hosted {
         Gateway::check(addr, &self.gateway_settings).map_err(refused)
     }
 
-    /// Checks that the gateway's port is free, so that a node does not join its cluster and then exit because of the port.
+    /// Checks that the gateway's ports are free, so that a node does not join its cluster and then exit because of a port.
     pub(super) fn try_port(&self) -> Result<(), Fail> {
         let Some(addr) = self.gateway else { return Ok(()) };
-        let tried = TcpListener::bind(addr).map(drop);
-        tried.map_err(|source| refused(GatewayError::Bind { addr, source }))
+        let GatewayConfig { udp, graphite, collectd, .. } = self.gateway_settings;
+        let taken = |addr| move |source| refused(GatewayError::Bind { addr, source });
+        for addr in [Some(addr), graphite].into_iter().flatten() {
+            TcpListener::bind(addr).map_err(taken(addr))?;
+        }
+        for addr in [udp, graphite, collectd].into_iter().flatten() {
+            UdpSocket::bind(addr).map_err(taken(addr))?;
+        }
+        Ok(())
     }
 
     /// The names of the settings that differ in `other`. Changing any of them needs a restart.
@@ -103,6 +110,7 @@ fn refused(error: GatewayError) -> Fail {
              true to allow it"
         )),
         GatewayError::Contradiction(why) => Fail::usage(format!("gateway_settings: {why}")),
+        wrong @ GatewayError::Setting { .. } => Fail::usage(format!("gateway_settings.{wrong}")),
         other => Fail::failed(format!("gateway: {other}")),
     }
 }

@@ -80,7 +80,7 @@ const MORE: &str =
 const WIDTH: usize = 96;
 
 /// Examples for settings without a default.
-const EXAMPLES: [(&str, &str); 12] = [
+const EXAMPLES: [(&str, &str); 17] = [
     ("memory", "\"1280MiB\""),
     ("advertise", "\"n1.example.org:7100\""),
     ("members", "\"10.0.0.2:7100,10.0.0.3:7100\""),
@@ -93,6 +93,11 @@ const EXAMPLES: [(&str, &str); 12] = [
     ("gateway_settings.database", "\"metrics\""),
     ("gateway_settings.udp", "\"127.0.0.1:8089\""),
     ("gateway_settings.udp_database", "\"proxmox\""),
+    ("gateway_settings.udp_retention_policy", "\"year\""),
+    ("gateway_settings.graphite", "\"127.0.0.1:2003\""),
+    ("gateway_settings.graphite_retention_policy", "\"year\""),
+    ("gateway_settings.collectd", "\"127.0.0.1:25826\""),
+    ("gateway_settings.collectd_retention_policy", "\"year\""),
 ];
 
 /// The file for a gateway that runs by itself.

@@ -1,7 +1,7 @@
 //! What senders bring to a gateway, apart from lines and InfluxQL.
 
-use quorate_gateway::fuzzing;
-use quorate_protocol::{batch::Batch, hash::series_hash};
+use quorate_gateway::{GatewayConfig, fuzzing};
+use quorate_protocol::{batch::Batch, hash::series_hash, point::Point};
 
 use super::{MIB, assert_lines_parse, halves};
 use crate::harness::fuzz::Target;
@@ -17,6 +17,8 @@ pub(super) const PARSERS: &[Target] = &[
     Target { name: "OTLP in JSON", bound: BATCH, seeds: metrics_in_json, read: otlp_json },
     Target { name: "request", bound: MIB, seeds: requests, read: request },
     Target { name: "long head", bound: 4 * MIB, seeds: heads, read: long_head },
+    Target { name: "Graphite", bound: 8 * MIB, seeds: graphite_lines, read: graphite },
+    Target { name: "collectd", bound: 8 * MIB, seeds: collectd_packets, read: collectd },
 ];
 
 /// A field of protobuf whose content is shorter than 128 bytes.
@@ -156,4 +158,56 @@ fn long_head(input: &[u8]) {
     let [before, after] = halves(rest);
     let filler = b"+OR+host%3D%27some-long-name%27+".repeat(usize::from(*repeats));
     let _ = fuzzing::long_head(&[before, &filler, after].concat());
+}
+
+fn graphite_lines() -> Vec<Vec<u8>> {
+    [
+        "\0a.b 1 1700000000.25\r\n\nc,d=\\ -1e3\nn nan -1\n",
+        "s.* .host.measurement.field* dc=a,b=c\ns.x.*.d a.a..measurement*\nmeasurement.field\0s.h.m.f.g 1 2\ns.x..d.e 2\nq 3 -1\n",
+    ]
+    .map(Vec::from)
+    .into()
+}
+
+/// The input has templates, and the lines in its second half. Where a connection cuts the lines changes nothing.
+fn graphite(input: &[u8]) {
+    let [templates, text] = halves(input);
+    let config = GatewayConfig {
+        graphite_templates: String::from_utf8_lossy(templates).lines().map(Into::into).collect(),
+        graphite_tags: vec!["dc=b".to_owned()],
+        ..GatewayConfig::default()
+    };
+    let text = [text, b"\n"].concat();
+    let [whole, cut] = [text.len(), 7].map(|step| {
+        let mut sum = 0_u64;
+        let losses = fuzzing::graphite(&config, &text, step, &mut |point| {
+            assert_lines_parse(&point.to_line());
+            sum = sum.wrapping_add(series_hash(point.key()));
+        });
+        (sum, losses)
+    });
+    assert_eq!(whole, cut);
+}
+
+fn collectd_packets() -> Vec<Vec<u8>> {
+    let part = |kind: u16, body: &[u8]| {
+        [&kind.to_be_bytes()[..], &(body.len() as u16 + 4).to_be_bytes(), body].concat()
+    };
+    let names =
+        [part(0, b"h\0"), part(2, b"p\0"), part(3, b"a b\0"), part(4, b"t\0"), part(5, b"\0")];
+    let values = part(6, &[&[0, 2, 1, 2], &1.5_f64.to_le_bytes()[..], &[0xff; 8]].concat());
+    let start = [&b"# c\nt rx:GAUGE:0:U, tx:DERIVE:U:U\n\0"[..], &names.concat()].concat();
+    vec![
+        [start.clone(), part(8, &(1_700_000_000_u64 << 30).to_be_bytes()), values.clone()].concat(),
+        [start, part(0x200, &[7; 33]), part(1, &[0; 8]), values, part(0x210, b"x")].concat(),
+    ]
+}
+
+/// The input has a `types.db`, and the packet in its second half.
+fn collectd(input: &[u8]) {
+    let [types, packet] = halves(input);
+    for joins in [false, true] {
+        let each = &mut |point: Point| assert_lines_parse(&point.to_line());
+        fuzzing::collectd(&String::from_utf8_lossy(types), joins, packet, each);
+    }
 }

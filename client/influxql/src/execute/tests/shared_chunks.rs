@@ -32,8 +32,7 @@ async fn answer(
     let context = Context { database: Some("db".into()), shares_chunks, ..Context::default() };
     let statement = parse(text, &Bound::default()).unwrap().remove(0);
     let chunks: Vec<Chunk> = engine.run(&statement, &context).try_collect().await.unwrap();
-    let (count, mut encoder) =
-        (chunks.len(), Encoder::new(Style { format, pretty: false, epoch: None }));
+    let (count, mut encoder) = (chunks.len(), Encoder::new(Style { format, ..Style::default() }));
     chunks.into_iter().for_each(|chunk| encoder.push(chunk));
     encoder.end_statement(None, None);
     (String::from_utf8(encoder.finish()).unwrap(), count)

@@ -121,6 +121,6 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_gateway_udp_dropped_total",
         Counter,
-        "Lines that came over UDP and were not stored, by reason.",
+        "Points, lines and datagrams that the listeners for UDP, Graphite and collectd have not stored, by reason.",
     ),
 ];

@@ -49,6 +49,21 @@ fn spelt_out(file: &str) -> String {
     file.lines().map(set).collect()
 }
 
+/// Removes the examples of the listeners' settings, which must all be there.
+fn take_listeners(config: &mut GatewayConfig) {
+    for addr in [&mut config.udp, &mut config.graphite, &mut config.collectd] {
+        assert!(addr.take().is_some());
+    }
+    for name in [
+        &mut config.udp_database,
+        &mut config.udp_retention_policy,
+        &mut config.graphite_retention_policy,
+        &mut config.collectd_retention_policy,
+    ] {
+        assert!(name.take().is_some());
+    }
+}
+
 /// Whether two files say the same.
 fn same(one: &Settings, other: &Settings) -> bool {
     one.node.differences(&other.node).is_empty()
@@ -71,7 +86,7 @@ fn what_is_printed_is_what_is_read() {
     assert_eq!(hosted.gateway.take().unwrap().port(), 8086);
     let gateway = &mut hosted.gateway_settings;
     assert_eq!(gateway.database.take().as_deref(), Some("metrics"));
-    assert!(gateway.udp.take().is_some() && gateway.udp_database.take().is_some());
+    take_listeners(gateway);
     assert!(gateway.tls_cert.take().is_some() && gateway.tls_key.take().is_some());
     assert!(same(&Settings { node, hosted, memory }, &default));
 
@@ -101,10 +116,10 @@ fn the_file_of_a_gateway_is_read_back() {
     assert!(printed.contains("\ntimeout_ms = 5\n"), "{printed}");
     assert_eq!(read_gateway(&printed), config);
     config.database = Some("metrics".to_owned());
-    let spelt = read_gateway(&spelt_out(&printed));
+    let mut spelt = read_gateway(&spelt_out(&printed));
     config.tls_cert.clone_from(&spelt.tls_cert);
     config.tls_key.clone_from(&spelt.tls_key);
-    (config.udp, config.udp_database) = (spelt.udp, Some("proxmox".to_owned()));
+    take_listeners(&mut spelt);
     assert!(config.tls_cert.is_some() && config.tls_key.is_some());
     assert_eq!(spelt, config);
 }

@@ -1,0 +1,168 @@
+//! Takes points from senders that get no answer: line protocol over UDP, Graphite, and collectd.
+//!
+//! Each listener has its sockets, `datagrams` and for Graphite also `connections`. They put what arrives into the
+//! listener's `queue` as it is. `delivery` takes it out, parses it in the listener's [`Format`], and writes it in batches.
+//!
+//! Invariants: a listener is off unless its address is set, and it says in the log that it has no authentication. Wrong
+//! settings keep the gateway from starting. While the gateway runs, whatever reaches a socket is stored, or counted in
+//! `losses`.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use quorate_client::{
+    Batch, Point,
+    line::{self, Options, Precision},
+};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::{
+    collectd::Collectd,
+    delivery::Delivery,
+    graphite::Graphite,
+    losses::{Dropped, Losses},
+    queue::Queue,
+};
+use crate::{
+    config::GatewayConfig,
+    server::{GatewayError, listen},
+    shared::Shared,
+    store::{Destination, quoted},
+};
+
+mod collectd;
+mod connections;
+mod datagrams;
+mod delivery;
+pub(crate) mod fuzzing;
+mod graphite;
+mod losses;
+mod queue;
+
+/// Takes each point that a parser finds, or the reason why something is no point.
+type Sink<'a> = &'a mut dyn FnMut(Result<Point, Dropped>);
+
+/// What the senders of a listener speak.
+enum Format {
+    Lines(Precision),
+    Graphite(Graphite),
+    Collectd(Collectd),
+}
+
+impl Format {
+    /// The setting with the listener's address.
+    const fn setting(&self) -> &'static str {
+        match self {
+            Self::Lines(_) => "udp",
+            Self::Graphite(_) => "graphite",
+            Self::Collectd(_) => "collectd",
+        }
+    }
+
+    /// Parses a datagram or some whole lines, which have arrived at the time `now`.
+    fn parse(&self, bytes: &[u8], now: i64, sink: Sink<'_>) {
+        match self {
+            Self::Lines(precision) => {
+                let mut batch = Batch::new();
+                let options = Options { precision: *precision, default_time: now };
+                for error in line::parse_into(&mut batch, bytes, options).errors {
+                    let line = quoted(bytes.get(error.range).unwrap_or_default());
+                    sink(Err(Dropped::malformed(format!("{}: {line}", error.reason))));
+                }
+                batch.points().for_each(|point| sink(Ok(point)));
+            }
+            Self::Graphite(graphite) => graphite.parse(bytes, now, sink),
+            Self::Collectd(collectd) => collectd.parse(bytes, now, sink),
+        }
+    }
+}
+
+/// A listener whose settings have been checked.
+pub(crate) struct Listener {
+    addr: SocketAddr,
+    format: Format,
+    to: Destination,
+}
+
+/// A listener with its sockets.
+pub(crate) struct Bound {
+    listener: Listener,
+    udp: UdpSocket,
+    tcp: Option<TcpListener>,
+}
+
+/// The error of a setting that cannot be used.
+fn wrong(name: &'static str, why: impl ToString) -> GatewayError {
+    GatewayError::Setting { name, why: why.to_string() }
+}
+
+impl Listener {
+    /// The listeners that are turned on.
+    pub(crate) fn all(config: &GatewayConfig) -> Result<Vec<Self>, GatewayError> {
+        let mut all = Vec::new();
+        let mut add = |addr, format, database: &String, policy: &Option<String>| {
+            // InfluxDB's files have an empty name for the default policy.
+            let policy = policy.clone().filter(|name| !name.is_empty());
+            let to = Destination { database: database.clone(), policy, level: config.consistency };
+            all.push(Self { addr, format, to });
+        };
+        match (config.udp, &config.udp_database) {
+            (Some(addr), Some(database)) => {
+                let precision = match config.udp_precision.as_str() {
+                    "" => Precision::Nanoseconds,
+                    name => name.parse().map_err(|why| wrong("udp_precision", why))?,
+                };
+                add(addr, Format::Lines(precision), database, &config.udp_retention_policy);
+            }
+            (None, None) => {}
+            _ => return Err(GatewayError::Contradiction("udp and udp_database need each other")),
+        }
+        if let Some(addr) = config.graphite {
+            let format = Format::Graphite(Graphite::new(config)?);
+            add(addr, format, &config.graphite_database, &config.graphite_retention_policy);
+        }
+        if let Some(addr) = config.collectd {
+            let format = Format::Collectd(Collectd::new(config)?);
+            add(addr, format, &config.collectd_database, &config.collectd_retention_policy);
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn bind(self, config: &GatewayConfig) -> Result<Bound, GatewayError> {
+        let failed = |source| GatewayError::Bind { addr: self.addr, source };
+        let udp = datagrams::bind(self.addr, config.udp_read_buffer_bytes).map_err(failed)?;
+        let addr = udp.local_addr().map_err(failed)?;
+        let has_tcp = matches!(self.format, Format::Graphite(_));
+        let tcp = has_tcp.then(|| listen(addr, config.max_connections));
+        let tcp = tcp.transpose().map_err(failed)?;
+        Ok(Bound { listener: Self { addr, ..self }, udp, tcp })
+    }
+}
+
+impl Bound {
+    /// Receives until `stop`, and then writes the queued points until `end`.
+    pub(crate) fn spawn(
+        self,
+        shared: &Arc<Shared>,
+        tasks: &TaskTracker,
+        (stop, end): (&CancellationToken, &CancellationToken),
+    ) {
+        let Listener { addr, format, to } = self.listener;
+        let (listener, database) = (format.setting(), &to.database);
+        tracing::warn!(listener, %addr, database, "taking points without authentication: everybody who reaches the address can write");
+        let losses = Arc::new(Losses::new(listener));
+        let (queue, parcels) = Queue::new(&shared.memory_budget);
+        let stopping = || stop.clone();
+        let watching = datagrams::count_overflows(&self.udp, Arc::clone(&losses));
+        tasks.spawn(stopping().run_until_cancelled_owned(watching));
+        if let Some(tcp) = self.tcp {
+            let most = shared.config.max_connections;
+            let serving = connections::serve(tcp, most, queue.clone(), Arc::clone(&losses));
+            tasks.spawn(stopping().run_until_cancelled_owned(serving));
+        }
+        tasks.spawn(stopping().run_until_cancelled_owned(datagrams::receive(self.udp, queue)));
+        let shared = Arc::clone(shared);
+        let delivery = Delivery { shared, addr, format, to, losses, stop: stopping() };
+        tasks.spawn(end.clone().run_until_cancelled_owned(delivery.run(parcels)));
+    }
+}

@@ -1,0 +1,168 @@
+//! collectd's binary protocol. A packet is a row of parts, each with a kind and a length. Most set a name or the time,
+//! which hold for the lists of values that follow them.
+//!
+//! Invariants: a value that InfluxDB stores becomes the same point here, and always a float. A list that cannot be stored
+//! affects no other. A broken part ends its packet, and the lists before it count.
+
+use quorate_client::Point;
+
+use self::types::Types;
+use super::{Sink, losses::Dropped, wrong};
+use crate::{config::GatewayConfig, server::GatewayError};
+
+mod types;
+
+/// The kinds of parts. All others are skipped: intervals, notifications, and signatures, which precede plain parts.
+const HOST: u16 = 0;
+const TIME: u16 = 1;
+const PLUGIN: u16 = 2;
+const PLUGIN_INSTANCE: u16 = 3;
+const TYPE: u16 = 4;
+const TYPE_INSTANCE: u16 = 5;
+const VALUES: u16 = 6;
+/// A time in units of 2^-30 seconds.
+const FINE_TIME: u16 = 8;
+const ENCRYPTED: u16 = 0x210;
+
+/// The longest name. collectd's own limit is 128 bytes. Each value of a packet gets a copy of the names.
+const NAME_BYTES: usize = 256;
+const SECOND: u128 = 1_000_000_000;
+
+pub(super) struct Collectd {
+    types: Types,
+    /// Whether the values of a list are the fields of one point.
+    joins: bool,
+}
+
+/// What the parts so far have said about the next values.
+#[derive(Default)]
+struct Subject<'p> {
+    host: &'p [u8],
+    plugin: &'p [u8],
+    plugin_instance: &'p [u8],
+    kind: &'p [u8],
+    type_instance: &'p [u8],
+    time: i64,
+}
+
+impl Collectd {
+    pub(super) fn new(config: &GatewayConfig) -> Result<Self, GatewayError> {
+        let joins = match config.collectd_parse_multivalue_plugin.as_str() {
+            "split" => false,
+            "join" => true,
+            other => {
+                let why = format!("{other:?} is unknown; use \"split\" or \"join\"");
+                return Err(wrong("collectd_parse_multivalue_plugin", why));
+            }
+        };
+        let types = Types::load(&config.collectd_typesdb);
+        Ok(Self { types: types.map_err(|why| wrong("collectd_typesdb", why))?, joins })
+    }
+
+    /// A parser that knows the types in a text.
+    pub(super) fn with_types(text: &str, joins: bool) -> Self {
+        let mut types = Types::default();
+        types.add(text);
+        Self { types, joins }
+    }
+
+    pub(super) fn parse(&self, mut packet: &[u8], now: i64, sink: Sink<'_>) {
+        let mut subject = Subject { time: now, ..Subject::default() };
+        while !packet.is_empty() {
+            let Some(rest) = self.part(packet, &mut subject, sink) else {
+                return sink(Err(Dropped::malformed(
+                    "a packet is not in collectd's binary protocol",
+                )));
+            };
+            packet = rest;
+        }
+    }
+
+    /// Reads the first part, and returns what follows it. Returns `None` if the part is broken.
+    fn part<'p>(
+        &self,
+        packet: &'p [u8],
+        subject: &mut Subject<'p>,
+        sink: Sink<'_>,
+    ) -> Option<&'p [u8]> {
+        let (kind, rest) = packet.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let length = usize::from(u16::from_be_bytes(*length)).checked_sub(4)?;
+        let (body, rest) = rest.split_at_checked(length)?;
+        let name = || body.strip_suffix(b"\0").filter(|name| name.len() <= NAME_BYTES);
+        let number = || body.try_into().ok().map(|bytes| u128::from(u64::from_be_bytes(bytes)));
+        match u16::from_be_bytes(*kind) {
+            HOST => subject.host = name()?,
+            PLUGIN => subject.plugin = name()?,
+            PLUGIN_INSTANCE => subject.plugin_instance = name()?,
+            TYPE => subject.kind = name()?,
+            TYPE_INSTANCE => subject.type_instance = name()?,
+            TIME => subject.time = (number()? * SECOND).try_into().ok()?,
+            FINE_TIME => subject.time = ((number()? * SECOND + (1 << 29)) >> 30).try_into().ok()?,
+            VALUES => {
+                let values = values(body)?;
+                if let Err(dropped) = self.points(subject, &values, sink) {
+                    sink(Err(dropped));
+                }
+            }
+            ENCRYPTED => sink(Err(Dropped::refused(
+                "a packet is encrypted; set the sender's SecurityLevel to None or Sign",
+            ))),
+            _ => {}
+        }
+        Some(rest)
+    }
+
+    fn points(&self, subject: &Subject<'_>, values: &[f64], sink: Sink<'_>) -> Result<(), Dropped> {
+        let text =
+            |name| str::from_utf8(name).map_err(|_| Dropped::malformed("a name is not UTF-8"));
+        let (plugin, kind) = (text(subject.plugin)?, text(subject.kind)?);
+        let tags = [
+            ("host", text(subject.host)?),
+            ("instance", text(subject.plugin_instance)?),
+            ("type", kind),
+            ("type_instance", text(subject.type_instance)?),
+        ];
+        let names = self.types.names(kind).filter(|names| names.len() == values.len());
+        let names = names.ok_or_else(|| {
+            Dropped::refused(format!(
+                "collectd_typesdb has no type {kind:?} with {} values; add the sender's types.db",
+                values.len()
+            ))
+        })?;
+        let mut add = |measurement: &str, fields: &mut dyn Iterator<Item = (&str, f64)>| {
+            let present = tags.iter().filter(|(_, value)| !value.is_empty());
+            let point =
+                present.fold(Point::builder(measurement), |it, (key, value)| it.tag(key, value));
+            let point = fields.fold(point, |it, (name, value)| it.field(name, value));
+            sink(point.at(subject.time).map_err(|error| Dropped::invalid(measurement, &error)));
+        };
+        let mut fields = names.iter().map(String::as_str).zip(values.iter().copied());
+        if self.joins {
+            add(plugin, &mut fields);
+        } else {
+            for (name, value) in fields {
+                add(&format!("{plugin}_{name}"), &mut [("value", value)].into_iter());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a list of values: their number, a byte with the kind of each, and eight bytes for each.
+fn values(body: &[u8]) -> Option<Vec<f64>> {
+    let (count, rest) = body.split_first_chunk()?;
+    let (kinds, rest) = rest.split_at_checked(u16::from_be_bytes(*count).into())?;
+    let (numbers, odd) = rest.as_chunks();
+    if numbers.len() != kinds.len() || !odd.is_empty() {
+        return None;
+    }
+    let value = |(kind, bytes): (&u8, &[u8; 8])| match kind {
+        // These are COUNTER and ABSOLUTE, then GAUGE, and DERIVE.
+        0 | 3 => Some(u64::from_be_bytes(*bytes) as f64),
+        1 => Some(f64::from_le_bytes(*bytes)),
+        2 => Some(i64::from_be_bytes(*bytes) as f64),
+        _ => None,
+    };
+    kinds.iter().zip(numbers).map(value).collect()
+}

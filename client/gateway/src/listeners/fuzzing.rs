@@ -1,0 +1,34 @@
+//! The listeners' parsers, for tests and fuzz targets.
+//!
+//! Invariant: each function passes on the points that a listener would store, and returns how often it would count a loss.
+
+use quorate_client::Point;
+
+use super::{Format, collectd::Collectd, connections::Lines, graphite::Graphite};
+use crate::config::GatewayConfig;
+
+fn parse(format: &Format, bytes: &[u8], each: &mut dyn FnMut(Point)) -> usize {
+    let mut losses = 0;
+    format.parse(bytes, 0, &mut |parsed| match parsed {
+        Ok(point) => each(point),
+        Err(_) => losses += 1,
+    });
+    losses
+}
+
+/// Reads Graphite's lines from a connection that brings `step` bytes at a time. Returns `None` if the settings are wrong.
+pub fn graphite(
+    config: &GatewayConfig,
+    text: &[u8],
+    step: usize,
+    each: &mut dyn FnMut(Point),
+) -> Option<usize> {
+    let (format, mut lines) = (Format::Graphite(Graphite::new(config).ok()?), Lines::default());
+    let pieces = text.chunks(step.max(1)).map(|piece| lines.add(piece));
+    Some(pieces.map(|(whole, is_long)| parse(&format, &whole, each) + usize::from(is_long)).sum())
+}
+
+/// Reads a packet of collectd, with the text of a `types.db`.
+pub fn collectd(types: &str, joins: bool, packet: &[u8], each: &mut dyn FnMut(Point)) -> usize {
+    parse(&Format::Collectd(Collectd::with_types(types, joins)), packet, each)
+}

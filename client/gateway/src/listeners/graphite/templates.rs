@@ -1,0 +1,176 @@
+//! InfluxDB's templates, which divide one of Graphite's dotted names into a measurement, tags and a field.
+//!
+//! Invariant: a name gets the template that InfluxDB would choose, also where that choice is surprising, because existing
+//! series depend on it. Filters are followed part by part, a word before `*`, and a choice is never taken back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) type Tags = BTreeMap<String, String>;
+
+/// What a template makes of one part of a name.
+#[derive(Debug, PartialEq, Eq)]
+enum Role {
+    Skipped,
+    Measurement,
+    /// `measurement*` takes all remaining parts.
+    RestAsMeasurement,
+    Field,
+    /// `field*` takes all remaining parts.
+    RestAsField,
+    Tag(String),
+}
+
+struct Template {
+    roles: Vec<Role>,
+    tags: Tags,
+}
+
+/// A node in the tree of filters, which has a level for each part of a name.
+#[derive(Default)]
+struct Filter {
+    /// The index of the template for the names that get no further.
+    template: Option<usize>,
+    next: BTreeMap<String, Self>,
+}
+
+pub(super) struct Templates {
+    all: Vec<Template>,
+    filters: Filter,
+    /// The index of the template without a filter.
+    default: Option<usize>,
+    separator: String,
+}
+
+/// A name after its template. A tag may have an empty value.
+pub(super) struct Named<'t> {
+    pub(super) measurement: String,
+    pub(super) tags: BTreeMap<&'t str, String>,
+    pub(super) field: String,
+}
+
+/// Reads tags of the form `key=value`.
+pub(super) fn tags<'a>(pairs: impl Iterator<Item = &'a str>) -> Result<Tags, String> {
+    let tag = |pair: &str| match pair.split_once('=') {
+        Some((key, value)) if !key.is_empty() && !value.is_empty() && !value.contains('=') => {
+            Ok((key.to_owned(), value.to_owned()))
+        }
+        _ => Err(format!("the tag {pair:?} must have the form key=value")),
+    };
+    pairs.map(tag).collect()
+}
+
+impl Template {
+    /// Reads `[FILTER] PATTERN [TAGS]`, and returns the filter too.
+    fn read(text: &str) -> Result<(Option<&str>, Self), String> {
+        let (filter, pattern, pairs) =
+            match text.split_whitespace().collect::<Vec<_>>()[..] {
+                [pattern] => (None, pattern, None),
+                [pattern, pairs] if pairs.contains('=') => (None, pattern, Some(pairs)),
+                [filter, pattern] => (Some(filter), pattern, None),
+                [filter, pattern, pairs] => (Some(filter), pattern, Some(pairs)),
+                _ => return Err(
+                    "expected a filter, a pattern and tags, of which only the pattern is needed"
+                        .into(),
+                ),
+            };
+        let is_wrong = |part: &str| part.is_empty() || (part.contains('*') && part != "*");
+        if filter.is_some_and(|filter| filter.split('.').any(is_wrong)) {
+            return Err("each part of a filter must be a word or *".into());
+        }
+        let roles = Vec::from_iter(pattern.split('.').map(|part| match part {
+            "" => Role::Skipped,
+            "measurement" => Role::Measurement,
+            "measurement*" => Role::RestAsMeasurement,
+            "field" => Role::Field,
+            "field*" => Role::RestAsField,
+            key => Role::Tag(key.to_owned()),
+        }));
+        let count = |role: Role| roles.iter().filter(|it| **it == role).count();
+        if count(Role::Measurement) + count(Role::RestAsMeasurement) == 0 {
+            return Err("the pattern needs measurement or measurement*".into());
+        }
+        if count(Role::RestAsMeasurement) > 0 && count(Role::RestAsField) > 0 {
+            return Err("the pattern may have measurement* or field*, but not both".into());
+        }
+        if count(Role::Field) > 1 {
+            return Err("the pattern may have field only once; field* takes several parts".into());
+        }
+        let tags = tags(pairs.into_iter().flat_map(|pairs| pairs.split(',')))?;
+        Ok((filter, Self { roles, tags }))
+    }
+}
+
+impl Templates {
+    pub(super) fn new(texts: &[String], separator: &str) -> Result<Self, String> {
+        let (mut all, mut filters, mut default) = (Vec::new(), Filter::default(), None);
+        let mut seen = BTreeSet::new();
+        for (index, text) in texts.iter().enumerate() {
+            let (filter, template) =
+                Template::read(text).map_err(|why| format!("{text:?}: {why}"))?;
+            if !seen.insert(filter) {
+                return Err(format!(
+                    "{text:?}: an earlier template has the same filter; remove one"
+                ));
+            }
+            all.push(template);
+            match filter {
+                Some(filter) => filters.insert(filter, index),
+                None => default = Some(index),
+            }
+        }
+        Ok(Self { all, filters, default, separator: separator.to_owned() })
+    }
+
+    pub(super) fn apply(&self, name: &str) -> Named<'_> {
+        let parts = Vec::from_iter(name.split('.'));
+        let (mut measurement, mut field) = (Vec::new(), &parts[..0]);
+        let mut tags = BTreeMap::new();
+        if let Some(index) = self.filters.find(&parts).or(self.default) {
+            let template = &self.all[index];
+            tags.extend(template.tags.iter().map(|(key, value)| (&key[..], value.clone())));
+            for (at, (role, part)) in template.roles.iter().zip(&parts).enumerate() {
+                match role {
+                    Role::Skipped => {}
+                    Role::Measurement => measurement.push(*part),
+                    Role::RestAsMeasurement => measurement.extend(&parts[at..]),
+                    Role::Field => field = &parts[at..=at],
+                    Role::RestAsField => field = &parts[at..],
+                    Role::Tag(key) => {
+                        let join = |value: &mut String| value.extend([&self.separator[..], part]);
+                        tags.entry(&key[..]).and_modify(join).or_insert_with(|| (*part).to_owned());
+                    }
+                }
+                if matches!(role, Role::RestAsMeasurement | Role::RestAsField) {
+                    break;
+                }
+            }
+        }
+        let joined = |parts: &[&str], otherwise: &str| {
+            let text = parts.join(&self.separator);
+            if text.is_empty() { otherwise.to_owned() } else { text }
+        };
+        Named { measurement: joined(&measurement, name), tags, field: joined(field, "value") }
+    }
+}
+
+impl Filter {
+    fn insert(&mut self, filter: &str, template: usize) {
+        let mut node = self;
+        for part in filter.split('.') {
+            // A new `*` starts with the template that its parent has by now, so the order of templates can matter.
+            let template = node.template.filter(|_| part == "*");
+            let new = || Self { template, next: BTreeMap::new() };
+            node = node.next.entry(part.to_owned()).or_insert_with(new);
+        }
+        node.template = Some(template);
+    }
+
+    fn find(&self, parts: &[&str]) -> Option<usize> {
+        let mut node = self;
+        for part in parts {
+            let Some(next) = node.next.get(*part).or_else(|| node.next.get("*")) else { break };
+            node = next;
+        }
+        node.template
+    }
+}

@@ -1,0 +1,101 @@
+//! Holds what a listener has received until it is parsed. Receiving is then cheap, and empties the kernel's buffer fast.
+//!
+//! Invariants: the queue is bounded in bytes, which also count towards `buffer_bytes`. It drops nothing: a socket waits for
+//! room, and meanwhile the kernel holds senders of TCP back, and keeps or drops datagrams.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{
+        OwnedSemaphorePermit, Semaphore,
+        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    },
+    time::sleep,
+};
+
+use crate::{
+    lines::now,
+    memory_budget::{MemoryBudget, Share},
+};
+
+/// The most bytes of a queue. A small gateway gives it a sixteenth of `buffer_bytes`.
+const QUEUE_BYTES: usize = 4 << 20;
+/// What a parcel takes beside its bytes.
+const PARCEL_BYTES: usize = 256;
+/// How often a listener asks again for memory that requests are using.
+const ASK_EVERY: Duration = Duration::from_millis(20);
+
+/// The end of a queue at which the sockets are.
+#[derive(Clone)]
+pub(super) struct Queue {
+    parcels: UnboundedSender<Parcel>,
+    free: Arc<Semaphore>,
+    capacity: usize,
+    pub(super) memory_budget: MemoryBudget,
+}
+
+/// The other end. It ends when all sockets are closed.
+pub(super) struct Parcels {
+    pub(super) receiver: UnboundedReceiver<Parcel>,
+    free: Arc<Semaphore>,
+    capacity: usize,
+}
+
+/// A datagram, or some whole lines.
+pub(super) struct Parcel {
+    pub(super) bytes: Box<[u8]>,
+    /// The time of points that have none, in nanoseconds since the Unix epoch.
+    pub(super) arrived: i64,
+    _room: Room,
+}
+
+/// The right to add one parcel.
+pub(super) struct Room {
+    permit: Option<OwnedSemaphorePermit>,
+    share: Share,
+}
+
+impl Queue {
+    pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, Parcels) {
+        let capacity = (memory_budget.total() / 16).clamp(1, QUEUE_BYTES);
+        let (free, (parcels, receiver)) = (Arc::new(Semaphore::new(capacity)), unbounded_channel());
+        let other_end = Parcels { receiver, free: Arc::clone(&free), capacity };
+        (Self { parcels, free, capacity, memory_budget: memory_budget.clone() }, other_end)
+    }
+
+    /// Waits for room for a parcel of at most `bytes`.
+    pub(super) async fn room(&self, bytes: usize) -> Room {
+        let cost = (bytes + PARCEL_BYTES).min(self.capacity);
+        // Nobody closes the semaphore.
+        let permit = Arc::clone(&self.free).acquire_many_owned(cost as u32).await.ok();
+        Room { permit, share: reserve(&self.memory_budget, cost).await }
+    }
+
+    pub(super) fn push(&self, mut room: Room, bytes: Box<[u8]>) {
+        let cost = bytes.len() + PARCEL_BYTES;
+        room.share.shrink_to(cost);
+        if let Some(permit) = &mut room.permit {
+            drop(permit.split(permit.num_permits().saturating_sub(cost)));
+        }
+        // The other end is dropped only when the gateway ends.
+        let _ = self.parcels.send(Parcel { bytes, arrived: now(), _room: room });
+    }
+}
+
+impl Parcels {
+    /// Whether the queue is more than half full.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.free.available_permits() < self.capacity / 2
+    }
+}
+
+/// Waits for a share of the requests' memory. It counts as a quarter of all at most, so it fits once requests have ended.
+pub(super) async fn reserve(memory_budget: &MemoryBudget, bytes: usize) -> Share {
+    let total = memory_budget.total();
+    loop {
+        if let Some(share) = memory_budget.take_within(bytes.min(total / 4), total) {
+            return share;
+        }
+        sleep(ASK_EVERY).await;
+    }
+}

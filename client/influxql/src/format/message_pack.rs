@@ -1,0 +1,197 @@
+//! Answers as MessagePack, byte for byte as InfluxDB writes them.
+//!
+//! Invariants: every list begins with its length, so the writer is made from a complete answer. A statement that has
+//! failed has only its error. Results of writing are ignored here, because writing into a `Vec` cannot fail.
+
+use std::{collections::VecDeque, mem::replace};
+
+use quorate_protocol::point::ValueRef;
+use rmp::encode as pack;
+
+use super::{Epoch, Writer, backlog::Part};
+use crate::result::{Chunk, DESTINATIONS, Series};
+
+/// InfluxDB's extension for times, which has 8 bytes of seconds and 4 of nanoseconds.
+const TIME_EXTENSION: i8 = 5;
+const SECOND: i64 = 1_000_000_000;
+
+/// The answer to a request that has failed as a whole, in MessagePack.
+#[must_use]
+pub fn message_pack_error(error: &str) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_pairs(&mut out, [("error", error)].into_iter());
+    out
+}
+
+#[derive(Debug)]
+pub(super) struct MessagePack {
+    epoch: Option<Epoch>,
+    /// For each statement that has not begun, the bytes before its first series.
+    heads: VecDeque<Vec<u8>>,
+    /// For each series that has not begun, the number of its rows.
+    lengths: VecDeque<usize>,
+    /// Whether the head of the present statement has been written.
+    has_begun: bool,
+}
+
+impl MessagePack {
+    /// A writer that must be given exactly these parts, in which a failed statement has no chunks.
+    pub(super) fn new(epoch: Option<Epoch>, parts: &VecDeque<Part>) -> Self {
+        let (mut heads, mut lengths, mut earlier_series) = (VecDeque::new(), VecDeque::new(), 0);
+        for part in parts {
+            match part {
+                Part::Chunk(chunk) => measure(chunk, &mut lengths),
+                Part::End { error: Some(error), .. } => heads.push_back(message_pack_error(error)),
+                Part::End { warning, error: None } => {
+                    let series = lengths.len() - replace(&mut earlier_series, lengths.len());
+                    heads.push_back(head(heads.len(), warning.as_deref(), series));
+                }
+            }
+        }
+        let mut start = Vec::new();
+        write_map(&mut start, 1);
+        write_text(&mut start, "results");
+        write_list(&mut start, heads.len());
+        if let Some(first) = heads.front_mut() {
+            first.splice(..0, start);
+        }
+        Self { epoch, heads, lengths, has_begun: false }
+    }
+
+    fn begin_statement(&mut self, out: &mut Vec<u8>) {
+        if !replace(&mut self.has_begun, true) {
+            out.extend(self.heads.pop_front().unwrap_or_default());
+        }
+    }
+}
+
+/// Adds the rows of a chunk to the lengths of the series.
+fn measure(chunk: &Chunk, lengths: &mut VecDeque<usize>) {
+    let ends = (0..).map_while(|number| chunk.later.start(number)).chain([chunk.len()]);
+    let (mut start, mut continues) = (0, chunk.continues);
+    for end in ends {
+        let rows = end - replace(&mut start, end);
+        match lengths.back_mut() {
+            Some(length) if continues => *length += rows,
+            _ => lengths.push_back(rows),
+        }
+        continues = false;
+    }
+}
+
+/// The result of a statement that has succeeded, up to its first series.
+fn head(statement: usize, warning: Option<&str>, series: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_map(&mut out, 2 + usize::from(warning.is_some()));
+    write_text(&mut out, "statement_id");
+    write_integer(&mut out, statement as i64);
+    if let Some(warning) = warning {
+        write_text(&mut out, "messages");
+        write_list(&mut out, 1);
+        write_pairs(&mut out, [("level", "warning"), ("text", warning)].into_iter());
+    }
+    write_text(&mut out, "series");
+    write_list(&mut out, series);
+    out
+}
+
+impl Writer for MessagePack {
+    fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
+        self.begin_statement(out);
+        let has_tags = !series.tags.is_empty();
+        write_map(out, 2 + usize::from(series.name.is_some()) + usize::from(has_tags));
+        if let Some(name) = &series.name {
+            write_text(out, "name");
+            write_text(out, name);
+        }
+        if has_tags {
+            write_text(out, "tags");
+            write_pairs(out, series.tags.iter().map(|(key, value)| (&key[..], &value[..])));
+        }
+        write_text(out, "columns");
+        write_texts(out, &series.columns);
+        write_text(out, "values");
+        write_list(out, self.lengths.pop_front().unwrap_or(0));
+    }
+
+    fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
+        let time = chunk.times.as_ref().and_then(|times| times.get(row));
+        write_list(out, usize::from(time.is_some()) + chunk.columns.len());
+        match (time, self.epoch) {
+            (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
+            (Some(time), None) => {
+                let _ = pack::write_ext_meta(out, 12, TIME_EXTENSION);
+                out.extend(time.div_euclid(SECOND).to_be_bytes());
+                out.extend((time.rem_euclid(SECOND) as u32).to_be_bytes());
+            }
+            (None, _) => {}
+        }
+        let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
+        for (index, column) in chunk.columns.iter().enumerate() {
+            match column.get(row) {
+                Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {
+                    let urls: Vec<String> = serde_json::from_slice(list).unwrap_or_default();
+                    write_texts(out, &urls);
+                }
+                value => write_value(out, value),
+            }
+        }
+    }
+
+    fn end_statement(&mut self, out: &mut Vec<u8>, _: Option<&str>, _: Option<&str>) {
+        self.begin_statement(out);
+        self.has_begun = false;
+    }
+
+    fn finish(&mut self, _: &mut Vec<u8>) {}
+}
+
+fn write_value(out: &mut Vec<u8>, value: Option<ValueRef<'_>>) {
+    match value {
+        Some(ValueRef::Float(value)) if value.is_finite() => _ = pack::write_f64(out, value),
+        Some(ValueRef::Integer(value)) => write_integer(out, value),
+        Some(ValueRef::Unsigned(value)) => _ = pack::write_uint(out, value),
+        Some(ValueRef::Boolean(value)) => _ = pack::write_bool(out, value),
+        // Readers refuse a whole answer for one text that is not UTF-8.
+        Some(ValueRef::String(bytes)) => write_text(out, &String::from_utf8_lossy(bytes)),
+        Some(ValueRef::Float(_)) | None => _ = pack::write_nil(out),
+    }
+}
+
+/// Writes a signed form also for a positive number, because readers in Go choose the type by the form.
+fn write_integer(out: &mut Vec<u8>, value: i64) {
+    if value < 128 {
+        let _ = pack::write_sint(out, value);
+    } else if let Ok(value) = i16::try_from(value) {
+        let _ = pack::write_i16(out, value);
+    } else if let Ok(value) = i32::try_from(value) {
+        let _ = pack::write_i32(out, value);
+    } else {
+        let _ = pack::write_i64(out, value);
+    }
+}
+
+fn write_pairs<'a>(out: &mut Vec<u8>, pairs: impl ExactSizeIterator<Item = (&'a str, &'a str)>) {
+    write_map(out, pairs.len());
+    for (key, value) in pairs {
+        write_text(out, key);
+        write_text(out, value);
+    }
+}
+
+fn write_texts(out: &mut Vec<u8>, texts: &[String]) {
+    write_list(out, texts.len());
+    texts.iter().for_each(|text| write_text(out, text));
+}
+
+fn write_text(out: &mut Vec<u8>, text: &str) {
+    let _ = pack::write_str(out, text);
+}
+
+fn write_list(out: &mut Vec<u8>, length: usize) {
+    let _ = pack::write_array_len(out, length as u32);
+}
+
+fn write_map(out: &mut Vec<u8>, pairs: usize) {
+    let _ = pack::write_map_len(out, pairs as u32);
+}
