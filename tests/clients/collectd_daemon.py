@@ -24,7 +24,7 @@ TEMPLATES = [
 ]
 # The first pair has the defaults, and Graphite over TCP. The second has templates, joined values, and Graphite over UDP.
 PAIRS = {
-    "plain": ("tcp", {}, {}),
+    "plain": ("tcp", {}, {"parse-multivalue-plugin": "split"}),
     "shaped": (
         "udp",
         {"templates": TEMPLATES, "tags": ["source=other", "site=lab"], "separator": "_"},
@@ -122,7 +122,7 @@ def main(directory: Path, stack: contextlib.ExitStack) -> None:
                     nodes += f'<Node "{port}">\nHost "127.0.0.1"\nPort "{port}"\nProtocol "{protocol}"\n'
                     nodes += f'Prefix "collectd."\nSeparateInstances {json.dumps(name == "shaped")}\n</Node>\n'
             else:
-                settings |= {"typesdb": TYPES, "read-buffer": 4 << 20}
+                settings |= {"typesdb": TYPES, "read-buffer": 4 << 20, "security-level": "none"}
                 servers += f'Server "127.0.0.1" "{their_port}"\n'
                 servers += f'<Server "127.0.0.1" "{our_port}">\n{SIGNED if name == "shaped" else ""}</Server>\n'
             theirs += f"[[{listener}]]\n{toml(settings)}"

@@ -26,7 +26,7 @@ QUERIES = [
     f"SELECT mean(i), count(f), sum(f), max(i) FROM m {WINDOWS} fill(0)",
     "SELECT i / 2, i * 2, f * 2, floor(f), sqrt(f) FROM m",
     "SELECT v FROM nothing; SELECT last(f) FROM m",
-    "SELECT f INTO copy FROM m",
+    f"SELECT f INTO {DATABASE}.autogen.copy FROM {DATABASE}.autogen.m",
     "SELECT f FROM missing.autogen.m",
     "SHOW SERIES",
     "SHOW FIELD KEYS FROM m",

@@ -100,13 +100,14 @@ fn graphite_and_collectd_are_stored_beside_what_is_refused() {
         // A line may come in pieces, but one that the sender never ends is not taken.
         let mut stream = TcpStream::connect(graphite).await.unwrap();
         stream.write_all(b"a.cpu.user 1 10\r\nnonsense\na.cpu.us").await.unwrap();
-        wait_until("the first line", async || ql(&client, "SELECT * FROM cpu").await == "10 a 1")
+        wait_until("the first line", async || ql(&client, "SELECT * FROM cpu").await == "10 a 1.0")
             .await;
         stream.write_all(b"er 2 20\na.cpu.user nan 25\na.cpu.user 3 3").await.unwrap();
         drop(stream);
         // A sender whose clock is far ahead costs the others nothing.
         send(graphite, "b.cpu.user 4 9000000000\nb.cpu.time 6 40\nb.cpu.user 5 40");
-        let stored = async || ql(&client, "SELECT * FROM cpu").await == "10 a 1\n20 a 2\n40 b 5";
+        let stored =
+            async || ql(&client, "SELECT * FROM cpu").await == "10 a 1.0\n20 a 2.0\n40 b 5.0";
         wait_until("Graphite's points", stored).await;
 
         send(collectd, part(0x210, b"secret"));
@@ -117,7 +118,7 @@ fn graphite_and_collectd_are_stored_beside_what_is_refused() {
         );
         wait_until("collectd's points", async || {
             let rows = try_ql_in(&client, "collectd", "SELECT * FROM p_short, p_long").await;
-            rows.is_ok_and(|rows| rows == "50 h load 2\n50 h load 1.5")
+            rows.is_ok_and(|rows| rows == "50 h load 2.0\n50 h load 1.5")
         })
         .await;
         for (reason, count) in [("malformed", 2), ("not_finite", 1), ("refused", 3)] {
