@@ -112,6 +112,65 @@ def queries_and_users_come_along(server: Influxd) -> None:
     wait_for_results(b"0.5", b"1.5", b"3", b"4")
 
 
+def what_was_written_into_quorate_wins(server: Influxd) -> None:
+    """Also with `--again`, with more series than one request names, and without the state file. A deletion is the way back."""
+    many = [b"many,host=%0100d,dc=x a=1,b=1 1" % n for n in range(700)]
+    server.run("CREATE DATABASE newer")
+    server.write("newer", b"\n".join([*many, b'day steps=4000,floors=1,note="a" 1\nday steps=1 2\nday,who=b steps=1 1']))
+    imported(server.url, "newer")
+    own = b"\n".join(line.replace(b"a=1,b=1", b"a=2") for line in many)
+    quorate("write", "newer", lines=own + b"\nday steps=9000 1\nday steps=1 2\nday,who=c steps=5 1")
+    server.write("newer", b'day steps=4500,floors=2,note="b" 1\nday,who=b steps=2 1\nday,who=c steps=4 1')
+    day = b'day steps=%d,floors=2,note="b" 1\nday steps=1 2\nday,who=b steps=2 1\nday,who=c steps=%d 1\n'
+    rest = b"\n".join(many).replace(b"a=1", b"a=2")
+    for flags in ([], ["--again"], ["--state", os.environ["XDG_STATE_HOME"] + "/other"]):
+        report = imported(server.url, "newer", *flags)
+        assert (report["kept"], report["missing"]) == (702, 0), report
+        assert_has("newer", day % (9000, 5) + rest)
+    assert imported(server.url, "newer")["copied"] == 0
+    quorate("ql", "newer", "DROP MEASUREMENT day")
+    imported(server.url, "newer")
+    assert_has("newer", day % (4500, 4) + rest)
+
+
+def an_old_switch_is_computed_through_a_chain(server: Influxd) -> None:
+    """The switch is older than any late point. The results of InfluxDB are written here, as its queries would have done."""
+    hour = 3_600 * SECOND
+    start = time.time_ns() // (24 * hour) * (24 * hour) - 72 * hour
+
+    def lines(head: bytes, values: dict[float, int]) -> bytes:
+        return b"".join(b"%s=%d %d\n" % (head, value, start + int(at * 4) * hour // 4) for at, value in values.items())
+
+    server.run("CREATE DATABASE old; CREATE RETENTION POLICY long ON old DURATION INF REPLICATION 1; CREATE DATABASE absent")
+    for name, select in (
+        ("second", "sum(v) AS v INTO long.two FROM long.one GROUP BY time(2h)"),
+        ("first", "sum(v) AS v INTO long.one FROM m GROUP BY time(1h)"),
+        ("shared", "sum(v) AS v INTO long.shared FROM m GROUP BY time(1h)"),
+        ("refused", "sum(v) AS v INTO long.refused FROM m, absent.autogen.m GROUP BY time(1h)"),
+        ("top", "top(v, 1) INTO long.top FROM m GROUP BY time(1h)"),
+    ):
+        server.run(f"CREATE CONTINUOUS QUERY {name} ON old BEGIN SELECT {select} END")
+    server.write("old", lines(b"m v", {0: 1}))
+    imported(server.url, "old")
+    # The queries in Quorate have seen the first point of InfluxDB, and will see only those after the switch.
+    quorate("write", "old", lines=lines(b"m v", {3.5: 16, 4: 32}))
+    for name in ("first", "second", "shared"):
+        quorate("cq", "backfill", "old", name, "--from", str(start), "--to", str(start + 6 * hour))
+    server.write("old", lines(b"m v", {0.5: 2, 2: 4, 3: 8}))
+    whole, foreign = {0: 100, 2: 4}, lines(b"one other", {3: 7}) + lines(b"shared,by=hand v", {3.25: 7})
+    halves = b"".join(lines(name + b" v", whole | {3: 8}) for name in (b"one", b"shared", b"refused"))
+    server.write("old", halves + lines(b"two v", {0: 200, 2: 12}) + foreign, "long")
+    for is_first in (True, False):
+        said = quorate("import", "influx", server.url, "--database", "old").stderr
+        found = quorate("export", "old", "--rp", "long").stdout.splitlines()
+        expected = lines(b"one v", whole | {4: 32}) + lines(b"one other=7,v", {3: 24}) + lines(b"two v", {0: 200, 2: 28, 4: 32})
+        expected += lines(b"shared v", whole | {3: 24, 4: 32}) + lines(b"shared,by=hand v", {3.25: 7})
+        expected += lines(b"refused v", whole | {3: 8})
+        assert sorted(it for it in found if not it.startswith(b"top")) == sorted(expected.splitlines()), (found, said)
+        assert b'"refused" of database "old" is not copied' in said, said
+        assert not is_first or b"cq backfill old top --overwrite" in said, said
+
+
 def it_continues_and_catches_up(server: Influxd) -> None:
     """The import meets a broken answer and is killed. The cluster has as many points as InfluxDB, but other ones."""
     lines, own = (b"".join(b"m,host=%s v=1 %d\n" % (host, n * WEEK) for n in range(4)) for host in (b"a", b"b"))
@@ -265,6 +324,8 @@ def main() -> None:
         values_and_policies_are_exact(server)
         problems_come_first_and_have_a_way_out(server)
         queries_and_users_come_along(server)
+        what_was_written_into_quorate_wins(server)
+        an_old_switch_is_computed_through_a_chain(server)
         it_continues_and_catches_up(server)
         a_lacking_value_is_a_failure(server)
         a_dry_run_finds_what_the_import_refuses(server)

@@ -82,12 +82,12 @@ def is_listening(port: int) -> bool:
 
 
 @contextlib.contextmanager
-def influxd(directory: Path, auth: bool) -> Iterator[Influxd]:
-    """Starts a server that keeps its files in `directory`."""
+def influxd(directory: Path, auth: bool, more: str = "") -> Iterator[Influxd]:
+    """Starts a server that keeps its files in `directory`. `more` has further tables of settings."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         server = Influxd(free.getsockname()[1], directory)
     config, log = directory / "influxd.conf", directory / "influxd.log"
-    config.write_text(CONFIG.format(directory=directory, port=server.port, auth=json.dumps(auth)))
+    config.write_text(CONFIG.format(directory=directory, port=server.port, auth=json.dumps(auth)) + more)
     with log.open("w") as out, subprocess.Popen(["influxd", "run", "-config", config], stdout=out, stderr=out) as child:
         try:
             deadline = time.monotonic() + PATIENCE_S

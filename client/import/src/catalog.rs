@@ -152,7 +152,7 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
         Err(Error::Denied(_)) => {
             options.emit(Event::Warning(
                 "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
-                 show, the import needs more queries to find the shards, and it copies no users",
+                 show, the import needs more queries to find the shards, and it sees no users or listeners",
             ));
             return Ok(None);
         }
@@ -377,19 +377,26 @@ async fn last_in(
     Ok(last)
 }
 
-/// The time of the latest value of a field.
+/// The time of the latest value that any of these fields has within a span.
 pub(crate) async fn last_time(
     sides: &Sides,
     table: &Table,
-    field: &Field,
+    fields: &[&Field],
+    within: Span,
 ) -> Result<Option<i64>, Error> {
+    let (columns, mut last) = (Vec::from_iter(fields.iter().map(|field| field.column())), None);
     for span in table.spans.iter().rev() {
-        for period in table.reader.periods(sides, *span).await?.into_iter().rev() {
+        let Some(span) = span.clip(within.first, within.last) else { continue };
+        for period in table.reader.periods(sides, span).await?.into_iter().rev() {
             let scope = table.reader.scope(sides, period).await?;
-            let column =
-                Column::new(format!("last({}::field)", quote(&field.source)), &field.kinds);
-            if let Some((time, _)) = last_in(sides, &scope, column, period.span).await? {
-                return Ok(Some(time));
+            let mut read = scope.read(&columns, period.span, "* ORDER BY time DESC LIMIT 1");
+            while let Some(mut part) = read.next(sides).await? {
+                while let Some(row) = part.next().await? {
+                    last = last.max(Some(row.timed()?.0));
+                }
+            }
+            if last.is_some() {
+                return Ok(last);
             }
         }
     }

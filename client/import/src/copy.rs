@@ -2,14 +2,14 @@
 //!
 //! Invariants: at most two batches of a portion are in memory: one is filled while the other is written at quorum. Copying
 //! a portion again changes nothing, so an attempt that breaks off is repeated from the portion's beginning. A value that
-//! Quorate can never store does not stop the others. A rehearsal does everything but the writes, so it meets the same values.
+//! Quorate can never store does not stop the others. A rehearsal reads InfluxDB as a copy does, so it meets the same values.
 
 use std::{
     mem,
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -17,17 +17,18 @@ use quorate_client::{WriteError, WriteOptions};
 use quorate_protocol::{
     batch::{Batch, ColumnRef, SeriesRef},
     code::Code,
+    id::Version,
     point::{PointError, Value},
 };
 
 use crate::{
     dry_run,
     error::Error,
-    influx::{Row, Token, quote},
+    influx::{Row, Token},
     options::Event,
     plan::{Field, Table, fix_tag},
     portions::Portion,
-    reader::Column,
+    precedence::Precedence,
     report::Counts,
     tasks::{OUTAGE, Pool, Sides},
 };
@@ -62,20 +63,37 @@ pub(crate) async fn copy(
         let before = shown.fetch_max(read, Ordering::Relaxed);
         sides.options.emit(Event::Advanced(read.saturating_sub(before)));
     };
-    let counts = sides.retry(|| copy_once(sides, portion, mode, &advance)).await;
+    let meets_deletion = AtomicBool::new(false);
+    let attempt = || async {
+        loop {
+            let is_current = meets_deletion.load(Ordering::Relaxed);
+            let precedence = match mode {
+                Mode::Write => Some(Arc::new(Precedence::read(sides, portion, is_current).await?)),
+                Mode::Rehearse => None,
+            };
+            match copy_once(sides, portion, precedence, &advance).await {
+                Err(error) if error.is_deleted() && !is_current => {
+                    meets_deletion.store(true, Ordering::Relaxed);
+                }
+                ended => return ended,
+            }
+        }
+    };
+    let counts = sides.retry(attempt).await;
     let counts = counts.map_err(|error| portion.table.explain(error))?;
     advance(portion.values);
     Ok(counts)
 }
 
+/// A rehearsal has no precedence.
 async fn copy_once(
     sides: &Arc<Sides>,
     portion: &Portion,
-    mode: Mode,
+    precedence: Option<Arc<Precedence>>,
     advance: &(dyn Fn(u64) + Sync),
 ) -> Result<Counts, Error> {
     let table = &portion.table;
-    let columns = Vec::from_iter(table.fields.iter().map(column));
+    let columns = Vec::from_iter(table.fields.iter().map(Field::column));
     let mut parts = portion.scope.read(&columns, portion.span, "*");
     let (mut filling, mut writes, mut read) = (Filling::default(), Pool::new(1), 0);
     while let Some(mut part) = parts.next(sides).await? {
@@ -85,24 +103,27 @@ async fn copy_once(
             if filling.bytes() >= BATCH_BYTES {
                 read += filling.counts.copied;
                 let full = mem::take(&mut filling);
-                writes.spawn(write(Arc::clone(sides), Arc::clone(table), full, mode)).await?;
+                writes
+                    .spawn(write(Arc::clone(sides), Arc::clone(table), full, precedence.clone()))
+                    .await?;
                 advance(read);
             }
         }
     }
-    let mut counts = write(Arc::clone(sides), Arc::clone(table), filling, mode).await?;
+    let mut counts = write(Arc::clone(sides), Arc::clone(table), filling, precedence).await?;
     writes.finish().await?.into_iter().for_each(|written| counts.add(written));
     Ok(counts)
 }
 
-/// The column that reads a field. `::field` tells a field from a tag of the same name, and casts nothing.
-fn column(field: &Field) -> Column {
-    Column::new(format!("{}::field", quote(&field.source)), &field.kinds)
-}
-
 /// Writes a batch. A node with little memory can be busy for longer than an outage may last, while it compacts.
-async fn store(sides: &Sides, table: &Table, batch: &Batch) -> Result<(), WriteError> {
+async fn store(
+    sides: &Sides,
+    table: &Table,
+    batch: &Batch,
+    version: Version,
+) -> Result<(), WriteError> {
     let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
+    let options = WriteOptions { version: Some(version), ..options };
     let (client, mut round) = (&sides.client, 1);
     loop {
         let Err(error) = client.write(&table.target.database, batch, &options).await else {
@@ -124,19 +145,29 @@ async fn write(
     sides: Arc<Sides>,
     table: Arc<Table>,
     filling: Filling,
-    mode: Mode,
+    precedence: Option<Arc<Precedence>>,
 ) -> Result<Counts, Error> {
-    let Filling { batch, mut counts, latest, .. } = filling;
+    let Filling { mut batch, mut counts, latest, .. } = filling;
     if counts.copied == 0 {
         return Ok(counts);
     }
-    if mode == Mode::Rehearse {
+    let Some(precedence) = precedence else {
         if dry_run::is_too_late(&sides.client, latest.unwrap_or(i64::MIN)).await? {
             counts.refusal = Some(FUTURE.to_owned());
         }
         return Ok(counts);
+    };
+    if let Some((rest, left_out)) = precedence.sift(&sides.client, &batch).await? {
+        counts.copied = counts.copied.saturating_sub(left_out.kept + left_out.equal);
+        counts.add(left_out);
+        batch = rest;
     }
-    let Err(error) = store(&sides, &table, &batch).await else { return Ok(counts) };
+    if batch.is_empty() {
+        return Ok(counts);
+    }
+    let Err(error) = store(&sides, &table, &batch, precedence.version).await else {
+        return Ok(counts);
+    };
     // These refusals concern the data, so the report gives them with their measurement.
     let refusals = error.failed.iter().map(|rows| match rows.code {
         Code::FutureTime => Some(FUTURE.to_owned()),

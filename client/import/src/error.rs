@@ -4,7 +4,7 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use quorate_client::WriteError;
+use quorate_client::{Code, WriteError};
 
 use crate::influx::quote;
 
@@ -98,6 +98,11 @@ impl Error {
             Self::Unexpected(why) => Self::Unexpected(format!("{why} ({reading})")),
             other => other,
         }
+    }
+
+    /// Whether a deletion has a later version than a write.
+    pub(crate) fn is_deleted(&self) -> bool {
+        matches!(self, Self::Write(it) if it.failed.iter().any(|rows| rows.code == Code::Deleted))
     }
 
     /// An answer that does not have the form that InfluxDB gives it.

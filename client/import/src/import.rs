@@ -18,14 +18,17 @@ use crate::{
     dry_run,
     error::Error,
     influx::Influx,
+    listeners,
     options::{Event, ImportOptions, Phase},
     plan::{self, Place, Plan, Table},
     portions::{self, Portion},
     queries,
     reader::CURSORS,
+    recompute,
     report::{Counts, MeasurementReport, Report},
     span::Span,
     state::State,
+    switch::{self, Division, Tail},
     tasks::{Pool, Sides},
     users,
 };
@@ -59,7 +62,12 @@ impl Import {
     ) -> Result<Self, Error> {
         check(&options).map_err(|text| Error::Options(text.to_owned()))?;
         let cursors = Semaphore::new(CURSORS);
-        let sides = Arc::new(Sides { influx, client: client.clone(), options, cursors });
+        // Nodes of earlier versions tell no time.
+        let skew = match client.admin().definitions().await?.now_ns {
+            0 => 0,
+            now => now.cast_signed().saturating_sub(options.now()),
+        };
+        let sides = Arc::new(Sides { influx, client: client.clone(), options, cursors, skew });
         let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;
         let mut plan = plan::plan(&databases, &map, &sides.options);
@@ -73,6 +81,7 @@ impl Import {
         // InfluxDB shows these only to an admin.
         if sees_all {
             queries::list_subscriptions(&sides, &plan).await?;
+            listeners::list(&sides, &plan).await;
             users = users::read(&sides, &plan).await?;
         }
         Ok(Self { sides, plan, sees_all, queries, users })
@@ -110,7 +119,11 @@ impl Import {
     /// If one of the sides refuses a request, or fails for more than a minute.
     pub async fn dry_run(&self) -> Result<Report, Error> {
         self.sides.options.state.as_deref().map(State::check).transpose()?;
-        let (portions, mut partials) = self.count().await?;
+        let switches = switch::find(&self.sides, &self.plan, &self.queries).await?;
+        let Division { mut tables, tails } =
+            switch::divide(&self.sides, &self.plan, &self.queries, &switches).await?;
+        tables.extend(tails.into_iter().filter(|it| it.results.is_none()).map(|it| it.table));
+        let (portions, mut partials) = self.count(&tables).await?;
         let mut lacking = Vec::new();
         for (portion, counts) in self.compare(portions, None).await? {
             lacking.extend((counts.missing > 0).then(|| portion.clone()));
@@ -133,6 +146,9 @@ impl Import {
     /// Creates what is missing, copies the values, and compares the counts. Then it creates the continuous queries and
     /// the users, or warns that the client may not.
     ///
+    /// A value that was written into Quorate stays. From the window of InfluxDB's last point on, the results of a continuous
+    /// query are not copied, but computed from the points of both sides.
+    ///
     /// Success does not mean that every value was copied: see [`Counts::missing`] and [`Report::obstacles`].
     ///
     /// # Errors
@@ -142,27 +158,66 @@ impl Import {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
         self.create().await?;
-        let starts = queries::prepare(&self.sides, &self.plan, &self.queries).await?;
-        let (portions, mut partials) = self.count().await?;
-        partials.extend(self.copy(&portions, &state).await?);
-        let compared = self.compare(portions, Some(&state)).await?;
-        partials
-            .extend(compared.into_iter().map(|(portion, counts)| (portion.table.index, counts)));
-        queries::create(&self.sides, &self.queries, &starts).await?;
-        users::create(&self.sides, &self.users).await?;
-        Ok(self.report(partials))
+        let (sides, queries) = (&*self.sides, &self.queries[..]);
+        let switches = switch::find(sides, &self.plan, queries).await?;
+        let Division { tables, tails } =
+            switch::divide(sides, &self.plan, queries, &switches).await?;
+        let earlier = queries::prepare(sides, queries, &switches).await?;
+        let mut partials = self.transfer(&tables, &state).await?;
+        let created = queries::create(sides, queries, &switches).await?;
+        let failures = recompute::run(sides, (queries, &switches), &earlier, &created).await?;
+        let rest = self.rest_of(tails, &created);
+        if !rest.is_empty() {
+            partials.extend(self.transfer(&rest, &state).await?);
+        }
+        users::create(sides, &self.users).await?;
+        let mut report = self.report(partials);
+        report.obstacles.extend(failures);
+        Ok(report)
     }
 
-    /// Returns the portions of all tables, and the counts of the expired values.
-    async fn count(&self) -> Result<(Vec<Portion>, Vec<Partial>), Error> {
-        let steps = self.plan.tables.iter().map(|table| table.spans.len() as u64).sum();
+    /// The tails that are copied after all, because no query in the cluster computes all their values.
+    fn rest_of(&self, tails: Vec<Tail>, created: &[bool]) -> Vec<Arc<Table>> {
+        let (mut rest, mut left_out) = (Vec::new(), 0);
+        for Tail { table, writers, results } in tails {
+            match results.filter(|_| writers.iter().all(|at| created[*at])) {
+                Some(results) => left_out += results,
+                None => rest.push(table),
+            }
+        }
+        if left_out > 0 {
+            self.sides.options.emit(Event::Note(&format!(
+                "InfluxDB's results from the window of its last point on ({left_out}) are not \
+                 copied, because Quorate computes those windows from all points"
+            )));
+        }
+        rest
+    }
+
+    /// Counts, copies and compares some tables.
+    async fn transfer(
+        &self,
+        tables: &[Arc<Table>],
+        state: &Arc<State>,
+    ) -> Result<Vec<Partial>, Error> {
+        let (portions, mut partials) = self.count(tables).await?;
+        partials.extend(self.copy(&portions, state).await?);
+        let compared = self.compare(portions, Some(state)).await?;
+        partials
+            .extend(compared.into_iter().map(|(portion, counts)| (portion.table.index, counts)));
+        Ok(partials)
+    }
+
+    /// Returns the portions of some tables, and the counts of the expired values.
+    async fn count(&self, tables: &[Arc<Table>]) -> Result<(Vec<Portion>, Vec<Partial>), Error> {
+        let steps = tables.iter().map(|table| table.spans.len() as u64).sum();
         let mut pool = self.begin(Phase::Counting, steps);
         let (mut portions, mut partials) = (Vec::new(), Vec::new());
         let mut keep = |(found, expired): (Vec<Portion>, Option<Partial>)| {
             portions.extend(found);
             partials.extend(expired);
         };
-        for table in &self.plan.tables {
+        for table in tables {
             for span in table.spans.iter() {
                 pool.spawn(count_span(Arc::clone(&self.sides), Arc::clone(table), *span)).await?;
                 pool.drain().for_each(&mut keep);
@@ -285,8 +340,8 @@ async fn copy_portion(
 ) -> Result<Counts, Error> {
     let key = key(sides, portion);
     let counts = copy(sides, portion, shown, Mode::Write).await?;
-    if counts.refusal.is_none() && counts.copied >= portion.values && sides.options.state.is_some()
-    {
+    let present = counts.copied + counts.kept + counts.equal;
+    if counts.refusal.is_none() && present >= portion.values && sides.options.state.is_some() {
         state.record(key_of_result(key, &find(sides, portion).await?))?;
         state.record(key)?;
     }

@@ -20,13 +20,16 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use http_body_util::{BodyExt, Full};
 use hyper::{
     Request, Response, StatusCode,
     body::Incoming,
     client::conn::http1::{SendRequest, handshake},
-    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT},
+    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, LOCATION, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
 use tokio::{
@@ -43,6 +46,9 @@ pub(crate) use self::{
 use crate::error::Error;
 
 const MSGPACK: &str = "application/x-msgpack";
+const JSON: &str = "application/json";
+/// The most bytes of an answer in JSON.
+const MAX_JSON: usize = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long InfluxDB may be silent. It sends nothing while it counts a large shard.
 const SILENCE: Duration = Duration::from_secs(1_800);
@@ -85,10 +91,37 @@ impl Influx {
 
     /// Sends one statement.
     pub(crate) async fn query(&self, database: &str, statement: &str) -> Result<Answer, Error> {
-        let request = self.request(database, statement)?;
+        Ok(Answer::new(self.send(self.request(database, statement)?, MSGPACK).await?))
+    }
+
+    /// Sends a statement that has a short answer, and reads that as JSON.
+    pub(crate) async fn query_json(&self, statement: &str) -> Result<serde_json::Value, Error> {
+        let (mut pieces, mut text) =
+            (self.send(self.request("", statement)?, JSON).await?, Vec::new());
+        while let Some(piece) = pieces.try_next().await? {
+            text.extend_from_slice(&piece);
+            if text.len() > MAX_JSON {
+                return Err(Error::malformed());
+            }
+        }
+        let answer: serde_json::Value =
+            serde_json::from_slice(&text).map_err(|_| Error::malformed())?;
+        match answer["results"][0]["error"].as_str() {
+            Some(said) => Err(Error::Statement(said.to_owned())),
+            None => Ok(answer),
+        }
+    }
+
+    /// Sends a request for an answer in this format, and returns the pieces of its body.
+    async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        format: &'static str,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        request.headers_mut().insert(ACCEPT, HeaderValue::from_static(format));
         let mut connection = self.connection().await?;
         let response = within(SILENCE, connection.send_request(request)).await?;
-        check(&response)?;
+        check(&response, format)?;
         let state = (response.into_body(), connection, Arc::clone(&self.idle));
         let pieces = stream::try_unfold(state, |(mut body, connection, idle)| async move {
             let Some(frame) = within(SILENCE, async { body.frame().await.transpose() }).await?
@@ -100,7 +133,7 @@ impl Influx {
             };
             Ok(Some((frame.into_data().unwrap_or_default(), (body, connection, idle))))
         });
-        Ok(Answer::new(pieces.boxed()))
+        Ok(pieces.boxed())
     }
 
     fn request(&self, database: &str, statement: &str) -> Result<Request<Full<Bytes>>, Error> {
@@ -112,7 +145,6 @@ impl Influx {
         let mut request = Request::post(format!("{path}/query"))
             .header(HOST, authority)
             .header(USER_AGENT, concat!("quorate-import/", env!("CARGO_PKG_VERSION")))
-            .header(ACCEPT, MSGPACK)
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         if let Some(user) = user {
             let pair = format!("{user}:{}", password.as_deref().unwrap_or_default());
@@ -187,16 +219,17 @@ fn causes(error: &hyper::Error) -> String {
 }
 
 /// Checks the status and the type of an answer.
-fn check(response: &Response<Incoming>) -> Result<(), Error> {
+fn check(response: &Response<Incoming>, format: &str) -> Result<(), Error> {
     let header = |name: &str| {
         response.headers().get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
     };
     let status = response.status();
     let said = header("x-influxdb-error").map(|said| said.into_owned());
     Err(match (status, said) {
-        (StatusCode::OK, _) if header(CONTENT_TYPE.as_str()).is_some_and(|it| it == MSGPACK) => {
+        (StatusCode::OK, _) if header(CONTENT_TYPE.as_str()).is_some_and(|it| it == format) => {
             return Ok(());
         }
+        (StatusCode::OK, _) if format == JSON => Error::malformed(),
         (StatusCode::OK, _) => Error::Unexpected("the server does not send MessagePack".to_owned()),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, said) => {
             Error::Denied(said.unwrap_or_else(|| status.to_string()))

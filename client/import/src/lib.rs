@@ -17,17 +17,20 @@
 //! An import has four phases. It *checks* the names and field types of InfluxDB against the cluster. It *counts* the
 //! values of each measurement, and divides them into portions. It *copies* each portion that is new or has changed
 //! since an earlier run. Finally it *compares* the count of each series and field in each portion with the cluster's, and
-//! copies a portion that lacks values once more.
+//! copies a portion that lacks values once more. If there are continuous queries, it then *computes* the windows in which
+//! InfluxDB got its last points.
 //!
 //! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
-//! InfluxDB stores them. Points are streamed, so memory grows only with the schema, the series and the number of
+//! InfluxDB stores them, and never replace a value that a sender has written into Quorate.
+//! Points are streamed, so memory grows only with the schema, the series and the number of
 //! portions. InfluxDB holds a bounded number of cursors for all jobs together. Dropping a future of this library, or killing
 //! the process, loses at most the work on the current portions.
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
 // what the cluster gets, and `create` creates that. `portions`, `copy` and `compare` do the work of the other phases, and
 // `state` remembers the portions that were copied. `dry_run` asks the cluster what it would refuse. `reader` divides every
-// `SELECT` into statements that are small enough for InfluxDB.
+// `SELECT` into statements that are small enough for InfluxDB. `precedence` protects the values that were written into
+// Quorate. `queries` copies the continuous queries, `switch` finds where they take over, and `recompute` computes those windows.
 mod catalog;
 mod compare;
 mod copy;
@@ -36,14 +39,18 @@ mod dry_run;
 mod error;
 mod import;
 mod influx;
+mod listeners;
 mod options;
 mod plan;
 mod portions;
+mod precedence;
 mod queries;
 mod reader;
+mod recompute;
 mod report;
 mod span;
 mod state;
+mod switch;
 mod tasks;
 mod users;
 

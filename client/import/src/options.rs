@@ -32,6 +32,8 @@ pub enum Phase {
     Comparing,
     /// A dry run reads the values that the cluster lacks, to find those that it would refuse. A step is one value.
     Rehearsing,
+    /// The continuous queries compute the windows in which InfluxDB got its last points. A step is one query.
+    Computing,
 }
 
 /// Something that happened during an import; see [`ImportOptions::on_event`].

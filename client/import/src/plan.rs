@@ -31,6 +31,7 @@ use crate::{
     error::{Error, Problem},
     influx::{quote, sayable},
     options::ImportOptions,
+    precedence::Superseded,
     reader::Reader,
     span::Span,
 };
@@ -64,8 +65,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// One measurement in one policy, on both sides.
-#[derive(Debug)]
+/// One measurement in one policy, on both sides. It may be divided into tables with some of its fields and times.
+#[derive(Clone, Debug)]
 pub(crate) struct Table {
     /// The position of this table in the plan.
     pub(crate) index: usize,
@@ -79,6 +80,8 @@ pub(crate) struct Table {
     pub(crate) group_duration: u64,
     /// How long the cluster keeps points, in nanoseconds; 0 for ever.
     pub(crate) retention: u64,
+    /// The results in the cluster that its values replace.
+    pub(crate) superseded: Vec<Superseded>,
 }
 
 impl Table {
@@ -171,6 +174,7 @@ impl Planner<'_> {
                     spans: Arc::clone(&spans),
                     group_duration: spec.group_duration,
                     retention,
+                    superseded: Vec::new(),
                 };
                 self.plan.problems.extend(limits::fields(&what, &table, present));
                 new.extend(table.new_fields());

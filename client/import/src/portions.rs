@@ -257,6 +257,7 @@ mod tests {
             spans: Arc::new([]),
             group_duration: 24 * HOUR.cast_unsigned(),
             retention: 0,
+            superseded: Vec::new(),
         });
         let (scope, kind) = (Scope::of(1, &[]), FieldType::Float);
         let call =

@@ -1,32 +1,133 @@
 //! Copies the continuous queries of InfluxDB, and lists its subscriptions.
 //!
-//! Invariant: a query starts where InfluxDB's results end, and only after the points are copied. So it never replaces a
-//! result of InfluxDB, whose source may have expired, and never computes a window from half of its points.
+//! Invariant: a query starts where the copied results end, and only after the points are copied. So it never replaces a
+//! result of InfluxDB, whose source may have expired.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
+use quorate_client::{Code, admin::Definitions};
 use quorate_influxql::{
     Engine, Limits, Schedule,
     admin::{Admin, Command, ContinuousQuery, SubscriptionName},
+    ast::{self, Expr},
+    continuous::{self, Relations},
 };
-use quorate_protocol::definition::Edit;
+use quorate_protocol::definition::{self, Edit};
+use tokio::time::sleep;
 
 use crate::{
-    catalog,
     error::Error,
     options::Event,
-    plan::{Plan, Table},
+    plan::{Field, Plan, Table},
+    switch::Switch,
     tasks::Sides,
 };
 
-/// The fields of each target that are asked for their last value.
-const ASKED_FIELDS: usize = 2;
+/// The time that a gateway gets to notice that a query was dropped.
+const NOTICE: Duration = Duration::from_secs(1);
 
 /// A continuous query, with the names that it has in Quorate.
 #[derive(Debug)]
-pub(crate) struct Query(ContinuousQuery);
+pub(crate) struct Query {
+    pub(crate) statement: ContinuousQuery,
+    pub(crate) parsed: Arc<continuous::Query>,
+    /// How it stands to the other queries of the import.
+    pub(crate) relations: Relations,
+}
 
-fn not_copied(sides: &Sides, (name, database): (&str, &str), why: &dyn std::fmt::Display) {
+/// The queries that the cluster has had before this run.
+pub(crate) struct Earlier {
+    /// For each query of the import, the start of its first window there.
+    pub(crate) starts: Vec<Option<i64>>,
+    pub(crate) are_dropped: bool,
+}
+
+impl Query {
+    pub(crate) fn schedule(&self) -> &Schedule {
+        &self.parsed.schedule
+    }
+
+    /// The same query in the cluster.
+    pub(crate) fn among<'k>(
+        &self,
+        known: &'k Definitions,
+    ) -> Option<&'k definition::ContinuousQuery> {
+        let text = self.statement.to_string();
+        known.queries().find(|it| it.text == text)
+    }
+
+    pub(crate) fn reads(&self, Table { target, .. }: &Table) -> bool {
+        self.statement.sources().iter().any(|source| {
+            source.database.as_ref() == Some(&target.database)
+                && source.policy.as_ref() == Some(&target.policy)
+                && source.name.matches(&target.measurement)
+        })
+    }
+
+    /// Whether its results go into this field.
+    pub(crate) fn writes(&self, Table { target, .. }: &Table, field: &Field) -> bool {
+        let (select, (database, policy)) = (&self.statement.select, self.parsed.target());
+        let name = &target.measurement;
+        let is_read = || self.statement.sources().iter().any(|source| source.name.matches(name));
+        let own = select.into.as_ref().and_then(|into| into.measurement.as_ref());
+        (database, policy) == (&target.database, &target.policy)
+            && own.map_or_else(is_read, |own| own == name)
+            && select.fields.iter().any(|column| gives_name(column, &field.source))
+    }
+}
+
+impl fmt::Display for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ContinuousQuery { name, database, .. } = &self.statement;
+        write!(f, "the continuous query {name:?} of database {database:?}")
+    }
+}
+
+/// Whether a column gives a result this name. A wildcard adds the name of a field, and a repeated name gets a number.
+fn gives_name(column: &ast::Field, name: &str) -> bool {
+    fn name_of(expr: &Expr) -> String {
+        match expr {
+            Expr::Name { name, .. } | Expr::Call { name, .. } => name.clone(),
+            _ => Vec::from_iter(expr.children().map(name_of).filter(|it| !it.is_empty())).join("_"),
+        }
+    }
+    let own = column.alias.clone().unwrap_or_else(|| name_of(&column.expr));
+    let is_pattern = |expr: &Expr| matches!(expr, Expr::Wildcard(_) | Expr::Regex(_));
+    let suffix = name.strip_prefix(&own).and_then(|rest| rest.strip_prefix('_'));
+    if column.expr.find(&is_pattern).is_some() {
+        return suffix.is_some();
+    }
+    name == own || column.alias.is_none() && suffix.is_some_and(|it| it.parse::<u32>().is_ok())
+}
+
+/// The positions of the queries, each after those that feed it.
+pub(crate) fn in_order(queries: &[Query]) -> Vec<usize> {
+    let (mut order, mut is_placed) = (Vec::new(), vec![false; queries.len()]);
+    // Each circle has a query that reads its own results, so some query is always ready.
+    while let Some(at) = (0..queries.len()).find(|at| {
+        let Relations { upstream, reads_itself, .. } = &queries[*at].relations;
+        !is_placed[*at] && (*reads_itself || upstream.iter().all(|it| is_placed[*it]))
+    }) {
+        is_placed[at] = true;
+        order.push(at);
+    }
+    order
+}
+
+/// Separates the errors of the engine that may pass from its final answers.
+pub(crate) fn sort_out<T>(
+    outcome: Result<T, quorate_influxql::Error>,
+) -> Result<Result<T, quorate_influxql::Error>, Error> {
+    match outcome {
+        Err(error) if error.retryable() => {
+            let (code, detail) = (Code::Unavailable, error.to_string());
+            Err(quorate_client::Error::Refused { code, detail }.into())
+        }
+        outcome => Ok(outcome),
+    }
+}
+
+fn not_copied(sides: &Sides, (name, database): (&str, &str), why: &dyn fmt::Display) {
     let text =
         format!("the continuous query {name:?} of database {database:?} is not copied: {why}");
     sides.options.emit(Event::Warning(&text));
@@ -60,107 +161,65 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
             }
             Ok::<_, Infallible>(())
         });
-        queries.push(Query(query));
+        match continuous::Query::parse(&query.to_string()) {
+            Ok(parsed) => queries.push((query, Arc::new(parsed))),
+            Err(error) => not_copied(sides, (&query.name, &own.source), &error),
+        }
     }
-    Ok(queries)
+    let relations = Relations::of(&Vec::from_iter(queries.iter().map(|(_, parsed)| &**parsed)));
+    let all = queries.into_iter().zip(relations);
+    Ok(all.map(|((statement, parsed), relations)| Query { statement, parsed, relations }).collect())
 }
 
-/// Returns where each query starts. If InfluxDB has gone on since an earlier import, this also drops that import's queries,
-/// for which the points to come would be late ones.
+/// Drops the queries of an earlier import if InfluxDB has gone on since then. For them, the points to come would be late ones.
 pub(crate) async fn prepare(
     sides: &Sides,
-    plan: &Plan,
     queries: &[Query],
-) -> Result<Vec<Option<i64>>, Error> {
-    let mut starts = Vec::new();
-    for Query(query) in queries {
-        starts.push(sides.retry(|| end_of_results(sides, plan, query)).await?);
-    }
-    if queries.is_empty() {
-        return Ok(starts);
-    }
+    switches: &[Switch],
+) -> Result<Earlier, Error> {
     let admin = sides.client.admin();
     let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
-    let earlier = queries.iter().zip(&starts).filter_map(|(Query(query), start)| {
-        let text = query.to_string();
-        Some((query, start, known.queries().find(|it| it.text == text)?.from))
-    });
-    let earlier = Vec::from_iter(earlier);
-    // They go together, so that they come back in their order.
-    if known.is_admin && earlier.iter().any(|(_, start, from)| **start > Some(*from)) {
-        for (ContinuousQuery { database, name, .. }, ..) in earlier {
+    let starts = Vec::from_iter(queries.iter().map(|query| Some(query.among(&known)?.from)));
+    let are_dropped = known.is_admin
+        && starts.iter().zip(switches).any(|(from, switch)| from.is_some() && switch.start > *from);
+    if are_dropped {
+        // They go together, so that they come back in their order.
+        for (query, from) in queries.iter().zip(&starts) {
+            let ContinuousQuery { database, name, .. } = &query.statement;
             let edit = || Edit::DropQuery { database: database.clone(), name: name.clone() };
-            sides.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
-        }
-    }
-    Ok(starts)
-}
-
-/// The end of the last finished window that InfluxDB has written, if it has written any.
-async fn end_of_results(
-    sides: &Sides,
-    plan: &Plan,
-    query: &ContinuousQuery,
-) -> Result<Option<i64>, Error> {
-    let (Some(target), Ok(schedule)) = (&query.select.into, Schedule::of(query)) else {
-        return Ok(None);
-    };
-    let is_target = |table: &&std::sync::Arc<Table>| {
-        let (place, name) = (&table.target, &table.target.measurement);
-        let is_read = || query.sources().iter().any(|source| source.name.matches(name));
-        (Some(&place.database), Some(&place.policy))
-            == (target.database.as_ref(), target.policy.as_ref())
-            && target.measurement.as_ref().map_or_else(is_read, |own| own == name)
-    };
-    let (open, mut end) = (schedule.window(sides.options.now()).start, None);
-    for table in plan.tables.iter().filter(is_target) {
-        // Others may write into the same measurement, so the fields that the query names are the best witnesses.
-        let is_named =
-            |name: &str| query.select.fields.iter().any(|it| it.alias.as_deref() == Some(name));
-        let has_named = table.fields.iter().any(|field| is_named(&field.source));
-        for field in
-            table.fields.iter().filter(|it| !has_named || is_named(&it.source)).take(ASKED_FIELDS)
-        {
-            let last = catalog::last_time(sides, table, field)
-                .await
-                .map_err(|error| table.explain(error))?;
-            end = end.max(last.map(|time| schedule.window(time).end.min(open)));
-            if end == Some(open) {
-                return Ok(end);
+            if from.is_some() {
+                sides.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
             }
         }
+        sleep(NOTICE).await;
     }
-    Ok(end)
+    Ok(Earlier { starts, are_dropped })
 }
 
-/// Creates the queries. One that the cluster refuses is a warning.
+/// Creates the queries, and returns which of them the cluster has. One that it refuses is a warning.
 pub(crate) async fn create(
     sides: &Sides,
     queries: &[Query],
-    starts: &[Option<i64>],
-) -> Result<(), Error> {
-    let (engine, mut created) = (Engine::new(sides.client.clone(), Limits::default()), 0);
-    for (Query(query), start) in queries.iter().zip(starts) {
+    switches: &[Switch],
+) -> Result<Vec<bool>, Error> {
+    let (engine, mut created) = (Engine::new(sides.client.clone(), Limits::default()), Vec::new());
+    for (Query { statement: query, .. }, Switch { start, .. }) in queries.iter().zip(switches) {
         let attempt = || async {
-            match engine.create_continuous_query(query, sides.options.now(), *start).await {
-                Err(quorate_influxql::Error::Cluster(error)) if error.retryable() => {
-                    Err(error.into())
-                }
-                outcome => Ok(outcome),
-            }
+            sort_out(engine.create_continuous_query(query, sides.options.now(), *start).await)
         };
-        match sides.retry(attempt).await? {
-            Ok(()) => created += 1,
-            Err(error) => not_copied(sides, (&query.name, &query.database), &error),
+        let outcome = sides.retry(attempt).await?;
+        if let Err(error) = &outcome {
+            not_copied(sides, (&query.name, &query.database), error);
         }
+        created.push(outcome.is_ok());
     }
-    if created > 0 {
+    if let count @ 1.. = created.iter().filter(|it| **it).count() {
         let note = format!(
-            "continuous queries ({created}) go on where InfluxDB's results end; see 'quorate cq ls'"
+            "continuous queries ({count}) go on where InfluxDB's results end; see 'quorate cq ls'"
         );
         sides.options.emit(Event::Note(&note));
     }
-    Ok(())
+    Ok(created)
 }
 
 /// Prints the statement for each subscription. None is created, because its destination would get every point twice.

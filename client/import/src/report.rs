@@ -15,6 +15,10 @@ pub struct Counts {
     pub missing: u64,
     /// The values that this run has written.
     pub copied: u64,
+    /// The values that this run has left out, because another value was written into Quorate in their place.
+    pub kept: u64,
+    /// The values that this run has left out, because the same value was written into Quorate.
+    pub(crate) equal: u64,
     /// The values that InfluxDB still has although they are beyond the retention. They are not copied.
     pub expired: u64,
     /// Why a value was refused, or would be after a dry run, and what to do about it, if that is known.
@@ -27,6 +31,8 @@ impl Counts {
         self.quorate += other.quorate;
         self.missing += other.missing;
         self.copied += other.copied;
+        self.kept += other.kept;
+        self.equal += other.equal;
         self.expired += other.expired;
         self.refusal = self.refusal.take().or(other.refusal);
     }
@@ -54,7 +60,8 @@ pub struct Report {
     /// The measurements that have values in InfluxDB.
     pub measurements: Vec<MeasurementReport>,
     /// What keeps the import from being complete and concerns no single measurement, each with its way out. These are the
-    /// databases that InfluxDB [may hide](crate::Import::hidden_databases), and the rights that a dry run finds lacking.
+    /// databases that InfluxDB [may hide](crate::Import::hidden_databases), the rights that a dry run finds lacking, and
+    /// the continuous queries that fail in the window of the switch.
     pub obstacles: Vec<String>,
 }
 

@@ -33,9 +33,16 @@ pub(crate) struct Sides {
     pub(crate) options: ImportOptions,
     /// The cursors that InfluxDB may still open for this import.
     pub(crate) cursors: Semaphore,
+    /// How far the cluster's clock is ahead of this process, in ns.
+    pub(crate) skew: i64,
 }
 
 impl Sides {
+    /// The cluster's time, in ns since the Unix epoch.
+    pub(crate) fn cluster_time(&self) -> u64 {
+        self.options.env.clock.wall_ns().saturating_add_signed(self.skew)
+    }
+
     /// Repeats an attempt until it succeeds, or has failed for too long.
     pub(crate) async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where
@@ -51,6 +58,8 @@ impl Sides {
             let retries = match &error {
                 Error::Connection(_) => &mut outages,
                 Error::Client(error) if error.retryable() => &mut outages,
+                // The next attempt has a later version than the deletion.
+                error if error.is_deleted() => &mut outages,
                 Error::Statement(_) => &mut refusals,
                 _ => return Err(error),
             };

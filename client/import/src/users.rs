@@ -18,6 +18,8 @@ use crate::{
 pub(crate) struct User {
     name: String,
     admin: bool,
+    /// Whether InfluxDB's admin is none in Quorate.
+    is_demoted: bool,
     /// By the names of the databases in Quorate.
     grants: Vec<(String, Access)>,
 }
@@ -27,8 +29,9 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error>
     let takes_all = sides.options.databases.is_empty();
     let (mut answer, mut users) = (sides.influx.query("", "SHOW USERS").await?, Vec::new());
     while let Some(row) = answer.next().await? {
-        let admin = takes_all && row.cells.get(1) == Some(&Token::Boolean(true));
-        users.push(User { name: row.text(0)?, admin, grants: Vec::new() });
+        let was_admin = row.cells.get(1) == Some(&Token::Boolean(true));
+        let (admin, is_demoted) = (was_admin && takes_all, was_admin && !takes_all);
+        users.push(User { name: row.text(0)?, admin, is_demoted, grants: Vec::new() });
     }
     for user in &mut users {
         let mut answer =
@@ -42,8 +45,43 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error>
             user.grants.extend(schema.map(|schema| (schema.name.clone(), access)));
         }
     }
+    warn_of_losses(sides, &users);
     users.retain(|user| takes_all || !user.grants.is_empty());
     Ok(users)
+}
+
+/// Names each user who may do something in InfluxDB that Quorate refuses.
+fn warn_of_losses(sides: &Sides, users: &[User]) {
+    let mut losses = String::new();
+    for User { name, is_demoted, grants, .. } in users.iter().filter(|user| !user.admin) {
+        if *is_demoted {
+            losses += &format!("\n  {name:?}: the rights of an admin, because of --database");
+            continue;
+        }
+        for (database, access) in grants {
+            let lost = match (access.read, access.write) {
+                (true, true) => continue,
+                (true, false) => "CREATE CONTINUOUS QUERY",
+                (false, _) => {
+                    "DELETE, DROP SERIES, DROP RETENTION POLICY, DROP CONTINUOUS QUERY and SHOW \
+                     SERIES EXACT CARDINALITY"
+                }
+            };
+            losses += &format!("\n  {name:?} on {database:?}: {lost}");
+        }
+    }
+    if !losses.is_empty() {
+        sides.options.emit(Event::Warning(&format!(
+            "these users lose rights; GRANT ALL gives them back to a user who needs them:{losses}"
+        )));
+    }
+    let readers = users.iter().filter(|it| !it.admin && it.grants.iter().any(|(_, it)| it.read));
+    let readers = Vec::from_iter(readers.map(|user| format!("{:?}", user.name))).join(", ");
+    if !readers.is_empty() {
+        sides.options.emit(Event::Note(&format!(
+            "only an admin may run SHOW QUERIES, so these users lose it: {readers}"
+        )));
+    }
 }
 
 /// Creates the users, and prints the statements that unlock them. A user whom the cluster refuses is a warning.

@@ -154,7 +154,9 @@ impl Query {
         starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start)
     }
 
-    fn is_own(&self, version: Version) -> bool {
+    /// Whether a value with this version is one of its results.
+    #[must_use]
+    pub const fn is_own(&self, version: Version) -> bool {
         version.0 % (1 << MARK_BITS) == self.mark
     }
 

@@ -224,15 +224,14 @@ impl Schedule {
     /// The run that takes the place of the one at `due`, and of as many later ones up to `until` as it can.
     #[must_use]
     pub fn run(&self, due: i64, until: i64) -> Run {
-        let last = if self.is_separable {
-            due.saturating_add(self.step() - self.window)
-        } else {
-            // Of runs with the same times, only the last one leaves a trace.
-            let changes = self
-                .shifts()
-                .map(|shift| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
-            changes[0].min(changes[1]).saturating_sub(1)
-        };
+        // Of runs with the same times, only the last one leaves a trace.
+        let changes = self
+            .shifts()
+            .map(|shift| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
+        let mut last = changes[0].min(changes[1]).saturating_sub(1);
+        if self.is_separable {
+            last = last.max(due.saturating_add(self.step() - self.window));
+        }
         let last = self.last_due(last.min(until)).max(due);
         Run { due: last, times: self.times(due).start..self.times(last).end }
     }
@@ -371,6 +370,13 @@ mod tests {
             schedule("RESAMPLE EVERY 1d", "GROUP BY time(1h) tz('Europe/Berlin')").unwrap();
         let due = schedule.next_due(1_730_026_800 * SECOND);
         assert_eq!(schedule.times(due), due - 25 * HOUR..due);
+    }
+
+    #[test]
+    fn the_missed_runs_of_one_long_window_are_one_run() {
+        let schedule = schedule("RESAMPLE EVERY 10s", "GROUP BY time(1d)").unwrap();
+        let expected = Run { due: 9 * HOUR, times: 0..24 * HOUR };
+        assert_eq!(schedule.run(10 * SECOND, 9 * HOUR + SECOND), expected);
     }
 
     #[test]

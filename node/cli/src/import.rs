@@ -33,7 +33,8 @@ Examples:
 The import copies databases, retention policies, field types, points, continuous queries and users from
 InfluxDB 1.4 or later, and changes nothing there. Users are locked until they get a password, and
 subscriptions are only listed. Databases, policies and users that exist in Quorate keep their settings.
-If both sides have a value for the same series, field and time, the value of InfluxDB wins.
+A value that was written into Quorate stays: the import replaces only what an import has brought. From
+the window of InfluxDB's last point on, Quorate computes the results of continuous queries itself.
 
 Run the same command again to continue after an interruption, or to catch up. InfluxDB counts and sums
 each series by the hour, and the import copies only the time ranges that have changed. It does not
@@ -41,7 +42,8 @@ notice an overwritten string or boolean, or a point that has moved within its ho
 those. It deletes nothing.
 
 At the end the import compares the counts of each series and field. The exit code is 1 if Quorate lacks
-a value, or if the user is no admin of InfluxDB and --database does not name the databases.";
+a value, if a continuous query fails in that window, or if the user is no admin of InfluxDB and
+--database does not name the databases.";
 
 /// Copy data from another system
 #[derive(Debug, Subcommand)]

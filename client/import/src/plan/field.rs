@@ -5,7 +5,11 @@
 use quorate_protocol::{point::Value, schema::FieldType};
 
 use super::names::Names;
-use crate::{influx::Token, options::MixedTypes};
+use crate::{
+    influx::{Token, quote},
+    options::MixedTypes,
+    reader::Column,
+};
 
 /// A field of InfluxDB.
 #[derive(Clone, Debug)]
@@ -37,6 +41,11 @@ impl Field {
         }
         let converts = wants_float && main == FieldType::Float;
         Self { source: source.to_owned(), kinds: kinds.to_vec(), targets, converts }
+    }
+
+    /// The column that reads it. `::field` tells a field from a tag of the same name, and casts nothing.
+    pub(crate) fn column(&self) -> Column {
+        Column::new(format!("{}::field", quote(&self.source)), &self.kinds)
     }
 
     /// The targets without those that receive only the integers that no float can hold.

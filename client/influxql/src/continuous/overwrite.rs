@@ -1,18 +1,20 @@
-//! The only exception to the rule: a user has the results of some windows replaced by what their source gives now.
+//! Computes windows outside a gateway. This is mostly the only exception to the rule: a user has the results of some windows
+//! replaced by what their source gives now. An import computes the windows of the switch in the same way, but keeps to the rule.
 //!
 //! Invariant: the same steps count the results and replace them. Replacing twice changes nothing more.
 
 use std::{ops::Range, sync::Arc};
 
 use quorate_client::{Client, admin::Definitions};
-use quorate_protocol::definition::ContinuousQuery;
+use quorate_protocol::definition::{ContinuousQuery, History};
 use tokio::time::Instant;
 
 use super::{Computer, Executor, Outcome, Purpose, Query, Relations, signed};
 use crate::{Engine, Limits, error::Error};
 
-/// Some windows of a continuous query, to be computed in this process whatever their source has lost.
+/// Some windows of a continuous query, to be computed in this process.
 pub struct Overwrite {
+    purpose: Purpose,
     executor: Arc<Executor>,
     times: Range<i64>,
     /// When the first run is due that lies in the future.
@@ -20,7 +22,7 @@ pub struct Overwrite {
 }
 
 impl Overwrite {
-    /// The windows that overlap `times`. The definitions must be fresh.
+    /// The windows that overlap `times`, whatever their source has lost. The definitions must be fresh.
     ///
     /// # Errors
     /// The query cannot be read.
@@ -30,6 +32,30 @@ impl Overwrite {
         query: &ContinuousQuery,
         times: Range<i64>,
     ) -> Result<Self, Error> {
+        Self::of(client, known, query, times, (Purpose::Overwrite, None))
+    }
+
+    /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays.
+    ///
+    /// # Errors
+    /// The query cannot be read.
+    pub fn by_the_rule(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+        history: History,
+    ) -> Result<Self, Error> {
+        Self::of(client, known, query, times, (Purpose::Again, Some(history)))
+    }
+
+    fn of(
+        client: &Client,
+        known: &Definitions,
+        query: &ContinuousQuery,
+        times: Range<i64>,
+        (purpose, history): (Purpose, Option<History>),
+    ) -> Result<Self, Error> {
         let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
         let others = known.queries().filter(|it| it.id != query.id);
         let others = Vec::from_iter(others.filter_map(|it| Query::parse(&it.text).ok()));
@@ -37,13 +63,14 @@ impl Overwrite {
             Relations::of(&Vec::from_iter([&own].into_iter().chain(&others))).swap_remove(0);
         let clock =
             move || Some(now.saturating_add(i64::try_from(began.elapsed().as_nanos()).ok()?));
-        let computer =
+        let mut computer =
             Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
+        computer.yields = purpose == Purpose::Again;
         let times = times.start.max(own.first_window(&client.map()))..times.end.min(now);
         let due = own.schedule.next_due(now);
-        let executor = Executor::new(Arc::new(computer), (own, query), None, now);
+        let executor = Executor::new(Arc::new(computer), (own, query), history, now);
         executor.relate(relations);
-        Ok(Self { executor, times, due })
+        Ok(Self { purpose, executor, times, due })
     }
 
     /// Computes the windows, and writes the results if `writes` is set. `progress` gets the percentage that is done.
@@ -60,7 +87,7 @@ impl Overwrite {
             let step = (self.executor.query.schedule.step_from(done..end), self.due);
             done = step.0.end;
             let outcome = match writes {
-                true => self.executor.repeat(Purpose::Overwrite, step, None).await?,
+                true => self.executor.repeat(self.purpose, step, None).await?,
                 false => self.executor.preview(step).await?,
             };
             all.tally += outcome.tally;

@@ -58,6 +58,8 @@ pub struct Computer {
     clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
     /// The deletions of each database, as of a map.
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
+    /// Whether a run leaves the results that were written after it began, because a gateway runs the same query.
+    pub(super) yields: bool,
 }
 
 impl Computer {
@@ -67,7 +69,7 @@ impl Computer {
         engine: Engine,
         clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
     ) -> Self {
-        Self { client, engine, clock: Box::new(clock), deletions: Mutex::default() }
+        Self { client, engine, clock: Box::new(clock), deletions: Mutex::default(), yields: false }
     }
 
     fn now(&self) -> Result<i64, Error> {
@@ -400,7 +402,9 @@ impl Running {
             }
         }
         let version = match selected.replaced {
-            replaced if replaced >= self.version => executor.version_above(replaced)?,
+            replaced if replaced >= self.version && !computer.yields => {
+                executor.version_above(replaced)?
+            }
             _ => self.version,
         };
         let refused = self.send(level, &selected.batch, version).await?;

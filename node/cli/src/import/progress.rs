@@ -54,6 +54,7 @@ fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
         Phase::Counting => "counting",
         Phase::Copying => "copying",
         Phase::Rehearsing => "checking",
+        Phase::Computing => "computing",
         _ => "comparing",
     });
     bar.reset();

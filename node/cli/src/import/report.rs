@@ -37,6 +37,15 @@ pub(super) fn print(
         let expired = values(total.expired);
         tell(&format!("note: left out {expired} that InfluxDB still has beyond the retention"));
     }
+    for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
+        if counts.kept > 0 {
+            tell(&format!(
+                "note: {database}.{policy}: measurement {measurement:?} keeps {} written into \
+                 Quorate, where InfluxDB has another",
+                values(counts.kept)
+            ));
+        }
+    }
     if !report.measurements.is_empty() {
         out.table(&table(report))?;
     }
@@ -75,10 +84,10 @@ fn describe(report: &MeasurementReport) -> Value {
 }
 
 fn with_counts(mut object: Value, counts: &Counts) -> Value {
-    let Counts { influx, quorate, missing, copied, expired, refusal, .. } = counts;
+    let Counts { influx, quorate, missing, copied, kept, expired, refusal, .. } = counts;
     let counts = json!({
         "influxdb": influx, "quorate": quorate, "missing": missing, "copied": copied,
-        "expired": expired, "refusal": refusal,
+        "kept": kept, "expired": expired, "refusal": refusal,
     });
     if let (Value::Object(object), Value::Object(counts)) = (&mut object, counts) {
         object.extend(counts);

@@ -1,0 +1,113 @@
+//! Names the listeners that InfluxDB has on beside HTTP, and the settings that take their place.
+//!
+//! Invariant: the listeners never stop an import. If InfluxDB does not show them, a warning says so.
+
+use serde_json::Value;
+
+use crate::{options::Event, plan::Plan, tasks::Sides};
+
+/// A kind of listener.
+struct Kind {
+    /// Its section in InfluxDB's configuration. The gateway's settings begin with the same word.
+    section: &'static str,
+    /// InfluxDB shows nothing in the place of these two defaults.
+    address: &'static str,
+    database: &'static str,
+    /// What else to do, if the gateway has such a listener.
+    further: Option<&'static str>,
+}
+
+const KINDS: [Kind; 4] = [
+    Kind { section: "udp", address: ":8089", database: "udp", further: Some("") },
+    Kind {
+        section: "graphite",
+        address: ":2003",
+        database: "graphite",
+        further: Some(
+            ", and take graphite_templates, graphite_tags and graphite_separator from InfluxDB's \
+             configuration",
+        ),
+    },
+    Kind {
+        section: "collectd",
+        address: ":25826",
+        database: "collectd",
+        further: Some(
+            ", and take collectd_typesdb and collectd_parse_multivalue_plugin from InfluxDB's \
+             configuration",
+        ),
+    },
+    Kind { section: "opentsdb", address: ":4242", database: "opentsdb", further: None },
+];
+
+/// Warns of each listener. InfluxDB shows them only to an admin.
+pub(crate) async fn list(sides: &Sides, plan: &Plan) {
+    // In MessagePack, InfluxDB leaves the durations out of this answer, and so makes it malformed.
+    let warnings = match sides.influx.query_json("SHOW DIAGNOSTICS").await {
+        Ok(answer) => describe(&answer, plan),
+        Err(error) => vec![format!(
+            "InfluxDB does not show its listeners, so look for udp, graphite, collectd and \
+             opentsdb in its configuration: {error}"
+        )],
+    };
+    for warning in warnings {
+        sides.options.emit(Event::Warning(&warning));
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn describe(answer: &Value, plan: &Plan) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for kind in &KINDS {
+        let name = format!("config-{}", kind.section);
+        let all = items(&answer["results"]).flat_map(|result| items(&result["series"]));
+        for series in all.filter(|series| series["name"] == name) {
+            let rows = items(&series["values"]).filter(|row| row[0] == true);
+            for (number, row) in rows.enumerate() {
+                let cell = |column: &str| {
+                    let at = items(&series["columns"]).position(|it| it == column)?;
+                    row[at].as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+                };
+                warnings.push(kind.describe(cell, number > 0, plan));
+            }
+        }
+    }
+    warnings
+}
+
+impl Kind {
+    fn describe(
+        &self,
+        cell: impl Fn(&str) -> Option<String>,
+        is_further: bool,
+        plan: &Plan,
+    ) -> String {
+        let section = self.section;
+        let address = cell("bind-address").unwrap_or_else(|| self.address.to_owned());
+        let database = cell("database").unwrap_or_else(|| self.database.to_owned());
+        let head = format!("InfluxDB listens for {section} at {address}");
+        let Some(further) = self.further else {
+            return format!(
+                "{head}, for database {database:?}. Quorate has no such listener, so give those \
+                 senders another protocol before the switch"
+            );
+        };
+        let schema = plan.schemas.iter().find(|it| it.source == database);
+        let database = schema.map_or(&database, |it| &it.name);
+        let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
+        let mut settings =
+            format!("{section} = \"{host}{address}\", {section}_database = {database:?}");
+        for (column, setting) in
+            [("retention-policy", "retention_policy"), ("precision", "precision")]
+        {
+            if let Some(value) = cell(column) {
+                settings += &format!(", {section}_{setting} = {value:?}");
+            }
+        }
+        let gateway = if is_further { "a further gateway" } else { "the gateway" };
+        format!("{head}; at the switch, give {gateway} the settings {settings}{further}")
+    }
+}

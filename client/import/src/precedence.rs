@@ -1,0 +1,245 @@
+//! Decides which values of the cluster a copy may replace.
+//!
+//! The rule: a value that was written into Quorate wins over the import. A copy replaces only the values of earlier imports,
+//! and the results that a copied query has computed before the switch. It knows both by the low bits of their versions.
+//!
+//! Invariants: a copy takes its version before it reads the cluster, and raises it only above what it may replace. So a write
+//! that the read has missed wins by its own version. Memory grows with the series of a portion, and not with its values.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use quorate_client::{Batch, Client, Point, Query};
+use quorate_influxql::continuous;
+use quorate_protocol::{
+    hlc::MAX_CLOCK_SKEW_NS,
+    id::Version,
+    message::TagMatch,
+    point::{Value, key::SeriesName},
+};
+
+use crate::{
+    error::Error,
+    plan::Table,
+    portions::{self, Portion},
+    report::Counts,
+    span::Span,
+    tasks::Sides,
+};
+
+/// The versions of all imports leave the same remainder when divided by this. A value that somebody else has written passes
+/// for an imported one once in 16 million times.
+const MARK_STEP: u64 = 1 << 24;
+/// That remainder. Neither a clock that counts microseconds nor a continuous query gives a version that ends in `101`.
+const MARK: u64 = 0x9e_3775;
+/// The bytes of series keys whose values are read with one request.
+const KEY_BYTES: usize = 32 << 10;
+
+/// The results of a query in Quorate that give way to those of InfluxDB.
+#[derive(Clone, Debug)]
+pub(crate) struct Superseded {
+    pub(crate) query: Arc<continuous::Query>,
+    /// The end of their times.
+    pub(crate) before: i64,
+}
+
+/// What one attempt to copy a portion knows of the cluster's values.
+pub(crate) struct Precedence {
+    table: Arc<Table>,
+    /// The version of all its writes.
+    pub(crate) version: Version,
+    /// For each series, the times within which it has values that must stay.
+    guarded: HashMap<u64, Span>,
+}
+
+/// A value of InfluxDB, by series, time and field. It has `Some` if the cluster's value stays, with whether the two are equal.
+type Cells = HashMap<(Bytes, i64, Bytes), (Value, Option<bool>)>;
+
+impl Precedence {
+    /// Reads what the cluster has of a portion.
+    ///
+    /// The version usually lies in the past, so that it also loses against a write that is under way or has a slow clock. It
+    /// `is_current` if it must pass a recent deletion, and where a query that was just dropped may have a run under way.
+    pub(crate) async fn read(
+        sides: &Sides,
+        Portion { table, span, .. }: &Portion,
+        is_current: bool,
+    ) -> Result<Self, Error> {
+        let age = if is_current || !table.superseded.is_empty() { 0 } else { MAX_CLOCK_SKEW_NS };
+        let mut lowest = sides.cluster_time().saturating_sub(age);
+        let mut guarded = HashMap::<u64, Span>::new();
+        let targets = table.fields.iter().flat_map(|field| &field.targets);
+        let fields = BTreeSet::from_iter(targets.map(|(_, name)| name.as_bytes()));
+        let mut answer = sides.client.query_versions(scan(table, *span)).await?;
+        while let Some((key, rows)) = answer.try_next().await? {
+            let series = portions::series(&key);
+            let columns = rows.columns.iter().filter(|it| fields.contains(&it.name[..]));
+            let columns = Vec::from_iter(columns);
+            for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
+                if !columns.iter().any(|column| column.present.get(row)) {
+                    continue;
+                }
+                if gives_way(table, time, version) {
+                    lowest = lowest.max(version.0.saturating_add(1));
+                } else {
+                    let times = guarded.entry(series).or_insert(Span { first: time, last: time });
+                    *times = Span { first: times.first.min(time), last: times.last.max(time) };
+                }
+            }
+        }
+        Ok(Self { table: Arc::clone(table), version: version_from(lowest), guarded })
+    }
+
+    fn is_guarded(&self, key: &[u8], time: i64) -> bool {
+        self.guarded.get(&portions::series(key)).is_some_and(|it| it.clip(time, time).is_some())
+    }
+
+    /// Returns the batch without the values in whose place the cluster has one that stays, and counts those.
+    pub(crate) async fn sift(
+        &self,
+        client: &Client,
+        batch: &Batch,
+    ) -> Result<Option<(Batch, Counts)>, Error> {
+        let may_meet = !self.guarded.is_empty()
+            && batch.measurements().iter().any(|all| {
+                all.rows().any(|(_, series, time)| self.is_guarded(all.series_key(series), time))
+            });
+        if !may_meet {
+            return Ok(None);
+        }
+        let (doubtful, free): (Vec<Point>, Vec<Point>) =
+            batch.points().partition(|point| self.is_guarded(point.key(), point.time()));
+        let (mut sifted, mut counts, mut rest) = (Batch::new(), Counts::default(), &doubtful[..]);
+        for point in free {
+            sifted.push(&point);
+        }
+        while !rest.is_empty() {
+            let some;
+            (some, rest) = rest.split_at(first_request(rest));
+            let cells = self.compare(client, some).await?;
+            for point in some {
+                push_rest(&mut sifted, point, &cells, &mut counts)?;
+            }
+        }
+        Ok(Some((sifted, counts)))
+    }
+
+    /// Finds the values of these points in whose place the cluster has one that stays.
+    async fn compare(&self, client: &Client, points: &[Point]) -> Result<Cells, Error> {
+        let (mut cells, mut times) = (Cells::new(), Span { first: i64::MAX, last: i64::MIN });
+        for point in points {
+            let time = point.time();
+            times = Span { first: times.first.min(time), last: times.last.max(time) };
+            for (field, value) in point.fields() {
+                cells.insert((point.key().clone(), time, field.clone()), (value.clone(), None));
+            }
+        }
+        let tags = Vec::from_iter(narrowest_tag(points));
+        let mut answer = client.query_versions(Query { tags, ..scan(&self.table, times) }).await?;
+        while let Some((key, rows)) = answer.try_next().await? {
+            for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
+                if gives_way(&self.table, time, version) {
+                    continue;
+                }
+                for column in &rows.columns {
+                    if let Some(stored) = column.get(row)
+                        && let Some((value, is_equal)) =
+                            cells.get_mut(&(key.clone(), time, column.name.clone()))
+                    {
+                        *is_equal = Some(value.as_ref() == stored);
+                    }
+                }
+            }
+        }
+        Ok(cells)
+    }
+}
+
+/// Whether a copy may replace a value of the cluster.
+fn gives_way(table: &Table, time: i64, version: Version) -> bool {
+    version.0 % MARK_STEP == MARK
+        || table.superseded.iter().any(|it| time < it.before && it.query.is_own(version))
+}
+
+/// The lowest version of an import that is at least `lowest`.
+const fn version_from(lowest: u64) -> Version {
+    Version(lowest.saturating_add(MARK.wrapping_sub(lowest) % MARK_STEP))
+}
+
+fn scan(Table { target, .. }: &Table, times: Span) -> Query {
+    Query {
+        policy: Some(target.policy.clone()),
+        measurement: Some(target.measurement.clone().into()),
+        from: times.first,
+        to: times.last.saturating_add(1),
+        ..Query::all(&target.database)
+    }
+}
+
+/// How many of the first points have series that one request can name. It is at least one.
+fn first_request(points: &[Point]) -> usize {
+    let (mut count, mut bytes) = (0, 0);
+    for series in points.chunk_by(|one, other| one.key() == other.key()) {
+        bytes += series[0].key().len();
+        if count > 0 && bytes > KEY_BYTES {
+            break;
+        }
+        count += series.len();
+    }
+    count
+}
+
+/// A condition that the series of all these points meet, and few others: on the tag that has the most values among them.
+fn narrowest_tag(points: &[Point]) -> Option<TagMatch> {
+    let series = points.chunk_by(|one, other| one.key() == other.key());
+    let names = Vec::from_iter(series.map(|it| SeriesName::parse(it[0].key())));
+    let keys = BTreeSet::from_iter(names.iter().flat_map(|it| &it.tags).map(|(key, _)| &key[..]));
+    let tags = keys.into_iter().map(|key| {
+        (key, BTreeSet::from_iter(names.iter().map(|name| name.tag(key).unwrap_or_default())))
+    });
+    let (key, values) = tags.max_by_key(|(_, values)| values.len())?;
+    let values = values.into_iter().map(Bytes::copy_from_slice).collect();
+    Some(TagMatch { key: Bytes::copy_from_slice(key), values, pattern: None })
+}
+
+/// Adds the values of a point that may be written to a batch, and counts the others.
+fn push_rest(
+    batch: &mut Batch,
+    point: &Point,
+    cells: &Cells,
+    counts: &mut Counts,
+) -> Result<(), Error> {
+    let mut rest = Vec::new();
+    for (field, value) in point.fields() {
+        match cells.get(&(point.key().clone(), point.time(), field.clone())).and_then(|it| it.1) {
+            Some(true) => counts.equal += 1,
+            Some(false) => counts.kept += 1,
+            None => rest.push((field, value.clone())),
+        }
+    }
+    if !rest.is_empty() {
+        let SeriesName { measurement, tags } = SeriesName::parse(point.key());
+        let series = tags.iter().fold(Point::builder(measurement), |it, (k, v)| it.tag(k, v));
+        let all = rest.into_iter().fold(series, |it, (field, value)| it.field(field, value));
+        // A part of a valid point is valid.
+        batch.push(&all.at(point.time()).map_err(|_| Error::malformed())?);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_is_the_next_one_with_the_mark() {
+        for lowest in [0, MARK, MARK + 1, 1_800_000_000_000_000_000] {
+            let Version(version) = version_from(lowest);
+            assert!(version % MARK_STEP == MARK && (lowest..lowest + MARK_STEP).contains(&version));
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Finds the window in which InfluxDB got its last point, for each continuous query, and holds back the results from there on.
+//!
+//! Senders switch in the middle of a window, so InfluxDB computes that window and its neighbours from a part of their points.
+//!
+//! Invariants: a result is held back only if a query is to compute its window. The values of a field are all copied in the
+//! end if one of them is not shaped like a result, because somebody else writes that field too.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use quorate_influxql::Schedule;
+
+use crate::{
+    catalog,
+    error::Error,
+    influx::Token,
+    plan::{Field, Plan, Table},
+    precedence::Superseded,
+    queries::{self, Query},
+    span::Span,
+    tasks::Sides,
+};
+
+/// Where one query passes from InfluxDB to Quorate. Times are the bounds of its windows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Switch {
+    /// The windows that depend on InfluxDB's last raw point, if it has one. The first of them holds that point.
+    pub(crate) windows: Option<Range<i64>>,
+    /// Where the results of InfluxDB end and those of Quorate begin. None if InfluxDB has neither points nor results.
+    pub(crate) start: Option<i64>,
+    /// Before this time, InfluxDB has computed its results from all points.
+    whole_before: Option<i64>,
+}
+
+/// The tables of a plan, divided by when they are copied.
+#[derive(Default)]
+pub(crate) struct Division {
+    /// These are copied first.
+    pub(crate) tables: Vec<Arc<Table>>,
+    pub(crate) tails: Vec<Tail>,
+}
+
+/// The values that some fields of a table have from the switch on.
+pub(crate) struct Tail {
+    pub(crate) table: Arc<Table>,
+    /// The positions of the queries that write these fields.
+    pub(crate) writers: Vec<usize>,
+    /// The number of the values, if all of them are results of those queries.
+    pub(crate) results: Option<u64>,
+}
+
+/// Finds the switch of each query.
+pub(crate) async fn find(
+    sides: &Sides,
+    plan: &Plan,
+    queries: &[Query],
+) -> Result<Vec<Switch>, Error> {
+    let mut switches = vec![Switch::default(); queries.len()];
+    for at in queries::in_order(queries) {
+        let windows = sides.retry(|| last_windows(sides, plan, queries, &switches, at)).await?;
+        let switch = sides.retry(|| with_start(sides, plan, &queries[at], windows.clone())).await?;
+        switches[at] = switch;
+    }
+    Ok(switches)
+}
+
+/// The windows of a query that depend on the last raw point of its sources, or of the sources of the queries that feed it.
+async fn last_windows(
+    sides: &Sides,
+    plan: &Plan,
+    queries: &[Query],
+    switches: &[Switch],
+    at: usize,
+) -> Result<Option<Range<i64>>, Error> {
+    let (query, mut sources) = (&queries[at], Vec::new());
+    for table in &plan.tables {
+        if query.reads(table) {
+            let is_raw = |field: &&Field| writers(queries, table, field).is_empty();
+            sources.push((&**table, Vec::from_iter(table.fields.iter().filter(is_raw))));
+        }
+    }
+    // A point with a time in the future says nothing about the switch.
+    let raw = last_window(sides, query.schedule(), sources, sides.options.now()).await?;
+    let upstream = query.relations.upstream.iter().filter(|_| !query.relations.reads_itself);
+    let fed = upstream.filter_map(|at| Some((&queries[*at], switches[*at].windows.clone()?)));
+    let fed = Vec::from_iter(fed);
+    let all = || raw.iter().chain(fed.iter().map(|(_, windows)| windows));
+    let Some((last, end)) = all().map(|it| it.start).max().zip(all().map(|it| it.end).max()) else {
+        return Ok(None);
+    };
+    // A result that this query reads has the time at which its window begins.
+    let first = fed.iter().map(|(it, _)| it.schedule().window(last).start).fold(last, i64::min);
+    Ok(Some(query.schedule().window(first).start..query.schedule().affected(first..end).end))
+}
+
+/// Completes a switch with the end of the results that are copied.
+async fn with_start(
+    sides: &Sides,
+    plan: &Plan,
+    query: &Query,
+    windows: Option<Range<i64>>,
+) -> Result<Switch, Error> {
+    let (schedule, first) = (query.schedule(), windows.as_ref().map(|it| it.start));
+    let (mut complete, mut targets) = (i64::MIN, Vec::new());
+    for table in &plan.tables {
+        if table.retention > 0 && query.reads(table) {
+            complete = complete.max(schedule.window(sides.options.horizon(table.retention)).end);
+        }
+        let fields = Vec::from_iter(table.fields.iter().filter(|it| query.writes(table, it)));
+        targets.push((&**table, fields));
+    }
+    // A window whose points have begun to expire cannot be computed any better than InfluxDB has done.
+    let open = schedule.window(sides.options.now()).start;
+    let end = first.map_or(open, |first| first.max(complete).min(open));
+    let last = last_window(sides, schedule, targets, end.saturating_sub(1)).await?;
+    // The last point may have expired. It cannot lie further before the last result than a run reaches.
+    let guess = last.clone().map(|last| schedule.affected(last).start);
+    Ok(Switch { windows, start: last.map(|it| it.end).or(first), whole_before: first.or(guess) })
+}
+
+/// The window of the latest value that any of these fields has up to the time `until`.
+async fn last_window(
+    sides: &Sides,
+    schedule: &Schedule,
+    tables: Vec<(&Table, Vec<&Field>)>,
+    until: i64,
+) -> Result<Option<Range<i64>>, Error> {
+    let mut last = None::<Range<i64>>;
+    for (table, fields) in tables {
+        let later = Span::ALL.clip(last.as_ref().map_or(i64::MIN, |it| it.end), until);
+        if let Some(later) = later.filter(|_| !fields.is_empty()) {
+            let time = catalog::last_time(sides, table, &fields, later).await;
+            let time = time.map_err(|error| table.explain(error))?;
+            last = time.map(|time| schedule.window(time)).or(last);
+        }
+    }
+    Ok(last)
+}
+
+/// The positions of the queries that write a field. A query that reads its own results does not count, because its results
+/// cannot be told from its points.
+fn writers(queries: &[Query], table: &Table, field: &Field) -> Vec<usize> {
+    let writes = |it: &Query| !it.relations.reads_itself && it.writes(table, field);
+    (0..queries.len()).filter(|at| writes(&queries[*at])).collect()
+}
+
+/// Divides the tables that have results at the switches of their queries.
+pub(crate) async fn divide(
+    sides: &Sides,
+    plan: &Plan,
+    queries: &[Query],
+    switches: &[Switch],
+) -> Result<Division, Error> {
+    let mut division = Division::default();
+    for table in &plan.tables {
+        let superseded = superseded(table, queries, switches);
+        if superseded.is_empty() {
+            division.tables.push(Arc::clone(table));
+            continue;
+        }
+        let mut groups = BTreeMap::<Vec<usize>, Vec<Field>>::new();
+        for field in &table.fields {
+            let mut writers = writers(queries, table, field);
+            writers.retain(|at| switches[*at].windows.is_some());
+            groups.entry(writers).or_default().push(field.clone());
+        }
+        for (writers, fields) in groups {
+            let whole = Table { fields, superseded: superseded.clone(), ..Table::clone(table) };
+            // Before the latest start, one of the queries computes nothing.
+            let Some(start) = writers.iter().filter_map(|at| switches[*at].start).max() else {
+                division.tables.push(Arc::new(whole));
+                continue;
+            };
+            division.tables.push(within(&whole, i64::MIN, start.saturating_sub(1)));
+            let table = within(&whole, start, i64::MAX);
+            let own = Vec::from_iter(writers.iter().map(|at| (&queries[*at], &switches[*at])));
+            let results = sides.retry(|| count_results(sides, &table, &own)).await;
+            let results = results.map_err(|error| table.explain(error))?;
+            division.tails.push(Tail { table, writers, results });
+        }
+    }
+    Ok(division)
+}
+
+fn superseded(table: &Table, queries: &[Query], switches: &[Switch]) -> Vec<Superseded> {
+    let all = queries.iter().zip(switches);
+    let own = all.filter(|(query, _)| table.fields.iter().any(|it| query.writes(table, it)));
+    own.filter_map(|(query, switch)| {
+        Some(Superseded { query: Arc::clone(&query.parsed), before: switch.whole_before? })
+    })
+    .collect()
+}
+
+fn within(table: &Table, first: i64, last: i64) -> Arc<Table> {
+    let spans = table.spans.iter().filter_map(|span| span.clip(first, last)).collect();
+    Arc::new(Table { spans, ..table.clone() })
+}
+
+/// Counts the values of a table. None if one of them has a time at which none of these queries can have written.
+async fn count_results(
+    sides: &Sides,
+    table: &Table,
+    writers: &[(&Query, &Switch)],
+) -> Result<Option<u64>, Error> {
+    let (columns, mut count) = (Vec::from_iter(table.fields.iter().map(Field::column)), 0);
+    for span in table.spans.iter() {
+        for period in table.reader.periods(sides, *span).await? {
+            let scope = table.reader.scope(sides, period).await?;
+            let mut read = scope.read(&columns, period.span, "*");
+            while let Some(mut part) = read.next(sides).await? {
+                while let Some(row) = part.next().await? {
+                    let (time, cells) = row.timed()?;
+                    if !writers.iter().any(|(query, switch)| may_be_result(query, switch, time)) {
+                        return Ok(None);
+                    }
+                    count += cells.iter().filter(|cell| **cell != Token::Nil).count() as u64;
+                }
+            }
+        }
+    }
+    Ok(Some(count))
+}
+
+fn may_be_result(query: &Query, switch: &Switch, time: i64) -> bool {
+    // A function such as `top` keeps the times of its points.
+    let has_own_times = query.relations.unrepeatable.is_some();
+    switch.windows.as_ref().is_some_and(|windows| time < windows.end)
+        && (has_own_times || query.schedule().window(time).start == time)
+}
