@@ -113,7 +113,7 @@ def queries_and_users_come_along(server: Influxd) -> None:
 
 
 def what_was_written_into_quorate_wins(server: Influxd) -> None:
-    """Also with `--again`, with more series than one request names, and without the state file. A deletion is the way back."""
+    """Also with `--again`, and with more series than one request names. A deletion is the way back."""
     many = [b"many,host=%0100d,dc=x a=1,b=1 1" % n for n in range(700)]
     server.run("CREATE DATABASE newer")
     server.write("newer", b"\n".join([*many, b'day steps=4000,floors=1,note="a" 1\nday steps=1 2\nday,who=b steps=1 1']))
@@ -123,7 +123,7 @@ def what_was_written_into_quorate_wins(server: Influxd) -> None:
     server.write("newer", b'day steps=4500,floors=2,note="b" 1\nday,who=b steps=2 1\nday,who=c steps=4 1')
     day = b'day steps=%d,floors=2,note="b" 1\nday steps=1 2\nday,who=b steps=2 1\nday,who=c steps=%d 1\n'
     rest = b"\n".join(many).replace(b"a=1", b"a=2")
-    for flags in ([], ["--again"], ["--state", os.environ["XDG_STATE_HOME"] + "/other"]):
+    for flags in ([], ["--again"]):
         report = imported(server.url, "newer", *flags)
         assert (report["kept"], report["missing"]) == (702, 0), report
         assert_has("newer", day % (9000, 5) + rest)

@@ -21,10 +21,9 @@
 //! InfluxDB got its last points.
 //!
 //! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
-//! InfluxDB stores them, and never replace a value that a sender has written into Quorate.
-//! Points are streamed, so memory grows only with the schema, the series and the number of
-//! portions. InfluxDB holds a bounded number of cursors for all jobs together. Dropping a future of this library, or killing
-//! the process, loses at most the work on the current portions.
+//! InfluxDB stores them, and never replace a value that a sender has written into Quorate. Points are streamed, so memory
+//! grows only with the schema, the series and the number of portions. InfluxDB holds a bounded number of cursors for all jobs
+//! together. Dropping a future of this library, or killing the process, loses at most the work on the current portions.
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
 // what the cluster gets, and `create` creates that. `portions`, `copy` and `compare` do the work of the other phases, and
