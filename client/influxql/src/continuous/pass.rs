@@ -65,6 +65,8 @@ pub struct Computer {
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
     /// The users, once a query with an owner has run.
     users: tokio::sync::Mutex<Definitions>,
+    /// Whether a run leaves the results that were written after it began, because a gateway runs the same query.
+    pub(super) yields: bool,
 }
 
 impl Computer {
@@ -75,7 +77,7 @@ impl Computer {
         clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
     ) -> Self {
         let (deletions, users) = Default::default();
-        Self { client, engine, clock: Box::new(clock), deletions, users }
+        Self { client, engine, clock: Box::new(clock), deletions, users, yields: false }
     }
 
     fn now(&self) -> Result<i64, Error> {
@@ -423,7 +425,9 @@ impl Running {
             }
         }
         let version = match selected.replaced {
-            replaced if replaced >= self.version => executor.version_above(replaced)?,
+            replaced if replaced >= self.version && !computer.yields => {
+                executor.version_above(replaced)?
+            }
             _ => self.version,
         };
         let refused = self.send(level, &selected.batch, version).await?;
