@@ -6,6 +6,7 @@ mod formats;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
+use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,
     observe::wait_until,
@@ -151,6 +152,30 @@ fn senders_over_tcp_wait_for_room_and_lose_nothing() {
             try_ql(&client, count).await.is_ok_and(|it| it == "0 20000")
         })
         .await;
-        assert!(!gateway.log().contains("dropping"), "{}", gateway.log());
+        assert!(!gateway.log().contains("has dropped"), "{}", gateway.log());
+    });
+}
+
+#[test]
+fn a_stop_during_an_outage_logs_every_point_that_is_left() {
+    real(async {
+        let mut cluster = start_cluster(1).await;
+        let graphite = free("127.0.0.56");
+        let settings = format!(
+            "graphite = '{graphite}'\ngraphite_database = 'metrics'\nstop_timeout_ms = 200"
+        );
+        let mut gateway = start(&cluster, &settings).await;
+        cluster.kill(NodeId(1)).await;
+        let lines = String::from_iter((0..7_000).map(|at| format!("a.b 1 {at}\n")));
+        let mut stream = TcpStream::connect(graphite).await.unwrap();
+        stream.write_all((lines + "unfinished").as_bytes()).await.unwrap();
+        drop(stream);
+        wait_until("the end of the lines", async || gateway.log().contains("final newline")).await;
+        gateway.terminate().await;
+        let log = gateway.log();
+        let counts = log.lines().filter(|line| line.contains("\"busy\"")).filter_map(|line| {
+            line.split_once("dropped=")?.1.split(' ').next()?.parse::<usize>().ok()
+        });
+        assert_eq!(counts.sum::<usize>(), 7_000, "{log}");
     });
 }

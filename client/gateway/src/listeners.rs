@@ -13,6 +13,7 @@ use quorate_client::{
     Batch, Point,
     line::{self, Options, Precision},
 };
+use quorate_protocol::name;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -125,7 +126,16 @@ impl Listener {
             let format = Format::Collectd(Collectd::new(config)?);
             add(addr, format, &config.collectd_database, &config.collectd_retention_policy);
         }
+        all.iter().try_for_each(Self::check_names)?;
         Ok(all)
+    }
+
+    fn check_names(&self) -> Result<(), GatewayError> {
+        let mut names = self.to.policy.iter().chain([&self.to.database]);
+        names.find(|name| !name::is_valid(name)).map_or(Ok(()), |name| {
+            let why = format!("no database or retention policy can have the name {name:?}");
+            Err(wrong(self.format.setting(), why))
+        })
     }
 
     pub(crate) fn bind(self, config: &GatewayConfig) -> Result<Bound, GatewayError> {
@@ -162,7 +172,7 @@ impl Bound {
         }
         tasks.spawn(stopping().run_until_cancelled_owned(datagrams::receive(self.udp, queue)));
         let shared = Arc::clone(shared);
-        let delivery = Delivery { shared, addr, format, to, losses, stop: stopping() };
-        tasks.spawn(end.clone().run_until_cancelled_owned(delivery.run(parcels)));
+        let delivery = Delivery { shared, addr, format, to, losses };
+        tasks.spawn(delivery.run(parcels, end.clone()));
     }
 }

@@ -128,6 +128,8 @@ fn a_wrong_setting_is_named_before_the_gateway_starts() {
         (with_templates(&["a* measurement"]), "a word or *"),
         (with_templates(&["a measurement", "a .measurement"]), "the same filter"),
         (with_templates(&["measurement a="]), "key=value"),
+        (with_templates(&["measurement.time"]), "the key time"),
+        (GatewayConfig { graphite_database: "a/b".into(), ..with_templates(&[]) }, "the name"),
         (
             GatewayConfig { graphite_tags: vec!["a".into()], ..with_templates(&[]) },
             "graphite_tags: ",

@@ -45,28 +45,41 @@ pub(super) struct Delivery {
     pub(super) format: Format,
     pub(super) to: Destination,
     pub(super) losses: Arc<Losses>,
-    /// Cancelled when the gateway stops, which ends the retries.
-    pub(super) stop: CancellationToken,
 }
 
 impl Delivery {
-    /// Runs until the sockets are closed and the queue is empty.
-    pub(super) async fn run(self, mut parcels: Parcels) {
+    /// Runs until the sockets are closed and the queue is empty. At `end`, it counts what is left as lost.
+    pub(super) async fn run(self, mut parcels: Parcels, end: CancellationToken) {
+        let mut unwritten = 0;
+        if end.run_until_cancelled(self.deliver(&mut parcels, &mut unwritten)).await.is_none() {
+            while let Ok(parcel) = parcels.receiver.try_recv() {
+                unwritten += self.parse(&parcel).len();
+            }
+            let why = "the cluster has not confirmed them within stop_timeout_ms";
+            self.losses.count(Loss::Busy, unwritten as u64, why);
+        }
+    }
+
+    /// Keeps the number of points that are parsed, but neither stored nor counted as lost, in `unwritten`.
+    async fn deliver(&self, parcels: &mut Parcels, unwritten: &mut usize) {
         while let Some(first) = parcels.receiver.recv().await {
             let (mut batch, mut size) = (Batch::new(), Size::default());
             let (mut next, due) = (Some(first), Instant::now() + LINGER);
             while let Some(parcel) = next {
-                for point in self.parse(&parcel) {
+                let points = self.parse(&parcel);
+                *unwritten += points.len();
+                for point in points {
                     size.push(&mut batch, &point);
                     if size.is_full() {
-                        size = Size::default();
-                        self.write(take(&mut batch), &parcels).await;
+                        self.write(take(&mut batch), parcels).await;
+                        *unwritten -= take(&mut size).points;
                     }
                 }
                 drop(parcel);
                 next = timeout_at(due, parcels.receiver.recv()).await.ok().flatten();
             }
-            self.write(batch, &parcels).await;
+            self.write(batch, parcels).await;
+            *unwritten -= size.points;
         }
     }
 
@@ -96,8 +109,7 @@ impl Delivery {
             let is_temporary = failure.as_ref().is_some_and(|it| it.retry_after().is_some());
             // Shards that are down must not crowd out the points of those that are up.
             let is_in_the_way = written.stored > 0 && parcels.is_crowded();
-            let is_over = Instant::now() >= give_up || self.stop.is_cancelled();
-            if is_temporary && !is_in_the_way && !is_over {
+            if is_temporary && !is_in_the_way && Instant::now() < give_up {
                 sleep(RETRY_PAUSE).await;
                 continue;
             }

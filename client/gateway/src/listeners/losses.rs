@@ -1,6 +1,7 @@
 //! Counts what a listener does not store, and tells the log why, because the senders cannot be told.
 //!
-//! Invariant: every loss is counted at once. The log gets at most one line a minute for each listener and reason.
+//! Invariant: every loss is counted at once. The log gets at most one line a minute for each listener and reason,
+//! with the number of losses since the last line, and a last line when the listener ends.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -65,27 +66,51 @@ impl Dropped {
 /// The losses of one listener.
 pub(super) struct Losses {
     listener: &'static str,
-    /// When the log last told of each reason.
-    warned: Mutex<[Option<Instant>; 5]>,
+    told: Mutex<[Told; 5]>,
+}
+
+/// What the log has said about one reason.
+#[derive(Default)]
+struct Told {
+    at: Option<Instant>,
+    /// The losses since then, and the cause of the latest.
+    untold: Option<(Loss, u64, String)>,
+}
+
+impl Told {
+    fn tell(&mut self, listener: &str) {
+        if let Some((loss, dropped, why)) = self.untold.take() {
+            let reason = loss.label();
+            tracing::warn!(listener, reason, dropped, why, "a listener has dropped data");
+        }
+    }
+}
+
+impl Drop for Losses {
+    fn drop(&mut self) {
+        let all = self.told.get_mut().unwrap_or_else(PoisonError::into_inner);
+        all.iter_mut().for_each(|told| told.tell(self.listener));
+    }
 }
 
 impl Losses {
     pub(super) fn new(listener: &'static str) -> Self {
-        Self { listener, warned: Mutex::default() }
+        Self { listener, told: Mutex::default() }
     }
 
     pub(super) fn count(&self, loss: Loss, dropped: u64, why: &str) {
         if dropped == 0 {
             return;
         }
-        let (listener, reason) = (self.listener, loss.label());
-        metrics::counter!("quorate_gateway_udp_dropped_total", "reason" => reason)
+        metrics::counter!("quorate_gateway_udp_dropped_total", "reason" => loss.label())
             .increment(dropped);
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if loss != Loss::NotFinite && is_time_to_warn(&mut warned[loss as usize]) {
-            drop(warned);
-            let why = &*abridged(why);
-            tracing::warn!(listener, reason, dropped, why, "a listener is dropping data");
+        if loss != Loss::NotFinite {
+            let told = &mut self.told.lock().unwrap_or_else(PoisonError::into_inner)[loss as usize];
+            let earlier = told.untold.as_ref().map_or(0, |(_, dropped, _)| *dropped);
+            told.untold = Some((loss, earlier + dropped, abridged(why).into_owned()));
+            if is_time_to_warn(&mut told.at) {
+                told.tell(self.listener);
+            }
         }
     }
 }

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_client::Point;
+
 pub(super) type Tags = BTreeMap<String, String>;
 
 /// What a template makes of one part of a name.
@@ -52,11 +54,20 @@ pub(super) struct Named<'t> {
 pub(super) fn tags<'a>(pairs: impl Iterator<Item = &'a str>) -> Result<Tags, String> {
     let tag = |pair: &str| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() && !value.is_empty() && !value.contains('=') => {
-            Ok((key.to_owned(), value.to_owned()))
+            check_tag(key, value).map(|()| (key.to_owned(), value.to_owned()))
         }
         _ => Err(format!("the tag {pair:?} must have the form key=value")),
     };
     pairs.map(tag).collect()
+}
+
+/// Refuses a tag with which no point could be stored.
+fn check_tag(key: &str, value: &str) -> Result<(), String> {
+    if key == "time" {
+        return Err("no tag can have the key time".into());
+    }
+    let point = Point::builder("m").tag(key, value).field("v", 0.0).at(0);
+    point.map(drop).map_err(|error| error.to_string())
 }
 
 impl Template {
@@ -94,6 +105,11 @@ impl Template {
         }
         if count(Role::Field) > 1 {
             return Err("the pattern may have field only once; field* takes several parts".into());
+        }
+        for role in &roles {
+            if let Role::Tag(key) = role {
+                check_tag(key, "v")?;
+            }
         }
         let tags = tags(pairs.into_iter().flat_map(|pairs| pairs.split(',')))?;
         Ok((filter, Self { roles, tags }))
