@@ -140,13 +140,17 @@ impl Access {
         else {
             return Err(refusal);
         };
-        let user =
-            self.known.borrow().as_ref().and_then(|known| known.users.get(&login.user).cloned());
-        let Some(user) = user else { return Err(refusal) };
+        let name = login.user.clone();
+        let find = || self.known.borrow().as_ref()?.users.get(&name).cloned();
+        let Some(user) = find() else { return Err(refusal) };
         if !Box::pin(passwords.check(peer.ip(), login, &user)).await? {
             return Err(refusal);
         }
-        Ok(Caller::Holder { token: user.rights, is_user: true, map: self.map.clone() })
+        // A check may take seconds, in which the user can get other rights or another password.
+        let now = find().filter(|now| now.rights.hash == user.rights.hash);
+        let now =
+            now.ok_or_else(|| Refusal::passing("the user has just changed; send it again"))?;
+        Ok(Caller::Holder { token: now.rights, is_user: true, map: self.map.clone() })
     }
 
     /// Who sends this, if they have a token or need none.
