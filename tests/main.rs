@@ -73,6 +73,7 @@ mod library {
     mod embedded_cluster;
     mod example_servers;
     mod examples;
+    mod field_devices;
     mod first_use;
     mod first_write;
     mod loader;
@@ -185,6 +186,7 @@ mod storage {
 
 /// Consistency levels, and the order of writes.
 mod writes {
+    mod clock_jumps;
     mod consistency_grid;
     mod consistency_levels;
     mod converged;

@@ -4,6 +4,7 @@
 //! are gone.
 
 mod builder;
+mod early_clock;
 mod released;
 mod variables;
 

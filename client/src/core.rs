@@ -5,6 +5,7 @@
 
 mod any_node;
 pub(crate) mod backlog;
+mod clock_check;
 mod connection_check;
 mod health;
 mod lineage;
@@ -29,7 +30,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog, connection_check::ClientGreeter, lineage::Lineage,
+    backlog::Backlog, clock_check::ClockCheck, connection_check::ClientGreeter, lineage::Lineage,
     metadata_requests::MetadataRequests, refusals::Refusals, subscribers::Subscribers,
     topology::Topology, versions::Versions,
 };
@@ -49,6 +50,7 @@ pub(crate) struct Core {
     /// Metadata requests in progress, so that concurrent writes ask for a new field or group only once.
     pub(crate) metadata_requests: MetadataRequests,
     pub(crate) versions: Arc<Versions>,
+    clock_check: ClockCheck,
     /// The write budget: bytes of encoded parts that may still be sent.
     pub(crate) budget: Arc<Semaphore>,
     /// The shares of the budget that wait for slow owners.
@@ -101,6 +103,7 @@ impl Core {
             refusals: Refusals::default(),
             subscribers: Subscribers::default(),
             versions,
+            clock_check: ClockCheck::default(),
             gave_up: AtomicBool::new(false),
             certificates: Notify::new(),
             tasks: TaskTracker::new(),

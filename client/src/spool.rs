@@ -19,12 +19,17 @@
 //! its push: it overwrites values that were written before the push, and never values that were written later. The
 //! spool may send a point twice, which is harmless.
 //!
+//! Points also wait in the spool while a refusal can end with time or with an operator's help: a clock that is too far
+//! ahead, a missing database or policy, or a missing right. Once a clock that was too far ahead is corrected, its points
+//! get new versions, below those of the client's later writes.
+//!
 //! Points that the cluster refuses permanently, for example because a field has another type, do not hold up other
-//! points. If their push has already returned `Spooled`, the spool saves them in its subdirectory `refused/` as line
-//! protocol, together with the reason. The log then says what to do.
+//! points. The spool saves them in its subdirectory `refused/` as line protocol, together with the reason, and the log says
+//! what to do. Their push fails too, unless it has already returned `Spooled`.
 //!
 //! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
-//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster.
+//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster. `refusal` decides
+//! which points wait, `renewals` has their new versions, and `room` divides the disk.
 //!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
@@ -35,7 +40,10 @@ mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
 mod log;
+mod refusal;
+mod renewals;
 mod replay;
+mod room;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -49,7 +57,14 @@ use quorate_segment::{
     executor::Executor,
 };
 
-pub(crate) use self::{directory::Owner, entry::Entry, replay::Replay, store::Store};
+pub(crate) use self::{
+    catalog::Direct,
+    directory::Owner,
+    entry::Entry,
+    refusal::is_for_good,
+    replay::Replay,
+    store::{Found, Store},
+};
 #[doc(hidden)]
 pub use crate::error::SpoolError;
 use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
@@ -91,8 +106,9 @@ impl Spool {
 
     /// Sets the maximum total size of the spool's files. Default 1 GiB, which holds about ten million small points.
     /// When the spool is full, pushes that the cluster does not accept fail with
-    /// [`Code::Busy`](quorate_protocol::code::Code::Busy). The spool also leaves 24 MiB of its disk free, or `bytes` if
-    /// that is less; at that limit, such pushes fail with [`Code::DiskFull`](quorate_protocol::code::Code::DiskFull).
+    /// [`Code::Busy`](quorate_protocol::code::Code::Busy). The spool also leaves 24 to 32 MiB of its disk free, or half of
+    /// a small disk, or about `bytes`, whichever is least. At that limit, such pushes fail with
+    /// [`Code::DiskFull`](quorate_protocol::code::Code::DiskFull).
     pub fn max_bytes(self, bytes: u64) -> Self {
         Self { max_bytes: bytes, ..self }
     }

@@ -109,6 +109,7 @@ pub enum Pushed {
     /// The point reached its level, with this version.
     Written(Version),
     /// The point is synced in the writer's [spool](crate::spool), which will send it to the cluster with this version.
+    /// It gets a lower one if this one comes from a clock that was too far ahead.
     Spooled(Version),
     /// The point was older than its policy's retention, and was dropped.
     Dropped,
@@ -168,13 +169,7 @@ impl Writers {
         let cluster = core.pool.dialer().identity().cluster;
         let owner = Owner { cluster, database: database.clone() };
         let (store, found) = Store::open(&spool, &owner, core.env.entropy.next_u64())?;
-        if !core.versions.observe(found.highest) {
-            tracing::warn!(
-                "the clock of this machine is behind what it was when the spool was written; until it is right, \
-                 points of the spool win over later ones of the same series and time"
-            );
-        }
-        let (store, config) = (Arc::new(store), spool.writer);
+        let (store, config) = (core.attach_spool(store, &found), spool.writer);
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
         let target = Arc::new(Target::new(core, database, spool.create_database));

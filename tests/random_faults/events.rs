@@ -1,7 +1,7 @@
 //! A cluster is whole again after any sequence of faults.
 //!
 //! Each sequence is drawn from a seed, and runs on its own simulated cluster under the [`Workload`]. Every other sequence
-//! also has a client whose clock is fast. An event hits one node, a minority, a majority or all nodes. Between the events,
+//! also has a client whose clock is fast, and every fourth a [`device`] whose clock jumps. An event hits one node, a minority, a majority or all nodes. Between the events,
 //! new clients read at quorum and must get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
 //!
 //! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
@@ -10,6 +10,7 @@
 //! A read at quorum agrees with the models of the load.
 
 mod damage;
+mod device;
 mod draw;
 mod visitors;
 
@@ -34,7 +35,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use self::{damage::Losses, draw::Event, visitors::Visitors};
+use self::{damage::Losses, device::Device, draw::Event, visitors::Visitors};
 use crate::random_faults::workload::{DATABASE, Disks, Route, Workload, Writer};
 
 /// How soon a cluster whose nodes are all up must be healthy.
@@ -71,6 +72,7 @@ struct World {
     moved: u8,
     losses: Losses,
     visitors: Visitors,
+    device: Option<Device>,
     load: Workload,
     story: Story,
 }
@@ -127,7 +129,8 @@ impl World {
                 10 if !up.is_empty() => Event::Full(self.dice.some(&up)),
                 11 => Event::Room,
                 16 if !up.is_empty() => Event::Move(self.dice.some(&up)),
-                17 | 18 => {
+                // Nodes whose clocks are wrong too would accept the device's versions, and so lock every client out.
+                17 | 18 if self.device.is_none() => {
                     let wrong = [-120_000, -5_000, 20_000, 30 * 24 * 3_600_000];
                     let wrong = wrong[self.dice.below(4) as usize];
                     Event::Clocks(self.dice.some(&members), wrong)
@@ -361,7 +364,22 @@ impl World {
         }
         let (losses, visitors, story) = (Losses::default(), Visitors::new(seed), Story::new(seed));
         let (left, wiped, moved) = (None, false, 0);
-        Self { cluster, client, dice, copy, left, wiped, moved, losses, visitors, load, story }
+        let device =
+            if seed % 4 == 2 { Some(Device::start(&mut cluster, seed).await) } else { None };
+        Self {
+            cluster,
+            client,
+            dice,
+            copy,
+            left,
+            wiped,
+            moved,
+            losses,
+            visitors,
+            device,
+            load,
+            story,
+        }
     }
 
     /// Lets the events of a sequence happen.
@@ -425,6 +443,9 @@ async fn sequence(seed: u64) {
     let client = world.mend().await;
     world.wait_verified().await;
     writer.stop().await;
+    if let Some(device) = world.device.take() {
+        device.finish(&mut world.cluster, &client).await;
+    }
     world.load.stop(&client).await;
     let end = Instant::now() + CONVERGENCE;
     assert!(world.client.settle(TIME_LIMIT).await, "writes do not end");

@@ -2,7 +2,8 @@
 //!
 //! Invariants that are searched for violations: a write that begins after another was acknowledged wins, if the clocks of
 //! the two clients differ by less than the time between them. Of two writes of one client, the later one wins. While no
-//! version is ahead, no write is sent twice. Each [`Rule`] is needed: without it the search finds a violation.
+//! version is ahead, no write is sent twice. A client whose clock has jumped and is right again can write. Each [`Rule`] is
+//! needed: without it the search finds a violation.
 //!
 //! Pure, and without other crates: `rustc --edition 2024 --test -O tests/writes/order_model.rs`.
 
@@ -25,6 +26,31 @@ enum Rule {
     FinalVersionPins,
     /// The successor of a lost disk reports the highest versions of the other owners.
     SuccessorAsks,
+    /// A client takes back the versions that no node can have accepted.
+    TakesBack,
+    /// The cluster's time must agree that they are out of reach, and not only the client's clock.
+    ClusterAgrees,
+    /// The new versions lie above all that may have been accepted.
+    StaysAboveAccepted,
+    /// Writes that wait, as in a spool, get new versions too.
+    WaitingWritesFollow,
+}
+
+/// What the clock of client 1 does once, at any time and for any time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Jump {
+    /// It is so far ahead that nodes accept its versions only a tick later.
+    Ahead,
+    /// It shows 0.
+    Back,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Phase {
+    #[default]
+    Right,
+    Wrong,
+    Corrected,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +58,7 @@ enum Violation {
     EarlierWriteWins,
     PassedOwnWrite,
     SentTwice,
+    LockedOut,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +68,7 @@ struct Scope {
     /// A version from a third clock or a deletion, which each client may adopt at any time. 0 stands for none.
     third: u8,
     loses_disk: bool,
+    jump: Option<Jump>,
     /// The number of writes. With two, each client makes one.
     writes: usize,
     without: Option<Rule>,
@@ -59,6 +87,8 @@ const TICK: u8 = 4;
 const END: u8 = 3 * TICK;
 /// A version that is at most this far ahead of its client's clock is not declared.
 const CLOSE: u8 = 5;
+/// In scopes with a jump, nodes refuse a version that is further ahead.
+const SKEW: u8 = 2 * TICK;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Stage {
@@ -84,6 +114,10 @@ struct Write {
     acknowledged_at: u8,
     /// The writes that it must win over, one bit each.
     must_beat: u8,
+    /// Whether its client's clock was wrong before its acknowledgement. Other clients then need not beat it.
+    had_wrong_clock: bool,
+    /// In scopes with a jump, the highest version with which any node has stored it.
+    stored: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -101,21 +135,79 @@ struct State {
     writes: [Write; 3],
     nodes: [Node; 3],
     has_lost_disk: bool,
+    phase: Phase,
+    is_locked_out: bool,
 }
 
 impl State {
     fn clock(&self, scope: &Scope, write: usize) -> u8 {
-        self.now + scope.offsets[CLIENT[write]]
+        match scope.jump.filter(|_| self.is_wrong(write)) {
+            None => self.now + scope.offsets[CLIENT[write]],
+            Some(Jump::Ahead) => self.now + SKEW + TICK,
+            Some(Jump::Back) => 0,
+        }
+    }
+
+    fn is_wrong(&self, write: usize) -> bool {
+        self.phase == Phase::Wrong && CLIENT[write] == 1
+    }
+
+    fn jump(mut self, scope: &Scope) -> Option<Self> {
+        self.phase = match (scope.jump?, self.phase) {
+            (_, Phase::Right) => Phase::Wrong,
+            (_, Phase::Wrong) => Phase::Corrected,
+            (_, Phase::Corrected) => return None,
+        };
+        for write in &mut self.writes[1..] {
+            write.had_wrong_clock |= matches!(write.stage, Stage::Sent | Stage::Settled);
+        }
+        Some(self)
+    }
+
+    /// Client 1 takes back the versions that no node can have accepted, if it has any.
+    fn take_back(mut self, scope: &Scope) -> Self {
+        let clock = self.clock(scope, 1);
+        let time = if scope.has(Rule::ClusterAgrees) { clock.max(self.now) } else { clock };
+        let raised = [1, 2].map(|at| self.writes[at].raised);
+        // The client knows of an accepted version only once the answers have arrived.
+        let heard = self.writes[1..].iter().filter(|write| write.stage >= Stage::Settled);
+        let limit = heard.map(|write| write.version).fold(time + SKEW, u8::max);
+        let is_due = raised.iter().any(|version| *version > limit);
+        if scope.jump.is_none() || !is_due || !scope.has(Rule::TakesBack) {
+            return self;
+        }
+        let binding = raised.into_iter().filter(|version| *version <= limit).max();
+        let floor = binding.filter(|_| scope.has(Rule::StaysAboveAccepted)).unwrap_or(0);
+        let mut last = floor.max(clock.min(self.now));
+        for write in self.writes[1..].iter_mut().filter(|write| write.raised > limit) {
+            if scope.has(Rule::WaitingWritesFollow) {
+                last += 1;
+                (write.version, write.raised, write.answered) = (last, last, 0);
+                write.is_declared = last > clock + CLOSE;
+            }
+        }
+        self.last[1] = last;
+        self
     }
 
     fn begin(mut self, scope: &Scope, at: usize) -> Self {
         let (clock, client) = (self.clock(scope, at), CLIENT[at]);
+        if client == 1 {
+            self = self.take_back(scope);
+        }
         let version = clock.max(self.last[client] + 1);
         self.last[client] = version;
+        // A version that follows one at the limit is refused only for a moment.
+        self.is_locked_out |=
+            scope.jump.is_some() && clock == self.now && version > clock + SKEW + 2;
+        let is_behind = clock < self.now;
         let is_earlier = |other: &usize| {
             let skew = scope.offsets[client].abs_diff(scope.offsets[CLIENT[*other]]);
             let other = self.writes[*other];
-            other.stage == Stage::Acknowledged && skew < self.now - other.acknowledged_at
+            let are_right = !other.had_wrong_clock && !is_behind;
+            are_right
+                && other.stage == Stage::Acknowledged
+                && skew < self.now - other.acknowledged_at
         };
         self.writes[at] = Write {
             stage: Stage::Sent,
@@ -123,12 +215,16 @@ impl State {
             raised: version,
             is_declared: version > clock + CLOSE,
             must_beat: (0..3).filter(is_earlier).map(|other| 1 << other).sum(),
+            had_wrong_clock: self.is_wrong(at),
             ..Write::default()
         };
         self
     }
 
-    fn store(&mut self, at: usize, node: usize) {
+    fn store(&mut self, scope: &Scope, at: usize, node: usize) {
+        if scope.jump.is_some() {
+            self.writes[at].stored = self.writes[at].stored.max(self.writes[at].version);
+        }
         let (write, node) = (self.writes[at], &mut self.nodes[node]);
         node.highest = node.highest.max(write.version);
         let ahead = &mut node.ahead[CLIENT[at]];
@@ -144,7 +240,7 @@ impl State {
         } else {
             highest
         };
-        self.store(at, node);
+        self.store(scope, at, node);
         self.writes[at].answered |= 1 << node;
         self.writes[at].reported = self.writes[at].reported.max(reported);
         self
@@ -156,7 +252,9 @@ impl State {
         for open in (0..3).filter(|open| CLIENT[*open] == client && scope.has(Rule::NewVersion)) {
             let is_pinned = open == 1 && self.writes[2].stage >= Stage::Settled;
             let write = &mut self.writes[open];
+            let is_refused = scope.jump.is_some() && write.version > self.now + SKEW;
             if write.stage == Stage::Sent
+                && !is_refused
                 && (open == at || scope.has(Rule::OpenWritesFollow))
                 && !(is_pinned && scope.has(Rule::FinalVersionPins))
             {
@@ -184,6 +282,10 @@ impl State {
                 heard.last[CLIENT[at]] = self.last[CLIENT[at]].max(scope.third);
                 next.push(heard.begin(scope, at));
             }
+            // The nodes refuse it, and it waits for the time or for a new version.
+            Stage::Sent if scope.jump.is_some() && write.version > self.now + SKEW => {
+                next.extend((CLIENT[at] == 1).then(|| self.take_back(scope)));
+            }
             Stage::Sent if write.answered.count_ones() < 2 => {
                 let silent = (0..3).filter(|node| write.answered >> node & 1 == 0);
                 next.extend(silent.map(|node| self.answer(scope, at, node)));
@@ -192,7 +294,9 @@ impl State {
                 let settled = self.settle(scope, at);
                 for left_out in 0..if settled.writes[at].was_sent_twice { 3 } else { 0 } {
                     let mut state = settled;
-                    (0..3).filter(|node| *node != left_out).for_each(|node| state.store(at, node));
+                    (0..3)
+                        .filter(|node| *node != left_out)
+                        .for_each(|node| state.store(scope, at, node));
                     next.push(state);
                 }
                 next.extend((!settled.writes[at].was_sent_twice).then_some(settled));
@@ -245,8 +349,11 @@ impl State {
             (0..3).any(|other| write.must_beat >> other & 1 == 1 && wins(other))
         };
         let [_, earlier, later] = &self.writes;
-        let is_calm = scope.third == 0 && !scope.loses_disk;
-        if is_final(&earlier) && is_final(&later) && earlier.version >= later.version {
+        let is_calm = scope.third == 0 && !scope.loses_disk && scope.jump.is_none();
+        let passed = earlier.stored.max(if is_final(&earlier) { earlier.version } else { 0 });
+        if self.is_locked_out {
+            Some(Violation::LockedOut)
+        } else if is_final(&later) && passed >= later.version {
             Some(Violation::PassedOwnWrite)
         } else if self.writes.iter().filter(is_final).any(loses) {
             Some(Violation::EarlierWriteWins)
@@ -268,16 +375,34 @@ fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
         (0..scope.writes).for_each(|at| state.write_steps(scope, at, &mut next));
         next.extend((state.now < END).then_some(State { now: state.now + TICK, ..state }));
         next.extend(state.lose_disk(scope));
+        next.extend(state.jump(scope));
         waiting.extend(next.drain(..).map(|it| it.reduced(scope)).filter(|it| seen.insert(*it)));
     }
     (seen.len(), None)
 }
 
 const CALM: Scope =
-    Scope { offsets: [0, 0], third: 0, loses_disk: false, writes: 3, without: None };
+    Scope { offsets: [0, 0], third: 0, loses_disk: false, jump: None, writes: 3, without: None };
 /// The clocks reach this version only with the last tick.
 const AHEAD: Scope = Scope { third: END - 2, ..CALM };
 const LOST_DISK: Scope = Scope { loses_disk: true, writes: 2, ..AHEAD };
+const JUMPS_AHEAD: Scope = Scope { jump: Some(Jump::Ahead), ..CALM };
+const JUMPS_BACK: Scope = Scope { jump: Some(Jump::Back), ..CALM };
+
+#[test]
+fn the_later_write_wins_and_nobody_is_locked_out_when_a_clock_jumps() {
+    let mut scopes = vec![JUMPS_AHEAD, JUMPS_BACK];
+    if std::env::var_os("QUORATE_SOAK").is_some() {
+        for third in 1..END {
+            scopes.extend([JUMPS_AHEAD, JUMPS_BACK].map(|scope| Scope { third, ..scope }));
+        }
+    }
+    for scope in scopes {
+        let (states, violation) = search(&scope);
+        println!("{scope:?}: {states} states");
+        assert_eq!(violation, None, "{scope:?}");
+    }
+}
 
 #[test]
 fn the_later_write_wins_and_keeps_its_one_round_trip_while_no_version_is_ahead() {
@@ -297,7 +422,7 @@ fn the_later_write_wins_and_keeps_its_one_round_trip_while_no_version_is_ahead()
 
 #[test]
 fn every_rule_is_needed() {
-    use Violation::{EarlierWriteWins, PassedOwnWrite, SentTwice};
+    use Violation::{EarlierWriteWins, LockedOut, PassedOwnWrite, SentTwice};
     for (rule, scope, expected) in [
         (Rule::NewVersion, AHEAD, EarlierWriteWins),
         (Rule::NodesRemember, Scope { writes: 2, ..AHEAD }, EarlierWriteWins),
@@ -306,6 +431,10 @@ fn every_rule_is_needed() {
         (Rule::OpenWritesFollow, AHEAD, PassedOwnWrite),
         (Rule::FinalVersionPins, AHEAD, PassedOwnWrite),
         (Rule::SuccessorAsks, LOST_DISK, EarlierWriteWins),
+        (Rule::TakesBack, JUMPS_AHEAD, LockedOut),
+        (Rule::ClusterAgrees, JUMPS_BACK, PassedOwnWrite),
+        (Rule::StaysAboveAccepted, JUMPS_AHEAD, PassedOwnWrite),
+        (Rule::WaitingWritesFollow, JUMPS_AHEAD, PassedOwnWrite),
     ] {
         let (states, violation) = search(&Scope { without: Some(rule), ..scope });
         println!("without {rule:?}, after {states} states: {violation:?}");

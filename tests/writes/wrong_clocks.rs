@@ -113,24 +113,27 @@ fn an_owner_that_refuses_by_its_clock_gets_a_hint() {
     });
 }
 
-/// Nodes whose clocks are behind refuse a copy and keep the hint that came with it.
+/// Nodes whose clocks are behind refuse a copy for its times, and keep the hint that came with it.
 ///
 /// A hint that a node has kept must stop the client from calling the failure definite.
 #[test]
 fn a_write_that_was_refused_but_hinted_may_appear() {
     simulated(async {
-        let mut cluster = Cluster::simulated(3, 4901).await;
+        let plan = Plan::of(3).configured(|_, config| config.future_limit_s = 5);
+        let mut cluster = Cluster::simulated_with(plan, 4901).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let (ledger, quorum) = (Ledger::new(), WriteOptions::default());
-        write(&client, "db", &[sample(0, 0)], &quorum, &ledger).await.unwrap();
-        [ONE, TWO].into_iter().for_each(|node| cluster.set_clock(node, -120 * SECOND));
+        let now = cluster.client_env().clock.wall_ns() as i64;
+        let point = |n: i64| Point::builder("cpu").field("n", n).at(now + n).unwrap();
+        write(&client, "db", &[point(0)], &quorum, &ledger).await.unwrap();
+        [ONE, TWO].into_iter().for_each(|node| cluster.set_clock(node, -55 * SECOND));
         sleep(Duration::from_secs(20)).await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         for n in 1..20 {
-            let error = write(&client, "db", &[sample(0, n)], &quorum, &ledger).await.unwrap_err();
-            assert_eq!(error.code(), Code::ClockSkew, "{error}");
+            let error = write(&client, "db", &[point(n)], &quorum, &ledger).await.unwrap_err();
+            assert_eq!(error.code(), Code::FutureTime, "{error}");
         }
         cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 0));
         cluster.restart(THREE).await;

@@ -4,11 +4,11 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use quorate_certs::{Credentials, Folder, Invitation};
+use quorate_certs::{Credentials, Folder, Invitation, UnixTime};
 use quorate_transport::{certificates, connection::Dialer, env::Env};
 use tokio::{runtime::Handle, time::Instant};
 
-use super::Client;
+use super::{Client, early_clock};
 use crate::{
     cluster,
     config::{ClientConfig, TransportConfig, WriteOptions},
@@ -164,7 +164,7 @@ impl ClientBuilder {
     /// [`Error::Setup`] if a setting is wrong; nothing is dialled then. [`Error::Unreachable`] if no seed has
     /// sent a map within [`ClientConfig::connect_timeout`], with the reason of the last seed that failed.
     pub async fn connect(self) -> Result<Client, Error> {
-        let client = self.connect_lazy()?;
+        let client = self.start(false)?;
         let deadline = Instant::now() + client.core.config.connect_timeout;
         if let Err(unreached) = client.core.reached(deadline).await {
             client.close().await;
@@ -177,6 +177,8 @@ impl ClientBuilder {
     /// down. Until a node has been reached, each call that needs a node waits for its own timeout, and then fails with
     /// [`Error::Unreachable`]; a write fails with the same text. [`Client::connected`] waits for the first connection.
     /// Must be called within a Tokio runtime.
+    ///
+    /// This machine's clock may lie before the start of the certificate. The client then connects once the clock is right.
     ///
     /// ```no_run
     /// # async fn example(batch: quorate_client::Batch) -> Result<(), Box<dyn std::error::Error>> {
@@ -192,6 +194,11 @@ impl ClientBuilder {
     /// [`Error::Setup`] if a setting is wrong, or the certificates cannot be used. [`Error::Unreachable`] if no socket
     /// can be opened.
     pub fn connect_lazy(self) -> Result<Client, Error> {
+        self.start(true)
+    }
+
+    /// Creates the client. If it `may_wait`, its certificates need not be valid yet.
+    fn start(self, may_wait: bool) -> Result<Client, Error> {
         let Self { seeds, identity, config, env } = self;
         let env = env.unwrap_or_else(Env::system);
         if seeds.is_empty() {
@@ -207,15 +214,16 @@ impl ClientBuilder {
             None => return Err(SetupError::NoCertificates.into()),
             Some(CredentialSource::Loaded(credentials)) => (*credentials, None),
             Some(CredentialSource::Invited(invitation)) => {
-                let credentials =
-                    invitation.credentials(env.unix_time()).map_err(SetupError::Invitation)?;
+                let load = |now| invitation.credentials(now);
+                let (credentials, _) = early_clock::load(env.unix_time(), may_wait, load)
+                    .map_err(SetupError::Invitation)?;
                 (credentials.with_time(env.certificate_time()), None)
             }
             Some(CredentialSource::Directory(directory)) => {
-                let time = Some(env.certificate_time());
-                let loaded = Folder::open(&directory, env.unix_time(), time)
+                let load = |now| Folder::open(&directory, now, Some(env.certificate_time()));
+                let loaded = early_clock::load(env.unix_time(), may_wait, load)
                     .map_err(SetupError::Certificates)?;
-                (loaded.credentials().clone(), Some(loaded))
+                (loaded.0.credentials().clone(), Some(loaded))
             }
         };
         if Handle::try_current().is_err() {
@@ -253,7 +261,12 @@ fn open(
 }
 
 /// Reloads the certificates from their directory until the client is closed. Invalid files never end the client.
-async fn reload_certificates(core: Arc<Core>, directory: Folder) {
+/// `start` is the time from which they are valid, if the clock has not reached it yet.
+async fn reload_certificates(core: Arc<Core>, (mut directory, start): (Folder, Option<UnixTime>)) {
+    if let Some(start) = start {
+        let reopened = early_clock::reopen(&core, directory.dir(), start);
+        directory = core.cancel.run_until_cancelled(reopened).await.flatten().unwrap_or(directory);
+    }
     let apply = |new| core.pool.dialer().set_credentials(new);
     let config = &core.config.certificates;
     tokio::select! {

@@ -9,12 +9,17 @@
 //!   later write of any client hears of it from a quorum, and takes a higher version before it is acknowledged.
 //! - Of two writes of one client to one shard, the write that began later has the higher version. If this conflicts with
 //!   the other rules, it wins.
+//! - A version that no node can have accepted binds nobody. Once the clock is set back, the writes that still have such a
+//!   version get new ones, in their order, above all versions that may have been accepted and below those of later writes.
 //!
 //! [`order`] keeps the writes in order, and `tests/writes/order_model.rs` checks the rules exhaustively.
 
+mod leaps;
 mod order;
+mod renewal;
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -32,18 +37,30 @@ use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
 use self::order::Order;
+pub(crate) use self::renewal::Renewal;
 use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
 /// clock instead, so that the usual differences between clocks make no client send anything twice.
 const SLIGHTLY_AHEAD: u64 = 5_000_000;
+/// For so many ns, a reading of the cluster's time is good enough to take versions back by it.
+const READING_LASTS: u64 = 10_000_000_000;
 
 /// The version source of one client.
 pub(crate) struct Versions {
     wall: Arc<dyn Clock>,
     order: Mutex<Order>,
-    /// How far the wall clock is known to be behind the nodes', in ns.
-    behind: AtomicU64,
+    /// How far a version may be ahead of the cluster's time, in ns.
+    skew: u64,
+    reading: Mutex<Option<Reading>>,
+}
+
+/// The cluster's time as a node has told it. It goes on by the steady clock, so setting the wall clock does not change it.
+#[derive(Clone, Copy)]
+struct Reading {
+    time: u64,
+    /// When the node was asked, by the steady clock. The reading thus errs on the late side.
+    asked: u64,
 }
 
 /// What the nodes that have answered a part say about the versions of other writes.
@@ -71,6 +88,11 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
+    /// The tickets of a client ascend with their versions.
+    pub(crate) const fn number(&self) -> u64 {
+        self.number
+    }
+
     /// The version that the write gets if it is sent now.
     pub(crate) fn version(&self) -> Version {
         self.versions.order().version(self.number, None)
@@ -133,15 +155,65 @@ impl Drop for Ticket {
 impl Versions {
     pub(crate) fn new(wall: Arc<dyn Clock>, max_clock_skew: Duration) -> Self {
         let skew = u64::try_from(max_clock_skew.as_nanos()).unwrap_or(u64::MAX);
-        Self { wall, order: Mutex::new(Order::new(skew)), behind: AtomicU64::new(0) }
+        Self { wall, order: Mutex::new(Order::new(skew)), skew, reading: Mutex::new(None) }
     }
 
     fn order(&self) -> MutexGuard<'_, Order> {
         self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn reading(&self) -> MutexGuard<'_, Option<Reading>> {
+        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cluster's time by its last reading, unless that is more than `max_age` ns old.
+    fn read_time(&self, max_age: u64) -> Option<u64> {
+        let Reading { time, asked } = (*self.reading())?;
+        let age = self.wall.steady_ns().saturating_sub(asked);
+        (age <= max_age).then(|| time.saturating_add(age))
+    }
+
+    /// The wall clock, or the cluster's time if the wall clock is known to be behind.
     fn cluster_time(&self) -> u64 {
-        self.wall.wall_ns().saturating_add(self.behind.load(Ordering::Relaxed))
+        self.wall.wall_ns().max(self.read_time(u64::MAX).unwrap_or(0))
+    }
+
+    /// Records the answer of a node that was `asked` for the time at this value of the steady clock.
+    pub(super) fn note_cluster_time(&self, time: u64, asked: u64) {
+        *self.reading() = Some(Reading { time, asked });
+    }
+
+    pub(super) fn knows_cluster_time(&self) -> bool {
+        self.read_time(READING_LASTS).is_some()
+    }
+
+    /// Whether the last version is too far ahead of the wall clock, and no recent reading of the cluster's time explains it.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        let wall = self.wall.wall_ns();
+        let is_beyond = |time| self.order().is_out_of_reach(time);
+        is_beyond(wall) && self.read_time(READING_LASTS).is_none_or(is_beyond)
+    }
+
+    /// Takes back the versions that are too far ahead of both the wall clock and the cluster's time.
+    pub(super) fn renew(&self) -> Option<Renewal> {
+        let (wall, cluster) = (self.wall.wall_ns(), self.read_time(u64::MAX)?);
+        self.order().renew(wall.max(cluster), wall.min(cluster))
+    }
+
+    /// Whether the cluster's time is known, and allows this version.
+    pub(super) fn is_credible(&self, version: Version) -> bool {
+        self.read_time(u64::MAX).is_some_and(|time| version.0 <= time.saturating_add(self.skew))
+    }
+
+    /// See [`Core::time_for_retention`](super::Core::time_for_retention).
+    pub(super) fn time_for_retention(&self, version: Version) -> Version {
+        let time = Version(self.read_time(u64::MAX).unwrap_or(0));
+        if self.is_credible(version) { version } else { time }
+    }
+
+    /// Counts the `count` places of a spool as writes that have just begun. Returns the ticket of the first place.
+    pub(super) fn inherit(&self, versions: RangeInclusive<Version>, count: u64) -> u64 {
+        self.order().inherit(versions, count)
     }
 
     /// Registers a write that begins now.
@@ -185,12 +257,12 @@ impl Versions {
         if connection.welcome().minor < ReadClock::MINOR {
             return;
         }
-        let deadline = Instant::now() + timeout;
+        let (deadline, asked) = (Instant::now() + timeout, self.wall.steady_ns());
         let Ok((read, _)) = connection.request(&ReadClock {}, Bytes::new(), deadline).await else {
             return;
         };
         let behind = read.median_ns.saturating_sub(self.wall.wall_ns());
-        self.behind.store(behind, Ordering::Relaxed);
+        self.note_cluster_time(read.median_ns, asked);
         if self.observe(accepted) {
             tracing::warn!(
                 behind = ?Duration::from_nanos(behind),

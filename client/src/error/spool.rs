@@ -1,10 +1,10 @@
 //! The error of opening a spool.
 //!
-//! Invariant: the spool's directory is unchanged when this error is returned.
+//! Invariant: the spool's points are unchanged when this error is returned.
 
 use std::{io, path::PathBuf};
 
-/// Why a directory cannot be used as a writer's spool. Nothing in it was changed.
+/// Why a directory cannot be used as a writer's spool. No point in it was changed.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum SpoolError {
@@ -37,6 +37,18 @@ pub enum SpoolError {
         "spool {0} has points, but its file 'identity' is missing or damaged; put it back, or use another directory"
     )]
     NoIdentity(PathBuf),
+    /// The disk has no room for even a small spool. A spool that has points opens all the same, to send them.
+    #[error(
+        "spool {folder} has no room: its disk has {free} bytes free, and it needs {needed}; free some, or use another disk"
+    )]
+    NoRoom {
+        /// The directory.
+        folder: PathBuf,
+        /// The free bytes of the disk.
+        free: u64,
+        /// The bytes that the smallest spool needs.
+        needed: u64,
+    },
     /// A file operation failed.
     #[error("cannot use spool {folder}: {source}")]
     Io {

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use super::{
     SpoolStats,
     directory::Directory,
-    entry::{Entry, Totals},
+    entry::{Entry, Totals, place_of},
 };
 
 /// After this many failed reads, the rest of a segment is skipped.
@@ -35,9 +35,16 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// Receives a message if the writer's direct attempt has stored the points of a record. If the sender is dropped, the
-/// spool must send them.
-pub(crate) type Written = oneshot::Receiver<()>;
+/// How the writer's own attempt has ended the points of a record.
+#[derive(Debug)]
+pub(crate) enum Direct {
+    Stored,
+    /// They are refused for good, for this reason.
+    Refused(String),
+}
+
+/// Receives the end of the writer's own attempt. If the sender is dropped, the spool must send the points.
+pub(crate) type Written = oneshot::Receiver<Direct>;
 
 /// Shared by the log and the replay.
 #[derive(Debug)]
@@ -94,6 +101,7 @@ impl Cursor {
 #[derive(Debug)]
 pub(super) struct StoredEntry {
     pub(super) sequence: u64,
+    pub(super) place: u64,
     pub(super) entry: Entry,
 }
 
@@ -121,6 +129,11 @@ impl Catalog {
     pub(super) fn bytes(&self) -> u64 {
         let state = self.state();
         state.aside + state.segments.iter().map(|segment| segment.end).sum::<u64>()
+    }
+
+    /// Bytes of the segments.
+    pub(super) fn used(&self) -> u64 {
+        self.state().segments.iter().map(|segment| segment.end).sum()
     }
 
     pub(super) fn stats(&self) -> SpoolStats {
@@ -307,7 +320,7 @@ impl Catalog {
             state.read = before.with(&entry).points;
             state.out += if has_ended { 0 } else { u64::from(entry.points) };
             drop(state);
-            if !has_ended && !take(StoredEntry { sequence, entry }) {
+            if !has_ended && !take(StoredEntry { sequence, place: place_of(&record.meta), entry }) {
                 return Ok(Ended::Paused);
             }
         }

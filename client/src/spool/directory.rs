@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
+use quorate_protocol::id::Version;
 use quorate_segment::{
     Found, Header, Kind, Reader,
     disk::{Disk, DiskFile, Open},
@@ -23,7 +23,8 @@ use quorate_segment::{
 use super::{
     SpoolError,
     catalog::Segment,
-    entry::{Entry, Totals},
+    entry::{Entry, Totals, place_of},
+    renewals::Renewals,
 };
 
 /// The format version of the directory.
@@ -34,6 +35,10 @@ const TITLE: &str = "quorate spool ";
 const DAMAGED: &str = "damaged-";
 /// Where refused points are kept.
 const REFUSED: &str = "refused";
+/// The file with the new versions of records.
+const RENEWED: &str = "renewed";
+/// The most bytes that are read of that file. They hold half a million corrections of the clock.
+const MAX_RENEWED: usize = 16 << 20;
 
 /// The location of a spool, and the file system that it uses.
 #[derive(Clone, Debug)]
@@ -64,11 +69,22 @@ pub(super) struct Opened {
     pub(super) next_sequence: u64,
     /// Totals over all records that the spool has ever had.
     pub(super) sum: Totals,
+    pub(super) last: Last,
+    pub(super) renewals: Renewals,
     /// The lowest unfinished sequence, according to the `sent` file.
     pub(super) floor: u64,
     /// Bytes of damaged segments and refused points.
     pub(super) aside: u64,
     pub(super) next_refused: u64,
+}
+
+/// What the last record says about the order of the records.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Last {
+    pub(super) place: u64,
+    pub(super) version: Version,
+    /// The highest place of any record.
+    pub(super) highest_place: u64,
 }
 
 impl Directory {
@@ -98,6 +114,8 @@ impl Directory {
             next_number: 1,
             next_sequence: 1,
             sum: Totals::default(),
+            last: Last::default(),
+            renewals: Renewals::default(),
             floor: 0,
             aside: 0,
             next_refused: 1,
@@ -122,7 +140,36 @@ impl Directory {
         opened.segments.sort_by_key(|segment| segment.header.number);
         self.find_end(&mut opened).map_err(failed)?;
         opened.floor = self.floor(&opened.segments);
+        opened.renewals = self.renewals(opened.sum.points > 0).map_err(failed)?;
         Ok(opened)
+    }
+
+    /// Reads the file `renewed`. Removes it if the spool has no records, because their places then start again.
+    fn renewals(&self, has_records: bool) -> io::Result<Renewals> {
+        let path = self.path.join(RENEWED);
+        let bytes = match self.disk.open(&path, Open::Read) {
+            Ok(file) => read_bytes(&*file, MAX_RENEWED)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Renewals::default()),
+            Err(error) => return Err(error),
+        };
+        if !has_records {
+            // The directory is synced before the next record counts.
+            return self.disk.remove(&path).map(|()| Renewals::default());
+        }
+        Ok(Renewals::decode(&bytes).unwrap_or_else(|| {
+            tracing::error!(file = %path.display(), "a file of a spool is damaged; its points may win over later ones");
+            Renewals::default()
+        }))
+    }
+
+    /// Replaces the file `renewed`, durably.
+    pub(super) fn save_renewals(&self, renewals: &Renewals) -> io::Result<()> {
+        quorate_segment::disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
+    }
+
+    /// The free bytes of the disk. Unknown free space counts as enough.
+    pub(super) fn free(&self) -> u64 {
+        self.disk.available(&self.path).unwrap_or(u64::MAX)
     }
 
     fn length(&self, path: &Path) -> io::Result<u64> {
@@ -197,8 +244,8 @@ impl Directory {
                 segment.end = end.offset;
                 is_last = false;
             }
-            if let Some(sum) = end.sum {
-                opened.sum = sum;
+            if let Some(last) = end.last {
+                (opened.sum, opened.last) = last;
                 return Ok(());
             }
         }
@@ -307,32 +354,40 @@ impl std::fmt::Display for Owner {
 
 fn read_all(file: &dyn DiskFile) -> io::Result<String> {
     // A valid identity file is short, so the read can be bounded.
-    let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0).min(64 << 10)];
+    Ok(String::from_utf8_lossy(&read_bytes(file, 64 << 10)?).into_owned())
+}
+
+fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0).min(most)];
     let count = file.read_at(0, &mut bytes)?;
     bytes.truncate(count);
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }
 
 /// Where a segment ends.
 struct End {
     offset: u64,
     next_sequence: u64,
-    /// The totals up to the last readable record, or `None` if no record is readable.
-    sum: Option<Totals>,
+    /// The totals up to the last readable record, and its place, or `None` if no record is readable.
+    last: Option<(Totals, Last)>,
 }
 
 impl End {
     fn of(file: &dyn DiskFile, segment: &Segment) -> io::Result<Self> {
         let mut reader = Reader::new(file, &segment.header)?;
-        let mut last: Option<Bytes> = None;
+        let mut last = None;
         loop {
             match reader.next_found()? {
-                Found::Record(record) => last = Some(record.payload),
+                Found::Record(record) => last = Some(record),
                 Found::Damaged(_) => {}
                 Found::End { offset, .. } => {
-                    let last = last.as_ref().and_then(Entry::decode);
-                    let sum = last.map(|(entry, before)| before.with(&entry));
-                    return Ok(Self { offset, next_sequence: reader.next_sequence(), sum });
+                    let last = last.and_then(|record| {
+                        let (entry, before) = Entry::decode(&record.payload)?;
+                        let (place, version) = (place_of(&record.meta), entry.version);
+                        let highest_place = record.meta.shard.max(place);
+                        Some((before.with(&entry), Last { place, version, highest_place }))
+                    });
+                    return Ok(Self { offset, next_sequence: reader.next_sequence(), last });
                 }
             }
         }

@@ -11,6 +11,7 @@ use quorate_protocol::{
     line::{self, LineError},
     point::text::write_line,
 };
+use quorate_segment::RecordMeta;
 
 use crate::write::route::Selection;
 
@@ -27,6 +28,12 @@ pub(crate) struct Entry {
     pub(super) points: u32,
     /// Canonical lines, each with its newline.
     pub(super) lines: Bytes,
+}
+
+/// The place of a record, which orders the records as their versions were given. Records may be appended in another order.
+pub(super) fn place_of(meta: &RecordMeta) -> u64 {
+    // Earlier releases have recorded none.
+    if meta.stamp == 0 { meta.sequence } else { meta.stamp }
 }
 
 /// Running totals over all records of a spool.

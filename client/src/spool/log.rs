@@ -16,15 +16,9 @@ use super::{
     catalog::{Catalog, Written},
     directory::{Directory, Opened},
     entry::{Entry, Totals},
+    renewals::Renewals,
+    room::Room,
 };
-
-/// The size at which a new segment starts. Space is freed one segment at a time.
-const SEGMENT_BYTES: u64 = 8 << 20;
-/// A spool with a small `max_bytes` is divided into at least this many segments.
-const SEGMENTS: u64 = 16;
-/// Bytes that the spool leaves free on its disk. Refused points are saved before their records are removed, so a spool
-/// that had filled the disk could never be emptied.
-const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
 
 /// Why points could not be spooled.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -57,11 +51,13 @@ impl KeepError {
 /// A request to the log.
 pub(super) enum Item {
     /// Appends these points. If the writer is also sending them directly, `in_flight` reports whether that succeeded.
-    Keep { entry: Entry, in_flight: Option<Written> },
+    Keep { entry: Entry, place: u64, in_flight: Option<Written> },
     /// Nothing before this sequence is needed any more.
     Ended(u64),
     /// Saves these lines in `refused/`.
     Refused(Vec<u8>),
+    /// Saves the new versions of records.
+    Renewed(Renewals),
 }
 
 /// A record that is not synced yet.
@@ -80,6 +76,9 @@ pub(super) struct SpoolLog {
     salt: u64,
     /// None until there is something to append.
     writer: Option<Writer>,
+    /// The length at which the writer's segment ends.
+    segment_bytes: u64,
+    highest_place: u64,
     next_number: u64,
     next_sequence: u64,
     next_refused: u64,
@@ -98,10 +97,10 @@ impl Log for SpoolLog {
         let mut ended = None;
         for (index, item) in group.into_iter().enumerate() {
             let output = match item {
-                Item::Keep { entry, in_flight } => {
+                Item::Keep { entry, place, in_flight } => {
                     let room = self.make_room(&entry, &mut pushed, &mut outputs);
                     let record = room.and_then(|()| {
-                        self.push(index, &entry, in_flight).ok_or(KeepError::Closed)
+                        self.push(index, &entry, place, in_flight).ok_or(KeepError::Closed)
                     });
                     record.map(|record| pushed.push(record))
                 }
@@ -110,6 +109,9 @@ impl Log for SpoolLog {
                     Ok(())
                 }
                 Item::Refused(text) => self.keep_refused(&text),
+                Item::Renewed(renewals) => {
+                    self.directory.save_renewals(&renewals).map_err(|error| self.failed(error))
+                }
             };
             outputs.push(output);
         }
@@ -129,13 +131,15 @@ impl SpoolLog {
         max_bytes: u64,
         salt: u64,
     ) -> Self {
-        let Opened { lock, next_number, next_sequence, next_refused, sum, .. } = opened;
+        let Opened { lock, next_number, next_sequence, next_refused, sum, last, .. } = opened;
         Self {
             directory,
             catalog,
             max_bytes,
             salt,
             writer: None,
+            segment_bytes: 0,
+            highest_place: last.highest_place,
             next_number,
             next_sequence,
             next_refused,
@@ -175,23 +179,17 @@ impl SpoolLog {
             let (directory, limit) = (self.directory.path.clone(), self.max_bytes);
             return Err(KeepError::Full { directory, bytes, limit });
         }
-        let limit = SEGMENT_BYTES.min(self.max_bytes / SEGMENTS);
+        let limit = self.segment_bytes;
         let has_room = |writer: &Writer| writer.position() + (writer.pushed() as u64) < limit;
         if self.writer.as_ref().is_some_and(has_room) {
             return Ok(());
         }
         self.flush(pushed, outputs);
-        if self.lacks_space(limit) {
-            return Err(KeepError::DiskFull(self.directory.path.clone()));
-        }
+        let (free, used) = (self.directory.free(), self.catalog.used());
+        let segment = Room { max_bytes: self.max_bytes, free, used }.next_segment();
+        let segment = segment.ok_or_else(|| KeepError::DiskFull(self.directory.path.clone()))?;
+        self.segment_bytes = segment;
         self.begin_segment().map_err(|error| self.failed(error))
-    }
-
-    /// Whether the disk lacks space for one more segment of this length. Unknown free space counts as enough.
-    fn lacks_space(&self, segment: u64) -> bool {
-        let Directory { path, disk, .. } = &*self.directory;
-        let needed = segment + LEFT_FREE.min(self.max_bytes);
-        disk.available(path).is_ok_and(|free| free < needed)
     }
 
     fn begin_segment(&mut self) -> io::Result<()> {
@@ -216,10 +214,18 @@ impl SpoolLog {
         Ok(())
     }
 
-    fn push(&mut self, index: usize, entry: &Entry, in_flight: Option<Written>) -> Option<Pushed> {
+    fn push(
+        &mut self,
+        index: usize,
+        entry: &Entry,
+        place: u64,
+        in_flight: Option<Written>,
+    ) -> Option<Pushed> {
         let writer = self.writer.as_mut()?;
         let (sequence, before) = (self.next_sequence, self.sum);
-        writer.push(&RecordMeta { sequence, ..RecordMeta::default() }, &entry.encode(before));
+        self.highest_place = self.highest_place.max(place);
+        let meta = RecordMeta { sequence, shard: self.highest_place, stamp: place, flags: 0 };
+        writer.push(&meta, &entry.encode(before));
         self.next_sequence += 1;
         self.sum = before.with(entry);
         Some(Pushed { index, sequence, before, in_flight })

@@ -1,7 +1,7 @@
 //! Sends the records of a spool to the cluster, oldest first.
 //!
-//! Invariants: every record is sent with the version that its points got when they were pushed. A record is removed
-//! only when its points have reached their level, or were refused permanently and saved in `refused/`. The number and
+//! Invariants: every record is sent with the version that its points got when they were pushed, unless no node can have
+//! accepted that. A record is removed only when its points have reached their level, or were refused permanently and saved in `refused/`. The number and
 //! size of the records in flight are bounded. Each open spool runs one such task; `send` delivers a single record.
 
 mod refused;

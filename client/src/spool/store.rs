@@ -3,7 +3,11 @@
 //! Invariants: points that [`Store::keep`] has accepted are sent by this process, or by the next process that opens the
 //! spool. The directory is unlocked once [`Store::finish`] has returned.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    ops::{Range, RangeInclusive},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use quorate_protocol::id::Version;
 use quorate_segment::commit::{Committer, Limits};
@@ -16,18 +20,27 @@ use super::{
     directory::{Directory, Owner},
     entry::Entry,
     log::{Item, KeepError, SpoolLog},
+    renewals::Renewals,
+    room::Room,
 };
+use crate::core::versions::Renewal;
 
 /// Bytes per sync, which the last record of a group may exceed, and bytes that may queue for a sync.
 const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
+/// How far the place of a record may lie before that of the first record. Batches that are in flight together are appended
+/// in any order.
+const OVERTAKEN: u64 = 1_000_000;
 
 /// An open spool.
 pub(crate) struct Store {
     directory: Arc<Directory>,
     pub(super) catalog: Arc<Catalog>,
     committer: Committer<SpoolLog>,
+    /// A ticket of the client, and the place that stands for it. Both count on together.
+    origin: (u64, u64),
+    renewals: Mutex<Renewals>,
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
@@ -41,10 +54,38 @@ pub(crate) struct Store {
 
 /// The state of a spool at the time of opening.
 pub(crate) struct Found {
-    /// The highest version of its points.
-    pub(crate) highest: Version,
+    /// The versions of its points, from that of the first record to the highest.
+    pub(crate) versions: RangeInclusive<Version>,
+    /// The places that its records may have.
+    places: Range<u64>,
     pub(super) cursor: Cursor,
     pub(super) first: Vec<StoredEntry>,
+}
+
+impl Found {
+    /// The number of places that its records may have.
+    pub(crate) const fn count(&self) -> u64 {
+        self.places.end.saturating_sub(self.places.start)
+    }
+}
+
+/// Refuses an empty spool whose disk has no room, and warns of any other spool that cannot take points.
+fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result<(), SpoolError> {
+    let (max_bytes, free, SpoolStats { points, bytes, .. }) =
+        (spool.max_bytes, directory.free(), catalog.stats());
+    let room = Room { max_bytes, free, used: catalog.used() };
+    if points == 0 && free.saturating_add(room.used) < room.least() {
+        let (folder, needed) = (spool.directory.clone(), room.least());
+        return Err(SpoolError::NoRoom { folder, free, needed });
+    }
+    if room.next_segment().is_none() || max_bytes.saturating_sub(bytes) < 1 << 10 {
+        let directory = spool.directory.display();
+        tracing::warn!(
+            %directory, bytes, max_bytes, free,
+            "a spool has no room for more points; raise max_bytes, or free some space, for example in 'refused'"
+        );
+    }
+    Ok(())
 }
 
 impl Store {
@@ -64,10 +105,18 @@ impl Store {
         let mut opened = directory.open(owner)?;
         let segments = std::mem::take(&mut opened.segments);
         let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
-        let (catalog, highest) = (Arc::new(catalog), opened.sum.highest);
+        let catalog = Arc::new(catalog);
         // The first record tells how many points wait.
         let mut cursor = Cursor::new(opened.floor);
         let first = catalog.read(&directory, &mut cursor, 1);
+        check_room(spool, &directory, &catalog)?;
+        let (renewals, last) = (std::mem::take(&mut opened.renewals), opened.last);
+        let highest =
+            renewals.highest(opened.sum.highest, renewals.version(last.place, last.version));
+        let lowest = first.first().map(|it| renewals.version(it.place, it.entry.version));
+        let end = last.highest_place.max(renewals.last_place()).saturating_add(1);
+        let start = first.first().map_or(end, |it| it.place.saturating_sub(OVERTAKEN).min(end));
+        let (versions, places) = (lowest.unwrap_or(highest).min(highest)..=highest, start..end);
         let max_bytes = spool.max_bytes;
         let log =
             SpoolLog::new(Arc::clone(&directory), Arc::clone(&catalog), opened, max_bytes, salt);
@@ -78,6 +127,8 @@ impl Store {
             directory,
             catalog,
             committer,
+            origin: (0, places.end),
+            renewals: Mutex::new(renewals),
             cluster_timeout: spool.cluster_timeout,
             close_timeout: spool.close_timeout,
             closing: CancellationToken::new(),
@@ -85,18 +136,54 @@ impl Store {
             drained: CancellationToken::new(),
         };
         store.publish();
-        Ok((store, Found { highest, cursor, first }))
+        Ok((store, Found { versions, places, cursor, first }))
     }
 
-    /// Appends these points, and returns when they are synced. If the writer is also sending them directly, the spool
-    /// sends them only if `in_flight` reports that this attempt failed.
+    /// Sets the ticket that stands for the first of the places that were found.
+    pub(crate) const fn number_from(&mut self, ticket: u64, found: &Found) {
+        self.origin = (ticket, found.places.start);
+    }
+
+    /// The place of a write that began after the spool was opened.
+    const fn place(&self, ticket: u64) -> u64 {
+        self.origin.1.saturating_add(ticket.saturating_sub(self.origin.0))
+    }
+
+    fn renewals(&self) -> MutexGuard<'_, Renewals> {
+        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The version with which a record is sent now.
+    pub(super) fn version(&self, stored: &StoredEntry) -> Version {
+        self.renewals().version(stored.place, stored.entry.version)
+    }
+
+    /// Gives new versions to the records that a renewal of the client covers, and returns when that is synced.
+    pub(crate) async fn renew(&self, renewal: Renewal) {
+        let is_empty = self.stats().points == 0;
+        let all = {
+            let mut all = self.renewals();
+            all.add(Renewal { end: self.place(renewal.end), ..renewal }, is_empty);
+            all.clone()
+        };
+        match self.submit(Item::Renewed(all), 0).await {
+            Ok(()) | Err(KeepError::Closed) => {}
+            Err(error) => {
+                tracing::warn!(%error, "after a restart, points of a spool may win over later ones");
+            }
+        }
+    }
+
+    /// Appends the points of the write with this ticket, and returns when they are synced. The spool does not send them
+    /// if `in_flight` reports that the writer's own attempt has ended them.
     pub(crate) async fn keep(
         &self,
         entry: Entry,
+        ticket: u64,
         in_flight: Option<Written>,
     ) -> Result<(), KeepError> {
         let bytes = entry.encoded_len();
-        self.submit(Item::Keep { entry, in_flight }, bytes).await
+        self.submit(Item::Keep { entry, place: self.place(ticket), in_flight }, bytes).await
     }
 
     /// Nothing before this sequence is needed any more.

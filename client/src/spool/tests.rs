@@ -19,6 +19,7 @@ use super::{
     log::KeepError,
     store::Found,
 };
+use crate::core::versions::Renewal;
 
 const DIRECTORY: &str = "/spool";
 /// Gives each simulated process its own salt, because two processes may use the same segment number.
@@ -97,7 +98,7 @@ async fn live(disk: &FaultDisk, numbers: Range<i64>, book: &mut Book) {
     let mut reading = Reading::new(found);
     for n in numbers {
         book.pushed.insert(n);
-        if store.keep(entry(n), None).await.is_ok() {
+        if store.keep(entry(n), 0, None).await.is_ok() {
             book.owed.insert(n);
         }
         if n % 3 == 0
@@ -149,7 +150,7 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
     let memory = MemoryDisk::new();
     let (store, _) = open(memory.clone()).unwrap();
     for n in 1..=40 {
-        store.keep(entry(n), None).await.unwrap();
+        store.keep(entry(n), 0, None).await.unwrap();
     }
     drop(store);
     let first = Path::new(DIRECTORY).join(&files(&memory)[0]);
@@ -166,7 +167,7 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
     drop(store);
     let (store, found) = open(memory.clone()).unwrap();
     assert!(store.stats().bytes > 500);
-    store.keep(entry(41), None).await.unwrap();
+    store.keep(entry(41), 0, None).await.unwrap();
     assert_eq!(Reading::new(found).rest(&store).await, [41]);
 }
 
@@ -175,7 +176,7 @@ async fn a_full_spool_refuses_by_name_and_takes_more_when_something_was_sent() {
     let (store, found) = open(MemoryDisk::new()).unwrap();
     let mut kept = 0;
     let refused = loop {
-        match store.keep(entry(kept + 1), None).await {
+        match store.keep(entry(kept + 1), 0, None).await {
             Ok(()) => kept += 1,
             Err(refused) => break refused,
         }
@@ -186,7 +187,7 @@ async fn a_full_spool_refuses_by_name_and_takes_more_when_something_was_sent() {
     assert!(refused.to_string().contains("/spool is full"), "{refused}");
     assert_eq!(Reading::new(found).rest(&store).await.len() as i64, kept);
     assert_eq!(store.stats().bytes, 0, "everything was sent");
-    store.keep(entry(1), None).await.unwrap();
+    store.keep(entry(1), 0, None).await.unwrap();
 }
 
 #[tokio::test]
@@ -194,16 +195,16 @@ async fn no_room_and_failures_of_the_disk_are_told_and_take_nothing_along() {
     let memory = MemoryDisk::new();
     let disk = FaultDisk::new(Arc::new(memory.clone()));
     let (store, _) = open(disk.clone()).unwrap();
-    store.keep(entry(1), None).await.unwrap();
+    store.keep(entry(1), 0, None).await.unwrap();
     disk.set_room(Some(50));
-    assert!(matches!(store.keep(entry(2), None).await, Err(KeepError::DiskFull(_))));
+    assert!(matches!(store.keep(entry(2), 0, None).await, Err(KeepError::DiskFull(_))));
     disk.set_room(None);
-    store.keep(entry(3), None).await.unwrap();
+    store.keep(entry(3), 0, None).await.unwrap();
     disk.fail_sync(1);
-    let failed = store.keep(entry(4), None).await.unwrap_err();
+    let failed = store.keep(entry(4), 0, None).await.unwrap_err();
     assert_eq!(failed.code(), Code::Io);
     assert!(failed.to_string().contains("/spool cannot be written"), "{failed}");
-    store.keep(entry(5), None).await.unwrap();
+    store.keep(entry(5), 0, None).await.unwrap();
     assert_eq!(files(&memory).len(), 2, "a file was used after a failed sync");
     for keep in [Keep::All, Keep::Synced, Keep::Last(60)] {
         let (store, found) = open(memory.crash(keep)).unwrap();
@@ -219,7 +220,7 @@ async fn a_spool_leaves_room_to_set_refused_points_aside() {
     disk.set_room(Some(44 << 10));
     let mut kept = 0;
     let refused = loop {
-        match store.keep(entry(kept + 1), None).await {
+        match store.keep(entry(kept + 1), 0, None).await {
             Ok(()) => kept += 1,
             Err(refused) => break refused,
         }
@@ -230,14 +231,35 @@ async fn a_spool_leaves_room_to_set_refused_points_aside() {
     let all = vec![b'#'; usize::try_from(store.stats().bytes).unwrap()];
     store.keep_refused(all).await.unwrap();
     disk.set_room(None);
-    store.keep(entry(kept + 1), None).await.unwrap();
+    store.keep(entry(kept + 1), 0, None).await.unwrap();
+}
+
+#[tokio::test]
+async fn new_versions_follow_the_tickets_and_outlive_a_power_cut() {
+    let memory = MemoryDisk::new();
+    let (store, _) = open(memory.clone()).unwrap();
+    // The third write was appended before the second.
+    for (version, ticket) in [(10, 0), (9_001, 2), (9_000, 1)] {
+        store.keep(entry(version), ticket, None).await.unwrap();
+    }
+    let (limit, highest, top) = (Version(100), Version(9_001), Version(50));
+    store.renew(Renewal { limit, highest, end: 3, top }).await;
+    store.keep(entry(51), 3, None).await.unwrap();
+    let versions = async |memory: MemoryDisk| {
+        let (store, found) = open(memory).unwrap();
+        let all = found.first.into_iter().chain(store.read(found.cursor).await.1);
+        (all.map(|stored| store.version(&stored).0).collect::<Vec<_>>(), found.versions.end().0)
+    };
+    assert_eq!(versions(memory.crash(Keep::Synced)).await, (vec![10, 49, 48, 51], 51));
+    memory.replace(&Path::new(DIRECTORY).join("renewed"), vec![1; 36]);
+    assert_eq!(versions(memory).await, (vec![10, 9_001, 9_000, 51], 9_001));
 }
 
 #[tokio::test]
 async fn only_its_owner_may_use_a_directory() {
     let memory = MemoryDisk::new();
     let (store, _) = open(memory.clone()).unwrap();
-    store.keep(entry(1), None).await.unwrap();
+    store.keep(entry(1), 0, None).await.unwrap();
     drop(store);
     let refusal = |owner: &Owner| {
         let spool = Spool::at(DIRECTORY).files(Arc::new(memory.clone()), Executor::Inline);

@@ -110,6 +110,8 @@ pub(super) struct Call<'a> {
     pub(super) version: Version,
     /// Whether the version is the one with which all attempts are sent.
     pub(super) stamped: bool,
+    /// Rows are dropped for their age by this time, if it is earlier than the version.
+    pub(super) latest_time: Version,
     /// The position of a live write among the client's writes. A write that was given its version has none.
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether the live write ends with this call. A writer makes further attempts itself.
@@ -142,6 +144,7 @@ impl<'a> Call<'a> {
             started,
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
+            latest_time: Version(u64::MAX),
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             drops: Drops::default(),
@@ -314,7 +317,15 @@ impl<'a> Call<'a> {
         policy: PolicyId,
         only: Option<&Selection>,
     ) -> (Rest, Vec<FailedRows>) {
-        let routed = self.stamp_and_route(map, database, policy, only).await;
+        let mut routed = self.stamp_and_route(map, database, policy, only).await;
+        if routed.dropped.is_some() {
+            // No node sees these rows, so none would notice a clock that is far ahead.
+            let time = self.core.time_for_retention(self.version, self.halfway_deadline()).await;
+            if time < self.version {
+                self.latest_time = time;
+                routed = self.stamp_and_route(map, database, policy, only).await;
+            }
+        }
         let Routed { shards, waiting, new_fields, new_times, refused, dropped } = routed;
         // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
@@ -343,10 +354,11 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) -> Routed {
         let all_tried = self.first_dials().await;
+        self.core.check_versions(self.halfway_deadline()).await;
+        self.take_version();
         if self.stamped {
             return self.route(map, database, policy, only);
         }
-        self.take_version();
         let routed = self.route(map, database, policy, only);
         if routed.shards.is_empty() {
             return routed;
@@ -366,8 +378,9 @@ impl<'a> Call<'a> {
     }
 
     fn take_version(&mut self) {
-        if let Some(ticket) = self.ticket.as_ref().filter(|_| !self.stamped) {
-            self.version = ticket.version();
+        if let Some(version) = self.ticket.as_deref().map(Ticket::version) {
+            // A write that was sent keeps its version, unless that has been taken back.
+            self.version = if self.stamped { version.min(self.version) } else { version };
         }
     }
 
@@ -391,7 +404,7 @@ impl<'a> Call<'a> {
                 (database, map.schema(database, policy.id)),
                 policy,
                 self.batch,
-                self.version,
+                self.version.min(self.latest_time),
                 &self.drops,
                 only,
             ),

@@ -130,7 +130,7 @@ impl CopyTask {
                     holders.push(holder);
                     self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
                 }
-                Ok(Err((Code::GroupClosing, _))) | Err(_) => {}
+                Ok(Err((Code::GroupClosing | Code::ClockSkew, _))) | Err(_) => {}
                 Ok(Err(why)) => refused = Some(why),
             }
         }
@@ -262,7 +262,7 @@ impl CopyTask {
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
                 return;
             }
-            let (mut placed, mut closing) = (false, false);
+            let (mut placed, mut closing, mut too_early) = (false, false, None);
             // The first candidates may be full, so keep asking until there are enough holders.
             for node in candidates {
                 if holders.len() >= self.goal.hint_copies || self.core.cancel.is_cancelled() {
@@ -281,6 +281,8 @@ impl CopyTask {
                     }
                     // A truncation is in progress, and will soon decide whether the part is still in its group.
                     Ok(Err((Code::GroupClosing, _))) => closing = true,
+                    // The clock of this node may be the wrong one.
+                    Ok(Err(why @ (Code::ClockSkew, _))) => too_early = Some(why),
                     Ok(Err(why)) if holders.is_empty() => return self.refused(why).await,
                     Ok(Err(_)) => return,
                     Err(_) => {}
@@ -288,6 +290,11 @@ impl CopyTask {
             }
             if placed {
                 continue;
+            }
+            match too_early {
+                Some(why) if holders.is_empty() => return self.refused(why).await,
+                Some(_) => return,
+                None => {}
             }
             if !closing {
                 self.send(Event::NoHolder { owner: self.index }).await;

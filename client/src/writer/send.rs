@@ -111,7 +111,7 @@ async fn write(slot: &mut Slot, points: Points) {
         let options = attempt_options(&shared, version, left);
         let result = attempt(&shared, &batch, only.as_ref(), &options, &ticket).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
-        let mut failed = resolve(&shared, pushes, &result, version);
+        let mut failed = resolve(&shared, pushes, &result, version, PushError::retryable);
         if failed.is_empty() {
             return;
         }
@@ -170,12 +170,13 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
     }
 }
 
-/// Resolves the pushes that succeeded or failed permanently. Returns the other pushes with their retryable errors.
+/// Resolves the pushes that succeeded, and fails those whose error does not let them go on. Returns the others.
 pub(super) fn resolve(
     shared: &Shared,
     pushes: Vec<Push>,
     result: &Result<Receipt, WriteError>,
     version: Version,
+    goes_on: impl Fn(&PushError) -> bool,
 ) -> Vec<(Push, PushError)> {
     let (receipt, failed) = match result {
         Ok(receipt) => (receipt, &[][..]),
@@ -192,7 +193,7 @@ pub(super) fn resolve(
                 if push.is_doubtful {
                     error.certainty = Certainty::Indefinite;
                 }
-                let list = if error.retryable() { &mut left } else { &mut refused };
+                let list = if goes_on(&error) { &mut left } else { &mut refused };
                 list.push((push, error));
                 continue;
             }

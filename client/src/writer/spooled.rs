@@ -2,13 +2,17 @@
 //!
 //! Invariants: those of `send` apply. In addition, a point gets its result as soon as it is spooled. An attempt that is
 //! still in flight then only decides whether the spool must send the point. The point holds its share of the budget
-//! until that attempt ends.
+//! until that attempt ends. A point that the cluster refuses for good goes to the spool too, which saves it in `refused/`.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
+use futures_util::future::join_all;
 use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
@@ -17,12 +21,12 @@ use tokio::{
 
 use super::{
     PushError, Pushed, Shared,
-    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve, version_for_resend},
+    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve},
     stats::Counters,
 };
 use crate::{
     error::Certainty,
-    spool::{Entry, Store},
+    spool::{Direct, Entry, Store, is_for_good},
     write::{route::Selection, selection},
 };
 
@@ -79,7 +83,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
             let version = ticket.hand_over(slot.key.shard());
             let (written, in_flight) = oneshot::channel();
             let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
-            let kept = store.keep(entry, Some(in_flight)).await;
+            let kept = store.keep(entry, ticket.number(), Some(in_flight)).await;
             if kept.is_ok() {
                 let shares = spooled(&shared, pushes, version);
                 // The next batch need not wait for a slow cluster.
@@ -91,7 +95,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                 }
                 if attempt.await.is_ok() {
                     // If the drain has stopped, the next writer sends the record again, which is harmless.
-                    let _ = written.send(());
+                    let _ = written.send(Direct::Stored);
                 }
                 drop(shares);
                 return;
@@ -103,12 +107,21 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
             attempt.await
         }
     };
-    let failed = resolve(&shared, pushes, &result, version);
+    let failed = resolve(&shared, pushes, &result, version, |_| true);
     slot.waiting = failed.len();
+    let (refused, failed): (Vec<_>, Vec<_>) =
+        failed.into_iter().partition(|(_, error)| is_for_good(error.code, &shared.target));
+    if !refused.is_empty() {
+        // Covered rows must keep the version with which they were sent.
+        let sent = (version.min(ticket.version()), ticket.number());
+        set_aside(&shared, &store, &batch, sent, refused).await;
+        slot.waiting = failed.len();
+    }
     if !failed.is_empty() {
-        let version = version_for_resend(&ticket, &result, version);
+        let raised = result.as_ref().err().and_then(|error| ticket.version_for_resend(error));
+        let version = raised.unwrap_or_else(|| ticket.hand_over(slot.key.shard()));
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
-        match store.keep(Entry::new(&batch, &rows, version, policy), None).await {
+        match store.keep(Entry::new(&batch, &rows, version, policy), ticket.number(), None).await {
             Ok(()) => {
                 spooled(&shared, failed.into_iter().map(|(push, _)| push), version);
             }
@@ -126,6 +139,36 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
         }
     }
     slot.end();
+}
+
+/// Fails points that the cluster has refused for good, once they are synced in the spool. The spool does not send them, and
+/// saves them in `refused/` together with others.
+async fn set_aside(
+    shared: &Shared,
+    store: &Store,
+    batch: &Batch,
+    (version, ticket): (Version, u64),
+    refused: Vec<(Push, PushError)>,
+) {
+    let policy = shared.config.options.retention_policy.as_deref();
+    let mut by_reason: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for (push, error) in refused {
+        by_reason.entry(error.to_string()).or_default().push((push, error));
+    }
+    let keep = |(reason, mut refused): (String, Vec<(Push, PushError)>)| async move {
+        let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
+        let (ended, in_flight) = oneshot::channel();
+        let _ = ended.send(Direct::Refused(reason));
+        let entry = Entry::new(batch, &rows, version, policy);
+        if let Err(why) = store.keep(entry, ticket, Some(in_flight)).await {
+            for (_, error) in &mut refused {
+                error.detail = format!("{}; the point is not saved: {why}", error.detail).into();
+            }
+        }
+        refused
+    };
+    let kept = join_all(by_reason.into_iter().map(keep)).await;
+    fail(shared, kept.into_iter().flatten().collect());
 }
 
 fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p Push>) -> Selection {

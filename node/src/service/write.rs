@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
+    hlc::MAX_CLOCK_SKEW_NS,
     id::{NodeId, Sequence, ShardId, Version},
     message::{
         Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
@@ -301,6 +302,12 @@ impl Core {
     ) -> Result<Sequence, Refusal> {
         let shard = batch.header().part.shard;
         self.may_hint(snapshot, target, batch)?;
+        // The target takes a hint whatever its version is, and the client relies on no node having one from the future.
+        // A node with a strict limit for its own copies still keeps the hints of other owners.
+        let usual = self.cx.clocks.latest().saturating_add(MAX_CLOCK_SKEW_NS);
+        if batch.header().part.version > self.cx.highest_credible().max(Version(usual)) {
+            return Err(Code::ClockSkew.into());
+        }
         self.replicas.accepted.accept(shard, batch.header().max_time, || {
             self.may_hint(&self.cx.routing.current(), target, batch)
         })?;

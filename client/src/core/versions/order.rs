@@ -1,14 +1,19 @@
 //! The order of one client's live writes, and the versions that they have or would get. It has no clock and no tasks.
 //!
-//! Invariants: the versions of open writes ascend with their tickets, and only ever rise. Once a write has its final version
-//! in a shard, neither that write nor an earlier one is raised there. A write thus takes at most one new version in each
-//! shard, and never passes a later one.
+//! Invariants: the versions of open writes ascend with their tickets, and fall only if no node can have accepted them. Once a
+//! write has its final version in a shard, neither that write nor an earlier one is raised there. A write is thus raised at
+//! most once in each shard, and never passes a later one.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use quorate_protocol::{
     hlc::HybridClock,
     id::{ShardId, Version},
+};
+
+use super::{
+    leaps::{Leap, Leaps},
+    renewal::Renewal,
 };
 
 /// A client that has neither given nor adopted a version for this many ns is idle.
@@ -16,6 +21,8 @@ const IDLE: u64 = 1_000_000_000;
 /// A batch whose version is at most this many ns old need not be refreshed. No other write can have begun and been
 /// acknowledged in that time.
 const FRESH: u64 = 10_000;
+/// A version binds if nodes would accept it within this many ns, because it may still be on its way to them.
+const UNDER_WAY: u64 = 5_000_000_000;
 
 /// A write whose caller has no result yet.
 struct Open {
@@ -37,6 +44,10 @@ pub(super) struct Order {
     clock: HybridClock,
     /// The highest version that was adopted from elsewhere.
     adopted: Version,
+    /// Versions up to this one are never taken back. Nodes have reported them, or they were given to get above a report.
+    binding: Version,
+    leaps: Leaps,
+    skew: u64,
     open: BTreeMap<u64, Open>,
     tickets: u64,
     /// The first ticket after the last write that has been sent.
@@ -53,6 +64,9 @@ impl Order {
         Self {
             clock: HybridClock::new(skew),
             adopted: Version(0),
+            binding: Version(0),
+            leaps: Leaps::new(),
+            skew,
             open: BTreeMap::new(),
             tickets: 0,
             first_unsent: 0,
@@ -72,10 +86,55 @@ impl Order {
     }
 
     fn append(&mut self, wall: u64, was_idle: bool) -> u64 {
+        let from = self.clock.last();
         let (ticket, version) = (self.tickets, self.clock.next(wall));
+        self.leaps.note(Leap { from, to: version, ticket }, self.binding);
         self.tickets += 1;
         self.open.insert(ticket, Open { version, pins: Vec::new(), was_idle });
         ticket
+    }
+
+    /// Gives `count` tickets to earlier writes with these versions, however far ahead they are. Returns the first ticket.
+    pub(super) fn inherit(&mut self, versions: RangeInclusive<Version>, count: u64) -> u64 {
+        let (ticket, from) = (self.tickets, self.clock.last());
+        self.tickets = ticket.saturating_add(count);
+        if *versions.end() > from {
+            self.leaps.note(Leap { from, to: from.max(*versions.start()), ticket }, self.binding);
+            self.clock.next(versions.end().0);
+        }
+        ticket
+    }
+
+    /// The highest version that a node can have accepted by this time.
+    fn limit(&self, time: u64) -> Version {
+        Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(UNDER_WAY))
+    }
+
+    /// Whether no node can have accepted the last version by this time.
+    pub(super) fn is_out_of_reach(&self, time: u64) -> bool {
+        self.clock.last() > self.limit(time)
+    }
+
+    /// Takes back the versions that no node can have accepted by the time `latest`. The new ones end at `earliest`, unless
+    /// a higher version binds.
+    pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<Renewal> {
+        let (limit, highest, end) = (self.limit(latest), self.clock.last(), self.tickets);
+        if highest <= limit {
+            return None;
+        }
+        let (floor, first) = self.leaps.split(limit);
+        let above = floor.max(self.binding).0.saturating_add(1);
+        let top = Version(above.saturating_add(end - first).max(earliest));
+        let renewal = Renewal { limit, highest, end, top };
+        for (ticket, open) in &mut self.open {
+            let pins = open.pins.iter_mut().map(|(_, version)| version);
+            for version in pins.chain([&mut open.version]) {
+                *version = renewal.apply(*ticket, *version);
+            }
+        }
+        (self.clock, self.leaps, self.binding) = (HybridClock::new(self.skew), Leaps::new(), top);
+        self.clock.next(top.0);
+        Some(renewal)
     }
 
     pub(super) fn end(&mut self, ticket: u64) {
@@ -119,6 +178,7 @@ impl Order {
         let is_adopted = self.clock.observe(seen, wall);
         if is_adopted {
             self.adopted = self.adopted.max(seen);
+            self.binding = self.binding.max(seen);
         }
         is_adopted
     }
@@ -164,6 +224,7 @@ impl Order {
             }
             above = Version(above.0.saturating_add(1));
             open.version = above;
+            self.binding = self.binding.max(above);
             if self.clock.last() < above {
                 self.clock.next(above.0);
             }
@@ -234,7 +295,55 @@ mod tests {
         assert!(!order.takes_more(batch));
     }
 
+    const HOUR: u64 = 3_600 * IDLE;
+
+    #[test]
+    fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
+        let (mut order, now) = (Order::new(60 * IDLE), 10 * HOUR);
+        let early = order.begin(now, false);
+        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * IDLE, false));
+        assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
+        order.renew(now + IDLE, now + IDLE).unwrap();
+        let late = order.begin(now + IDLE, false);
+        let versions = [early, wrong[0], wrong[1], late].map(|it| order.version(it, None).0);
+        assert_eq!(versions, [now, now + IDLE - 2, now + IDLE - 1, now + IDLE + 1]);
+        // Nodes that tolerate more than this client expects have accepted a version.
+        let accepted = order.begin(now + HOUR, false);
+        order.observe(order.version(accepted, None), now + HOUR);
+        assert!(!order.is_out_of_reach(now));
+    }
+
     proptest! {
+        #[test]
+        fn whatever_the_clock_does_versions_follow_the_tickets_and_credible_ones_stay(
+            steps in prop::collection::vec((0..8_u8, 0..6_usize, 0..3_usize), 1..120),
+        ) {
+            let (mut order, mut now) = (Order::new(60 * IDLE), 100 * HOUR);
+            let mut given: Vec<(u64, Version)> = Vec::new();
+            for (step, offset, pause) in steps {
+                now += [0, 2 * IDLE, HOUR][pause];
+                let ahead = [0, 0, 30 * IDLE, 90 * IDLE, 2 * HOUR, 50 * HOUR][offset];
+                let wall = if step == 7 { now - ahead } else { now + ahead };
+                let credible = Version(now + 60 * IDLE);
+                let heard = given.iter().rev().find(|(_, version)| *version <= credible);
+                if let (0, Some((_, heard))) = (step, heard) {
+                    order.observe(*heard, now);
+                } else if step > 2 {
+                    let ticket = order.begin(wall, false);
+                    given.push((ticket, order.version(ticket, None)));
+                } else if let Some(renewal) = order.renew(wall, now) {
+                    prop_assert!(!order.is_out_of_reach(wall));
+                    for (ticket, version) in &mut given {
+                        let new = renewal.apply(*ticket, *version);
+                        prop_assert!(new == *version || *version > credible);
+                        prop_assert_eq!(new, order.version(*ticket, None));
+                        *version = new;
+                    }
+                }
+                prop_assert!(given.is_sorted_by(|a, b| a.1 < b.1));
+            }
+        }
+
         #[test]
         fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),

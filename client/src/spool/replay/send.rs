@@ -1,6 +1,6 @@
 //! Delivers one record of a spool to the cluster.
 //!
-//! Invariants: only rows with a retryable error are sent again, and they keep their version. While the cluster accepts
+//! Invariants: only rows that may still be accepted are sent again, with the version that the store says. While the cluster accepts
 //! nothing, one record at a time probes it and all other records wait.
 
 use std::{
@@ -11,13 +11,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{
-    batch::Batch,
-    code::{Class, Code},
-};
+use quorate_protocol::batch::Batch;
 use tokio::{
     sync::{Mutex, MutexGuard},
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use super::refused::Refused;
@@ -28,8 +25,9 @@ use crate::{
     error::{FailedRows, WriteError},
     receipt::Receipt,
     spool::{
-        catalog::StoredEntry,
-        entry::{Entry, write_rows},
+        catalog::{Direct, StoredEntry},
+        entry::write_rows,
+        is_for_good,
         store::Store,
     },
     write::{route::Selection, selection, target::Target},
@@ -39,6 +37,8 @@ use crate::{
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Maximum delay between retries.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long a record waits for the cluster's time, when its version is in doubt.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State that all records in flight share.
 pub(super) struct Sender {
@@ -93,13 +93,14 @@ impl Sender {
 
     async fn write(
         &self,
-        entry: &Entry,
+        stored: &StoredEntry,
         batch: &Batch,
         only: Option<&Selection>,
     ) -> Result<Receipt, WriteError> {
+        self.core().check_versions(Instant::now() + CLOCK_TIMEOUT).await;
         let options = WriteOptions {
-            version: Some(entry.version),
-            retention_policy: entry.policy.clone(),
+            version: Some(self.store.version(stored)),
+            retention_policy: stored.entry.policy.clone(),
             ..self.options.clone()
         };
         self.target.write(batch, only, &options, None).await
@@ -137,30 +138,23 @@ impl Sender {
     }
 }
 
-/// Whether the cluster will never accept these rows. A missing database, permission or feature does not count: an
-/// operator can fix that, so the points stay in the spool.
-fn is_permanent(failed: &FailedRows) -> bool {
-    let is_about_all =
-        matches!(failed.code, Code::DatabaseNotFound | Code::Unauthorised | Code::Unsupported);
-    failed.code.class() == Class::Never && !is_about_all
-}
-
 /// Sends a record until it succeeds or is refused permanently. Stops early if the writer is closing.
 pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
-    let StoredEntry { sequence, entry } = stored;
+    let (sequence, entry) = (stored.sequence, &stored.entry);
     let (points, bytes) = (entry.points, entry.lines.len());
     let mut sent =
         Delivery { sequence, points, bytes, has_ended: true, refused: Refused::default() };
     if let Some(in_flight) = sender.store.catalog.in_flight(sequence)
-        && in_flight.await.is_ok()
+        && let Ok(direct) = in_flight.await
     {
+        if let Direct::Refused(reason) = direct {
+            sent.refused.add(entry, &reason, &entry.lines, points);
+        }
         return sent;
     }
-    // Later points must get higher versions, even if this machine's clock is behind the record's version.
-    sender.core().versions.observe(entry.version);
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {
-        sent.refused.add(&entry, &error.to_string(), &entry.lines, points);
+        sent.refused.add(entry, &error.to_string(), &entry.lines, points);
         return sent;
     }
     let (mut only, mut permit): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
@@ -168,7 +162,7 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         let successes = sender.successes.load(Ordering::Relaxed);
         let result = tokio::select! {
             biased;
-            result = sender.write(&entry, &batch, only.as_ref()) => result,
+            result = sender.write(&stored, &batch, only.as_ref()) => result,
             () = sender.closed_without_cluster() => {
                 sent.has_ended = false;
                 return sent;
@@ -178,11 +172,12 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
             Ok(_) => Vec::new(),
             Err(error) => error.failed,
         };
-        let (refused, again): (Vec<_>, Vec<_>) = failed.into_iter().partition(is_permanent);
+        let (refused, again): (Vec<_>, Vec<_>) =
+            failed.into_iter().partition(|failed| is_for_good(failed.code, &sender.target));
         for FailedRows { rows, code, detail, .. } in &refused {
             let mut lines = Vec::new();
             let points = write_rows(&mut lines, &batch, &selection(&batch, rows.iter()));
-            sent.refused.add(&entry, &format!("{code}: {detail}"), &lines, points);
+            sent.refused.add(entry, &format!("{code}: {detail}"), &lines, points);
         }
         let Some(why) = again.first() else {
             sender.successes.fetch_add(1, Ordering::Relaxed);

@@ -32,6 +32,7 @@ pub(super) const fn advice(code: Option<Code>) -> &'static str {
         Some(Code::SeriesLimit) => {
             ": use fewer tag values, or raise max_series_per_database on its nodes"
         }
+        Some(Code::ClockSkew) => ": set this machine's clock, or those of the nodes",
         _ => "",
     }
 }
@@ -175,8 +176,11 @@ pub(super) async fn write(
                 let _ = done.send(Ok((node, answer.sequence)));
             }
             Some(
-                code
-                @ (Code::ShardGone | Code::SeriesLimit | Code::OutOfGroup | Code::GroupClosing),
+                code @ (Code::ShardGone
+                | Code::SeriesLimit
+                | Code::OutOfGroup
+                | Code::GroupClosing
+                | Code::ClockSkew),
             ) => {
                 let _ = carry.swap_remove(at).done.send(Err((code, written.meta_index)));
             }

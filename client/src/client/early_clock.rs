@@ -1,0 +1,79 @@
+//! Lets a client start while this machine's clock lies before the start of its certificates, as on a device without a
+//! real-time clock.
+//!
+//! Invariant: this relaxes only the check of the client's own files. Handshakes judge certificates by the clock as ever.
+
+use std::{error::Error, path::Path, time::Duration};
+
+use quorate_certs::{Folder, InvitationError, LoadError, UnixTime};
+use rustls::CertificateError::NotValidYetContext;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::core::Core;
+
+/// The time between two looks at the clock.
+const POLL: Duration = Duration::from_secs(1);
+
+/// An error that may say that a certificate is not valid yet.
+pub(super) trait Early: Error {
+    /// The start of that certificate.
+    fn start(&self) -> Option<UnixTime>;
+}
+
+impl Early for LoadError {
+    fn start(&self) -> Option<UnixTime> {
+        let Self::NotYetValid { not_before, .. } = self else { return None };
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(not_before.0.try_into().ok()?)))
+    }
+}
+
+impl Early for InvitationError {
+    fn start(&self) -> Option<UnixTime> {
+        match self {
+            Self::NotAccepted(rustls::Error::InvalidCertificate(NotValidYetContext {
+                not_before,
+                ..
+            })) => Some(*not_before),
+            _ => None,
+        }
+    }
+}
+
+/// Loads credentials as of `now`. If they are not valid yet and the client `may_wait`, loads them as of their start instead,
+/// and returns that time too.
+pub(super) fn load<T, E: Early>(
+    now: UnixTime,
+    may_wait: bool,
+    load: impl Fn(UnixTime) -> Result<T, E>,
+) -> Result<(T, Option<UnixTime>), E> {
+    let mut start = None;
+    // The certificate and its authority may start at different times.
+    loop {
+        let time = start.unwrap_or(now);
+        let error = match load(time) {
+            Ok(loaded) => return Ok((loaded, start)),
+            Err(error) => error,
+        };
+        let Some(later) = error.start().filter(|later| may_wait && *later > time) else {
+            return Err(error);
+        };
+        if start.replace(later).is_none() {
+            tracing::warn!("the client connects once the clock is right: {error}");
+        }
+    }
+}
+
+/// Waits until the clock has reached `start`, and reads the directory again, because a later authority may be valid by then.
+pub(super) async fn reopen(core: &Core, directory: &Path, start: UnixTime) -> Option<Folder> {
+    while core.env.unix_time() < start {
+        sleep(POLL).await;
+    }
+    let (directory, now) = (directory.to_owned(), core.env.unix_time());
+    let time = Some(core.env.certificate_time());
+    let folder = spawn_blocking(move || Folder::open(&directory, now, time)).await.ok()?.ok()?;
+    let dialer = core.pool.dialer();
+    // The usual reload reports files that are unusable, or belong to another holder.
+    (*folder.credentials().identity() == dialer.identity()).then_some(())?;
+    dialer.set_credentials(folder.credentials().clone()).ok()?;
+    Some(folder)
+}

@@ -1,0 +1,125 @@
+//! Asks the cluster for its time when this machine's clock is in doubt, and takes back versions that are too far ahead.
+//!
+//! Invariants: versions are taken back only if this machine's clock and the cluster's agree that no node can have accepted
+//! them. No later write is sent before every open spool has tried to record that, so a crash cannot reverse their order. A
+//! client whose clock was always right asks only before it drops points for their age.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_protocol::{code::Code, id::Version, message::ReadClock};
+use tokio::time::{Instant, timeout_at};
+
+use super::Core;
+use crate::spool::{Found, Store};
+
+/// How long the nodes may take to tell the time.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct ClockCheck {
+    /// Held by the task that reads the clock.
+    turn: tokio::sync::Mutex<()>,
+    /// Set from before versions are taken back until the spools have recorded it.
+    is_renewing: AtomicBool,
+    spools: Mutex<Vec<Weak<Store>>>,
+}
+
+impl ClockCheck {
+    fn spools(&self) -> MutexGuard<'_, Vec<Weak<Store>>> {
+        self.spools.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Core {
+    /// Puts the records of a spool before all writes that begin from now on, whatever their versions are.
+    pub(crate) fn attach_spool(&self, mut store: Store, found: &Found) -> Arc<Store> {
+        let mut spools = self.clock_check.spools();
+        let first_ticket = self.versions.inherit(found.versions.clone(), found.count());
+        store.number_from(first_ticket, found);
+        let store = Arc::new(store);
+        spools.retain(|spool| spool.strong_count() > 0);
+        spools.push(Arc::downgrade(&store));
+        store
+    }
+
+    /// Takes back the versions of a clock that was far ahead and has been corrected. Call it before a version is sent.
+    pub(crate) async fn check_versions(self: &Arc<Self>, deadline: Instant) {
+        if self.versions.is_in_doubt() || self.clock_check.is_renewing.load(Ordering::SeqCst) {
+            self.check_clock(deadline).await;
+        }
+    }
+
+    /// The time by which a write with this version may drop points for their age. That is the version, unless it is too far
+    /// ahead of the cluster's time. It is 0 if no node tells that time.
+    pub(crate) async fn time_for_retention(
+        self: &Arc<Self>,
+        version: Version,
+        deadline: Instant,
+    ) -> Version {
+        if !self.versions.is_credible(version) {
+            self.check_clock(deadline).await;
+        }
+        self.versions.time_for_retention(version)
+    }
+
+    async fn check_clock(self: &Arc<Self>, deadline: Instant) {
+        // A caller that is cancelled must not leave the work half done.
+        let core = Arc::clone(self);
+        let check = self.tasks.spawn(async move {
+            let _turn = core.clock_check.turn.lock().await;
+            if core.cancel.run_until_cancelled(core.read_clock()).await == Some(true) {
+                core.renew_versions().await;
+            }
+        });
+        // After the deadline the write goes on with its version, and the nodes judge it.
+        let _ = timeout_at(deadline, check).await;
+    }
+
+    /// Reads the cluster's time unless that was done just now. Returns whether it is known.
+    async fn read_clock(&self) -> bool {
+        if self.versions.knows_cluster_time() {
+            return true;
+        }
+        if self.pool.up().is_empty() {
+            return false;
+        }
+        let asked = self.env.clock.steady_ns();
+        let time = match self.ask_any(ReadClock::MINOR, |_| ReadClock {}, TIMEOUT).await {
+            Ok((read, _)) => read.median_ns,
+            // Nodes of the first release tell no time, so this machine's clock must do.
+            Err(error) if error.code() == Code::Unsupported => self.env.clock.wall_ns(),
+            Err(_) => return false,
+        };
+        self.versions.note_cluster_time(time, asked);
+        true
+    }
+
+    async fn renew_versions(&self) {
+        let check = &self.clock_check;
+        if !self.versions.is_in_doubt() {
+            return;
+        }
+        check.is_renewing.store(true, Ordering::SeqCst);
+        let (renewal, spools) = {
+            let spools = check.spools();
+            (self.versions.renew(), spools.iter().filter_map(Weak::upgrade).collect::<Vec<_>>())
+        };
+        if let Some(renewal) = renewal {
+            let ahead = Duration::from_nanos(renewal.highest.0.saturating_sub(renewal.top.0));
+            tracing::warn!(
+                ?ahead,
+                "this machine's clock was ahead and has been set back; points that wait get new versions, and keep their times"
+            );
+            for spool in spools {
+                spool.renew(renewal).await;
+            }
+        }
+        check.is_renewing.store(false, Ordering::SeqCst);
+    }
+}

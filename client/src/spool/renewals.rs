@@ -1,0 +1,63 @@
+//! The new versions of records whose clock was too far ahead, and the file `renewed` that keeps them.
+//!
+//! Invariant: a record is never rewritten. Its version is the one in it, after all renewals in their order. The numbers here
+//! are the places of records. This module does no I/O.
+
+use quorate_protocol::id::Version;
+use quorate_segment::record;
+
+use crate::core::versions::Renewal;
+
+/// The bytes of one renewal.
+const LENGTH: usize = 32;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Renewals(Vec<Renewal>);
+
+impl Renewals {
+    /// Adds a renewal. If no record waits, only the one before it is kept, for a record that is just being appended.
+    pub(super) fn add(&mut self, renewal: Renewal, is_empty: bool) {
+        if is_empty {
+            self.0.drain(..self.0.len().saturating_sub(1));
+        }
+        self.0.push(renewal);
+    }
+
+    /// The version with which a record is sent.
+    pub(super) fn version(&self, place: u64, version: Version) -> Version {
+        self.0.iter().fold(version, |version, renewal| renewal.apply(place, version))
+    }
+
+    /// The highest version that still counts, given the highest one in any record and the version of the last record.
+    pub(super) fn highest(&self, recorded: Version, last: Version) -> Version {
+        let after = |highest, it: &Renewal| if it.covers(highest) { it.top } else { highest };
+        self.0.iter().fold(recorded, after).max(last)
+    }
+
+    /// The last place that any renewal applies to.
+    pub(super) fn last_place(&self) -> u64 {
+        self.0.iter().map(|renewal| renewal.end.saturating_sub(1)).max().unwrap_or(0)
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let numbers = self.0.iter().flat_map(|it| [it.limit.0, it.highest.0, it.end, it.top.0]);
+        let mut bytes: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+        bytes.extend(record::checksum(0, &bytes).to_le_bytes());
+        bytes
+    }
+
+    /// Decodes the file, or returns `None` if it is damaged.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (body, checksum) = bytes.split_last_chunk()?;
+        if record::checksum(0, body) != u32::from_le_bytes(*checksum) {
+            return None;
+        }
+        let renewal = |bytes: &[u8]| {
+            let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(8 * at..)?.first_chunk()?));
+            let version = |at| number(at).map(Version);
+            let (limit, highest, end, top) = (version(0)?, version(1)?, number(2)?, version(3)?);
+            Some(Renewal { limit, highest, end, top })
+        };
+        body.chunks(LENGTH).map(renewal).collect::<Option<_>>().map(Self)
+    }
+}

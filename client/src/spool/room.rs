@@ -1,0 +1,42 @@
+//! How much of its disk a spool may take.
+//!
+//! Invariant: a spool leaves enough free to be emptied. Refused points are saved before their records are removed, so a
+//! spool that had filled the disk would be stuck. This module does no I/O.
+
+/// The size at which a new segment starts. Space is freed one segment at a time.
+const SEGMENT_BYTES: u64 = 8 << 20;
+/// A small spool is divided into at least this many segments.
+const SEGMENTS: u64 = 16;
+/// The most bytes that a spool leaves free on its disk.
+const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
+/// A disk with fewer free bytes has no room for a spool, unless `max_bytes` asks for an even smaller one.
+const LEAST: u64 = 256 << 10;
+
+/// The space of a spool at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub(super) max_bytes: u64,
+    /// Free bytes of the disk. Unknown free space counts as enough.
+    pub(super) free: u64,
+    /// Bytes of the spool's segments.
+    pub(super) used: u64,
+}
+
+impl Room {
+    /// On a small disk, the spool takes one half of the space and leaves the other free.
+    const fn half(self) -> u64 {
+        self.free.saturating_add(self.used) / 2
+    }
+
+    /// The length of the next segment, or `None` if the disk has no room for it.
+    pub(super) fn next_segment(self) -> Option<u64> {
+        let segment = SEGMENT_BYTES.min(self.max_bytes.min(self.half()) / SEGMENTS);
+        let left_free = LEFT_FREE.min(self.max_bytes).min(self.half() + segment);
+        (self.free >= segment + left_free).then_some(segment)
+    }
+
+    /// The free bytes that even an empty spool needs.
+    pub(super) fn least(self) -> u64 {
+        LEAST.min(self.max_bytes)
+    }
+}

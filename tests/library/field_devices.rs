@@ -1,0 +1,151 @@
+//! A spooled writer on a device: the cluster refuses its points, its clock starts in the past, or its disk is small.
+
+use std::{path::Path, sync::Arc};
+
+use quorate_certs::{Bearer, Existing, Role, Roles, UnixTime};
+use quorate_client::{
+    Client, ClientConfig, Env, Point, Pushed, Spool, SpoolError, Writer, admin::PolicyOptions,
+    writer::WriterConfig,
+};
+use quorate_node::{
+    disk::{Disk, FaultDisk, MemoryDisk},
+    executor::Executor,
+};
+use quorate_protocol::{change::Change, code::Code, grant::Access};
+use quorate_tests::harness::{
+    cluster::Cluster,
+    limit::{real, simulated},
+    load::{EPOCH, large, sample},
+    observe::{create_database, export, wait_until},
+    seams::Skewed,
+};
+
+fn spool(disk: impl Disk + 'static) -> Spool {
+    Spool::at("/spool").files(Arc::new(disk), Executor::Inline)
+}
+
+async fn push_spooled(writer: &Writer, point: &Point) {
+    let pushed = writer.write(point).await;
+    assert!(matches!(pushed, Ok(Pushed::Spooled(_))), "{pushed:?}");
+}
+
+async fn wait_sent(writer: &Writer) {
+    wait_until("an empty spool", async || writer.spool().points == 0).await;
+}
+
+#[test]
+fn points_wait_for_their_database_their_policy_and_the_right_to_write() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6611).await;
+        let admin = cluster.client().await;
+        create_database(&admin, "other", 1).await;
+        let grant = async |database: &str, access| {
+            let (client, database) = ("device".to_owned(), Some(database.to_owned()));
+            admin.change(Change::Grant { client, database, access }).await.unwrap();
+        };
+        grant("other", Access::ALL).await;
+        let roles: Roles = [Role::Write, Role::Read].into_iter().collect();
+        let credentials =
+            cluster.authority().issue_client_in_memory("device", roles, UnixTime::now());
+        let client =
+            cluster.client_as(credentials.unwrap(), ClientConfig::default()).await.unwrap();
+        let config = WriterConfig::default().retention_policy("raw");
+        let writer = client.spooled_writer("db", spool(MemoryDisk::new()).writer(config)).unwrap();
+        push_spooled(&writer, &sample(0, 0)).await;
+        create_database(&admin, "db", 1).await;
+        grant("db", Access::READ).await;
+        push_spooled(&writer, &sample(0, 1)).await;
+        admin.admin().create_policy("db", "raw", &PolicyOptions::default()).await.unwrap();
+        admin.admin().set_default_policy("db", "raw").await.unwrap();
+        push_spooled(&writer, &sample(0, 2)).await;
+        grant("db", Access::ALL).await;
+        wait_sent(&writer).await;
+        assert_eq!(export(&admin, "db", None).await.unwrap().lines().count(), 3);
+        assert!(client.close().await);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_point_that_is_refused_at_once_is_saved_too() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6612).await;
+        let (client, disk) = (cluster.client().await, MemoryDisk::new());
+        create_database(&client, "db", 1).await;
+        let writer = client.spooled_writer("db", spool(disk.clone())).unwrap();
+        writer.write(&Point::builder("m").field("v", 0.5).at(EPOCH).unwrap()).await.unwrap();
+        for n in 0..20 {
+            let point = Point::builder("m").field("v", n).at(EPOCH + n).unwrap();
+            assert_eq!(writer.write(&point).await.unwrap_err().code, Code::TypeConflict);
+        }
+        writer.close().await;
+        assert_eq!((writer.spool().points, writer.spool().refused), (0, 20));
+        let mut files = disk.paths();
+        files.retain(|path| path.starts_with(Path::new("/spool/refused")));
+        assert_eq!(files.len(), 1, "the points share a file");
+        let text = String::from_utf8(disk.content(&files[0]).unwrap()).unwrap();
+        assert!(text.starts_with("# field type conflict: "), "{text}");
+        assert_eq!(text.lines().filter(|line| line.starts_with("m v=")).count(), 20, "{text}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_small_disk_holds_a_small_spool_and_a_full_one_is_reported_at_the_start() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6613).await;
+        let client = cluster.client().await;
+        let disk = FaultDisk::new(Arc::new(MemoryDisk::new()));
+        disk.set_room(Some(100 << 10));
+        let error = client.spooled_writer("db", spool(disk.clone())).unwrap_err();
+        assert!(matches!(error, SpoolError::NoRoom { .. }), "{error}");
+        disk.set_room(Some(25 << 20));
+        let writer = client.spooled_writer("db", spool(disk.clone())).unwrap();
+        let text = large(0, 60_000);
+        let error = loop {
+            if let Err(error) = writer.write(&text).await {
+                break error;
+            }
+        };
+        assert_eq!(error.code, Code::DiskFull, "{error}");
+        let kept = writer.spool();
+        assert!((11 << 20..13 << 20).contains(&kept.bytes), "{kept:?}");
+        writer.close().await;
+        // A spool that has points must open, or they could never be sent.
+        disk.set_room(Some(100 << 10));
+        assert_eq!(client.spooled_writer("db", spool(disk)).unwrap().spool().points, kept.points);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_device_that_starts_before_its_certificate_spools_and_connects_when_its_clock_is_right() {
+    real(async {
+        let mut cluster = Cluster::real(1).await;
+        let admin = cluster.client().await;
+        create_database(&admin, "db", 1).await;
+        let (root, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let (authority, roles) = (cluster.authority(), Roles::from(Role::Write));
+        let directory = authority.issue_client(root.path(), "one", roles, now, Existing::Replace);
+        let invitation = authority.invite(root.path(), "two", (Bearer::Client(roles), &[]), now);
+        let builders = [
+            Client::builder().certificates(directory.unwrap()),
+            Client::builder().invitation(invitation.unwrap()),
+        ];
+        for (series, builder) in (0..).zip(builders) {
+            let clock = Skewed::new(Env::system().clock, -2 * 86_400_000);
+            let env = Env { clock: Arc::new(clock.clone()), ..Env::system() };
+            let builder = builder.seeds(cluster.seeds()).env(env);
+            let error = builder.clone().connect().await.unwrap_err().to_string();
+            assert!(error.contains("this machine's clock"), "{error}");
+            let client = builder.connect_lazy().unwrap();
+            let writer = client.spooled_writer("db", spool(MemoryDisk::new())).unwrap();
+            writer.write(&sample(series, 0)).await.unwrap();
+            clock.set(0);
+            wait_sent(&writer).await;
+            client.close().await;
+        }
+        assert_eq!(export(&admin, "db", None).await.unwrap().lines().count(), 2);
+        cluster.finish().await;
+    });
+}
