@@ -217,7 +217,7 @@ async fn no_room_and_failures_of_the_disk_are_told_and_take_nothing_along() {
 async fn a_spool_leaves_room_to_set_refused_points_aside() {
     let disk = FaultDisk::new(Arc::new(MemoryDisk::new()));
     let (store, _) = open(disk.clone()).unwrap();
-    disk.set_room(Some(44 << 10));
+    disk.set_room(Some(28 << 10));
     let mut kept = 0;
     let refused = loop {
         match store.keep(entry(kept + 1), 0, None).await {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a vector never changes while the format stays the same. An independent program generated the vectors.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use quorate_protocol::id::Version;
 use quorate_segment::{
@@ -13,9 +13,11 @@ use quorate_segment::{
 };
 
 use super::{
+    Executor, Owner, Spool, Store,
     directory::{note, noted},
     entry::{Entry, Totals},
 };
+use crate::core::versions::Renewal;
 
 #[path = "../../../protocol/tests/spec/mod.rs"]
 mod spec;
@@ -75,6 +77,27 @@ fn records_are_written_and_read_as_specified() {
         }
         assert_eq!(found, expected, "{}", vector.name);
     }
+}
+
+/// The records of the vector have no places, as those of 0.1.3 and earlier.
+#[tokio::test]
+async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
+    let (disk, bytes) = (MemoryDisk::new(), spec::vector("spool", "spool-two-records").bytes);
+    disk.create_directory(Path::new("/s")).unwrap();
+    disk.replace(Path::new("/s/identity"), b"quorate spool 1\ncluster c\ndatabase d\n".to_vec());
+    disk.replace(Path::new("/s/00000000000000000003"), bytes);
+    let spool = Spool::at("/s").files(Arc::new(disk), Executor::Inline);
+    let owner = Owner { cluster: "c".to_owned(), database: "d".to_owned() };
+    let (mut store, found) = Store::open(&spool, &owner, 1).unwrap();
+    store.number_from(7, &found);
+    let (highest, end) = (*found.versions.end(), 7 + found.count());
+    assert_eq!((store.stats().points, highest), (3, Version(1_700_000_000_000_000_000)));
+    let mut records = found.first;
+    records.extend(store.read(found.cursor).await.1);
+    let versions = || records.iter().map(|stored| store.version(stored).0).collect::<Vec<_>>();
+    assert_eq!(versions(), [highest.0, highest.0 - 5]);
+    store.renew(Renewal { limit: Version(1_000), highest, end, top: Version(100) }).await;
+    assert_eq!(versions(), [98, 99]);
 }
 
 #[test]
