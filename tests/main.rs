@@ -75,9 +75,11 @@ mod library {
     mod examples;
     mod first_use;
     mod first_write;
+    mod invitation_file;
     mod loader;
     mod long_pause;
     mod metrics;
+    mod slow_links;
     mod spool;
     mod typed_reads;
     mod typed_writes;

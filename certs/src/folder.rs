@@ -1,4 +1,4 @@
-//! A directory of certificates that a running process polls for changes.
+//! A directory of certificates, or the file of an invitation, that a running process polls for changes.
 //!
 //! Invariants: the credentials in use are replaced only by files that are complete, belong together and are for the
 //! same holder, so a poll in the middle of a renewal changes nothing. Unusable files are reported only if two polls in
@@ -15,6 +15,7 @@ use rustls_pki_types::UnixTime;
 
 use crate::credentials::Credentials;
 use crate::files::{CA_CERT, LEAF_CERT, LEAF_KEY};
+use crate::invitation::Invitation;
 use crate::load::LoadError;
 use crate::revocation::CRL;
 
@@ -50,12 +51,18 @@ impl Stamp {
                 .map(|name| fs::metadata(dir.join(name)).ok().as_ref().map(mark)),
         )
     }
+
+    fn of_file(file: &Path) -> Self {
+        Self([fs::metadata(file).ok().as_ref().map(mark), None, None, None])
+    }
 }
 
 /// A directory of certificates, and the credentials last loaded from it.
 #[derive(Debug)]
 pub struct Folder {
     dir: PathBuf,
+    /// Whether `dir` is the file of an invitation.
+    is_invitation: bool,
     current: Credentials,
     taken: Stamp,
     /// The state that the last poll could not use, and whether that was reported.
@@ -78,7 +85,15 @@ impl Folder {
         if let Some(time) = time {
             current = current.with_time(time);
         }
-        Ok(Self { dir: dir.to_owned(), current, taken, unusable: None })
+        Ok(Self { dir: dir.to_owned(), is_invitation: false, current, taken, unusable: None })
+    }
+
+    /// Follows the file of an invitation, from which `current` was made. The first poll reads it again, because it may have
+    /// been replaced since.
+    #[must_use]
+    pub fn of_invitation(file: &Path, current: Credentials) -> Self {
+        let taken = Stamp([None; 4]);
+        Self { dir: file.to_owned(), is_invitation: true, current, taken, unusable: None }
     }
 
     /// The credentials that were last loaded.
@@ -87,7 +102,7 @@ impl Folder {
         &self.current
     }
 
-    /// The path of the directory.
+    /// The path of the directory, or of the invitation.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -100,13 +115,17 @@ impl Folder {
     /// The problem with files that two polls in a row could not use, reported once for each state of the files. The
     /// previous credentials stay in use.
     pub fn changed(&mut self, now: UnixTime) -> Result<Option<Credentials>, LoadError> {
-        let stamp = Stamp::of(&self.dir);
+        let stamp =
+            if self.is_invitation { Stamp::of_file(&self.dir) } else { Stamp::of(&self.dir) };
         if stamp == self.taken {
             return Ok(None);
         }
         match self.read(now) {
             Ok(new) => {
                 (self.taken, self.unusable) = (stamp, None);
+                if self.is_invitation && new.chain() == self.current.chain() {
+                    return Ok(None);
+                }
                 self.current = new.clone();
                 Ok(Some(new))
             }
@@ -130,6 +149,9 @@ impl Folder {
     /// For use while the files are unusable: the current credentials with any new revocations from the directory's
     /// list. The list takes effect even if it names the holder's own certificate.
     pub fn revoked(&mut self) -> Option<Credentials> {
+        if self.is_invitation {
+            return None;
+        }
         // `changed` reports any problem with the list.
         let new = self.current.revoking_by(&self.dir).ok().flatten()?;
         self.current = new.clone();
@@ -137,13 +159,20 @@ impl Folder {
     }
 
     fn read(&self, now: UnixTime) -> Result<Credentials, LoadError> {
-        let new = Credentials::load(&self.dir, now)?;
+        let (new, file) = if self.is_invitation {
+            let new = Invitation::read(&self.dir).and_then(|it| it.credentials(now));
+            let unusable =
+                |source| LoadError::Invitation { file: self.dir.clone(), source: Box::new(source) };
+            (new.map_err(unusable)?, self.dir.clone())
+        } else {
+            (Credentials::load(&self.dir, now)?, self.dir.join(LEAF_CERT))
+        };
         let (was, is) = (self.current.identity(), new.identity());
         let same =
             was.cluster == is.cluster && was.is_node() == is.is_node() && was.name() == is.name();
         if !same {
             return Err(LoadError::OtherHolder {
-                file: self.dir.join(LEAF_CERT),
+                file,
                 was: Box::new(was.clone()),
                 is: Box::new(is.clone()),
             });

@@ -45,6 +45,8 @@ pub struct Invitation {
     pub(crate) ca: String,
     pub(crate) certificate: String,
     pub(crate) key: String,
+    /// The file that it was read from, if that can be read again.
+    pub(crate) file: Option<PathBuf>,
 }
 
 impl Invitation {
@@ -73,7 +75,7 @@ impl Invitation {
         // Of two invitations, either may be meant.
         let found = texts.find_map(decode).filter(|_| visible.matches(PREFIX).count() == 1);
         let (seeds, advertise, ca, certificate, key) = found.ok_or(InvitationError::Damaged)?;
-        Ok(Self { seeds, advertise, ca, certificate, key })
+        Ok(Self { seeds, advertise, ca, certificate, key, file: None })
     }
 
     /// Reads an invitation from a file, which may be a pipe.
@@ -87,7 +89,14 @@ impl Invitation {
         let mut text = Vec::new();
         let read = fs::File::open(file).and_then(|it| it.take(MAX_FILE).read_to_end(&mut text));
         read.map_err(|source| InvitationError::Unreadable { file: file.to_owned(), source })?;
-        Self::parse(&text)
+        let file = std::path::absolute(file).ok().filter(|file| file.is_file());
+        Ok(Self { file, ..Self::parse(&text)? })
+    }
+
+    /// The file that this invitation was read from, unless that was a pipe. A client watches it for a replacement.
+    #[must_use]
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
     }
 
     /// The invitation in [`VARIABLE`], or else in the file of [`FILE_VARIABLE`]. `None` if neither is set.
@@ -103,7 +112,7 @@ impl Invitation {
     /// The invitation as one line. Whoever reads it can act under its name.
     #[must_use]
     pub fn reveal(&self) -> String {
-        let Self { seeds, advertise, ca, certificate, key } = self;
+        let Self { seeds, advertise, ca, certificate, key, file: _ } = self;
         // Encoding strings into a vector cannot fail.
         let mut bytes =
             postcard::to_stdvec(&(seeds, advertise, ca, certificate, key)).unwrap_or_default();

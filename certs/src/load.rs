@@ -381,6 +381,14 @@ pub enum LoadError {
         /// How to make another.
         hint: String,
     },
+    /// The file of an invitation was replaced by one that cannot be used.
+    #[error("{}: {source}", file.display())]
+    Invitation {
+        /// The path of the file.
+        file: PathBuf,
+        /// What is wrong.
+        source: Box<crate::InvitationError>,
+    },
     /// The certificate in use was replaced by that of another holder.
     #[error("{} is for {is}, but this process is {was}: restart it to use the new identity", file.display())]
     OtherHolder {

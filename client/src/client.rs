@@ -229,7 +229,10 @@ impl Client {
     /// Waits until the background work of earlier writes has ended. Returns false if that takes longer than `timeout`.
     pub async fn settle(&self, timeout: Duration) -> bool {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
-        let everything = self.core.budget.acquire_many(all);
+        let everything = async {
+            let _budget = self.core.budget.acquire_many(all).await;
+            let _spare = self.core.spare.acquire_many(self.core.config.spare_bytes()).await;
+        };
         tokio::time::timeout(timeout, everything).await.is_ok()
     }
 

@@ -41,7 +41,8 @@ pub(crate) use setters;
 pub struct ClientConfig {
     /// Maximum encoded bytes of writes in flight, including background copies. Each part and each owner's copy of it
     /// count 2 KiB extra. Default 64 MiB. When the budget is full, a write waits until its deadline. A larger budget
-    /// rides out longer pauses of a node, but takes more memory.
+    /// rides out longer pauses of a node, but takes more memory. Writes of at most 1/512 of the budget do not wait behind
+    /// larger ones: together they may exceed it by 1/128, and by 1 MiB at most.
     ///
     /// A part is in memory once, whether it is queued, sent or hinted. Writing therefore takes at most this budget,
     /// plus about 16 MiB for the client itself, plus the callers' batches and 8 bytes per row in flight. A stopped node
@@ -61,10 +62,10 @@ pub struct ClientConfig {
     /// clock. Default 60 s, as on the nodes.
     pub max_clock_skew: Duration,
     /// How long a new client waits for its first map, and for each node's first connection.
-    /// Default 5 s.
+    /// Default 5 s. If the nodes answer, but a round trip takes more than 100 ms, it waits up to ten times as long for the map.
     pub connect_timeout: Duration,
-    /// How long a call waits for the first connections to the remaining minority of the nodes. Default 500 ms. A longer
-    /// time suits slow networks, but a dead node delays each new client once by this time.
+    /// How long a call waits for the first connections to the remaining minority of the nodes. Default 500 ms, or five
+    /// round trips on a slow link. A dead node delays each new client once by this time.
     pub settle: Duration,
     /// How long after a write's deadline the client keeps trying to place a copy or a hint that no node accepts.
     /// Default 60 s. The client then gives the copy up, and counts it in a metric.
@@ -106,6 +107,13 @@ setters!(ClientConfig {
     certificates: CertificatesConfig,
     transport: TransportConfig,
 });
+
+impl ClientConfig {
+    /// The bytes by which small writes may exceed the budget.
+    pub(crate) fn spare_bytes(&self) -> u32 {
+        (self.budget_bytes / 128).min(1 << 20) as u32
+    }
+}
 
 impl Default for ClientConfig {
     fn default() -> Self {

@@ -9,6 +9,7 @@ mod connection_check;
 mod health;
 mod lineage;
 pub(crate) mod metadata_requests;
+mod patience;
 mod refusals;
 mod shard_finder;
 mod subscribers;
@@ -53,6 +54,8 @@ pub(crate) struct Core {
     pub(crate) budget: Arc<Semaphore>,
     /// The shares of the budget that wait for slow owners.
     pub(crate) backlog: Arc<Backlog>,
+    /// Bytes beyond the budget, for small writes while large ones fill it.
+    pub(crate) spare: Arc<Semaphore>,
     /// Nodes that have recently refused a write because of their disks.
     pub(crate) refusals: Refusals,
     /// What the subscriptions do only once for all of them.
@@ -98,6 +101,7 @@ impl Core {
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),
+            spare: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
             refusals: Refusals::default(),
             subscribers: Subscribers::default(),
             versions,

@@ -12,16 +12,22 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
-use quinn::Incoming;
+use quinn::{Connecting, ConnectionError, Incoming};
 use quorate_certs::Credentials;
 use quorate_protocol::code::Close;
 use quorate_transport::{
     config::TransportConfig,
     connection::{canonical, close_code},
+    patience::{self, stretch},
+    quiet,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -65,12 +71,15 @@ impl Server {
         let limits = Limits::new(limits, config.max_connections, config.max_handshakes.max(1));
         let shared = Arc::new(Shared {
             service,
-            config,
-            credentials: watch::Sender::new(Arc::new(credentials)),
+            config: config.bounded(),
+            credentials: watch::Sender::new(Arc::new(credentials.clone())),
+            quiet: watch::Sender::new(None),
             stop: CancellationToken::new(),
             limits: Arc::new(limits),
             last_session: AtomicU64::new(0),
         });
+        // The endpoint was bound with these credentials, so they are usable.
+        let _ = configure(&endpoint, &shared, &credentials);
         let tasks = TaskTracker::new();
         tasks.spawn(accept(endpoint.clone(), Arc::clone(&shared), tasks.clone()));
         Self { endpoint, shared, tasks, renewal: Default::default() }
@@ -90,8 +99,7 @@ impl Server {
     /// # Errors
     /// If the TLS library cannot use them; the old ones stay.
     pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
-        let server = endpoint::server_config(&credentials, &self.shared.config)?;
-        self.endpoint.set_server_config(Some(server));
+        configure(&self.endpoint, &self.shared, &credentials)?;
         self.shared.credentials.send_replace(Arc::new(credentials));
         Ok(())
     }
@@ -137,6 +145,47 @@ impl fmt::Debug for Server {
     }
 }
 
+/// Sets how the endpoint answers handshakes. Both kinds of connections share the key of their address tokens.
+fn configure(
+    endpoint: &quinn::Endpoint,
+    shared: &Shared,
+    credentials: &Credentials,
+) -> Result<(), rustls::Error> {
+    let mut server = endpoint::server_config(credentials, &shared.config)?;
+    endpoint.set_server_config(Some(server.clone()));
+    server.transport_config(shared.config.quiet_quic_for_strangers());
+    shared.quiet.send_replace(Some(Arc::new(server)));
+    Ok(())
+}
+
+/// Waits for the end of the TLS handshake. A peer gets more than `limit` if it proves to be on a slow link, or is still
+/// sending while it waits for the node's first answer. The outer error is the time after which the node gave up.
+async fn secure(
+    connecting: Connecting,
+    limit: Duration,
+) -> Result<Result<quinn::Connection, ConnectionError>, Duration> {
+    // The early handle is only for measurements. Nothing is sent or read on it before the handshake has ended.
+    let (quic, mut ended) = match connecting.into_0rtt() {
+        Ok(early) => early,
+        Err(connecting) => return timeout(limit, connecting).await.map_err(|_| limit),
+    };
+    let (begun, mut heard) = (Instant::now(), 1);
+    while timeout(limit, &mut ended).await.is_err() {
+        let stats = quic.stats();
+        let is_waiting = stats.frame_rx.acks == 0 && stats.udp_rx.datagrams > heard;
+        let allowed = if is_waiting { limit * patience::MOST } else { stretch(limit, quic.rtt()) };
+        if begun.elapsed() >= allowed {
+            return Err(allowed);
+        }
+        heard = stats.udp_rx.datagrams;
+    }
+    Ok(match quic.close_reason() {
+        // Only a peer that has finished the handshake can send an application's close code.
+        None | Some(ConnectionError::ApplicationClosed(_)) => Ok(quic),
+        Some(error) => Err(error),
+    })
+}
+
 async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTracker) {
     loop {
         let incoming = tokio::select! {
@@ -176,8 +225,16 @@ async fn serve(
         limits::refused(reason);
         shared.limits.log.warn(format_args!("refused client from {remote}: {why}"));
     };
-    let connecting = async { incoming.accept()?.await };
-    let quic = match timeout(limit, connecting).await {
+    let quiet = quiet::is_wanted(&incoming).then(|| shared.quiet.borrow().clone()).flatten();
+    let connecting = match quiet {
+        Some(quiet) => incoming.accept_with(quiet),
+        None => incoming.accept(),
+    };
+    let secured = match connecting {
+        Ok(connecting) => secure(connecting, limit).await,
+        Err(error) => Ok(Err(error)),
+    };
+    let quic = match secured {
         Ok(Ok(quic)) => quic,
         Ok(Err(error)) if session::has_left(&error) => {
             return tracing::debug!("{remote} left during the handshake");
@@ -185,8 +242,9 @@ async fn serve(
         Ok(Err(error)) => {
             return refuse("handshake", format_args!("{}", session::refusal(&error)));
         }
-        Err(_) => return refuse("timeout", format_args!("handshake took over {limit:?}")),
+        Err(limit) => return refuse("timeout", format_args!("handshake took over {limit:?}")),
     };
+    let limit = stretch(limit, quic.rtt());
     let session = shared.last_session.fetch_add(1, Ordering::Relaxed) + 1;
     match timeout(limit, session::handshake(&quic, &shared, remote, session)).await {
         Ok(Ok(greeted)) => {

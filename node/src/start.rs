@@ -138,11 +138,12 @@ impl Node {
     /// compiled once.
     #[inline(never)]
     fn starting(
-        config: NodeConfig,
+        mut config: NodeConfig,
         credentials: Credentials,
         world: NodeEnv,
         mode: StartMode,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
+        config.transport = config.transport.bounded();
         Box::pin(Self::start_parts(config, credentials, world, mode))
     }
 

@@ -9,6 +9,7 @@
 //! which is an [`Env`] for one host.
 
 mod gates;
+mod uplink;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +25,13 @@ use std::{
 
 use quinn::{
     AsyncUdpSocket, UdpPoller,
-    udp::{RecvMeta, Transmit},
+    udp::{EcnCodepoint, RecvMeta, Transmit},
 };
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
 use tokio::time::{Instant, Sleep};
 
-use self::gates::Gates;
+pub use self::uplink::{Meter, Uplink};
+use self::{gates::Gates, uplink::Uplinks};
 use super::seams::Seeded;
 
 /// How the network treats datagrams.
@@ -108,6 +110,7 @@ struct State {
     /// One-way: (from, to).
     blocked: BTreeSet<(IpAddr, IpAddr)>,
     gates: Gates,
+    uplinks: Uplinks,
     names: BTreeMap<String, IpAddr>,
     counters: Counters,
     trace: u64,
@@ -144,6 +147,7 @@ impl SimNet {
                 inboxes: BTreeMap::new(),
                 blocked: BTreeSet::new(),
                 gates: Gates::default(),
+                uplinks: Uplinks::default(),
                 names: BTreeMap::new(),
                 counters: Counters::default(),
                 trace: 0,
@@ -231,11 +235,17 @@ impl SimNet {
     fn send(&self, from: SocketAddr, transmit: &Transmit<'_>) {
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         for datagram in transmit.contents.chunks(size) {
-            self.send_one(from, transmit.destination, datagram);
+            self.send_one(from, transmit.destination, datagram, transmit.ecn);
         }
     }
 
-    fn send_one(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
+    fn send_one(
+        &self,
+        from: SocketAddr,
+        to: SocketAddr,
+        datagram: &[u8],
+        ecn: Option<EcnCodepoint>,
+    ) {
         let now = Instant::now();
         let mut state = lock(&self.0.state);
         let state = &mut *state;
@@ -251,7 +261,12 @@ impl SimNet {
         let random = Seeded::new(hash(state.seed, &parts));
         let lost = chance(&random, state.link.loss);
         let queued = state.queue(from.ip(), to.ip(), datagram.len(), now);
-        let lost = lost || queued > Link::QUEUE;
+        // A datagram that is too large does not leave its host.
+        let fits = datagram.len() <= state.link.mtu;
+        let passed =
+            if fits { state.uplinks.pass([from.ip(), to.ip()], datagram.len(), ecn) } else { None };
+        let lost = lost || queued > Link::QUEUE || passed.is_none();
+        let (delay, ecn) = passed.unwrap_or_default();
         let twice = chance(&random, state.link.duplicate);
         let way = state.gates.pass(from, to, datagram);
         let is_stopped = way.is_none();
@@ -288,9 +303,9 @@ impl SimNet {
             state.order += 1;
             state.counters.delivered += 1;
             state.counters.delivered_bytes += datagram.len() as u64;
-            let due = (now + queued + state.link.latency + more, from, state.order);
+            let due = (now + queued + delay + state.link.latency + more, from, state.order);
             let mut inbox = lock(&inbox);
-            inbox.waiting.insert(due, (source, datagram.to_vec()));
+            inbox.waiting.insert(due, (source, datagram.to_vec(), ecn));
             // Wakes the receiver to look at its new earliest datagram.
             if inbox.waiting.keys().next() == Some(&due)
                 && let Some(waker) = inbox.waker.take()
@@ -402,10 +417,13 @@ impl Sockets for SimHost {
     }
 }
 
+/// The source, the content and the ECN bits.
+type Datagram = (SocketAddr, Vec<u8>, Option<EcnCodepoint>);
+
 #[derive(Default)]
 struct Inbox {
     /// By time of arrival, then sender, then order of sending.
-    waiting: BTreeMap<(Instant, SocketAddr, u64), (SocketAddr, Vec<u8>)>,
+    waiting: BTreeMap<(Instant, SocketAddr, u64), Datagram>,
     waker: Option<Waker>,
     /// Fires when the earliest of `waiting` arrives.
     timer: Option<Pin<Box<Sleep>>>,
@@ -462,11 +480,12 @@ impl AsyncUdpSocket for Socket {
             };
             let due = next.key().0;
             if due <= Instant::now() {
-                let (from, datagram) = next.remove();
+                let (from, datagram, ecn) = next.remove();
                 let length = datagram.len().min(buffer.len());
                 buffer[..length].copy_from_slice(&datagram[..length]);
                 *meta = RecvMeta::default();
                 meta.addr = from;
+                meta.ecn = ecn;
                 meta.len = length;
                 meta.stride = length;
                 meta.dst_ip = Some(self.local.ip());

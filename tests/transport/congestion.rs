@@ -9,14 +9,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::connection::Connection;
+use quorate_client::{config::TransportConfig, connection::Connection};
 use quorate_protocol::message::Ping;
-use quorate_tests::harness::net::{Link, SimNet};
+use quorate_tests::harness::net::{Link, SimNet, Uplink};
 use tokio::time::{Instant, sleep};
 
 use super::{
     streams::scan,
-    world::{Node, connect, later, shard, sim_dialer, sim_node, simulate, write_to},
+    world::{
+        Node, connect, host, later, node_credentials, on, shard, sim_dialer, sim_node, simulate,
+        write_to,
+    },
 };
 
 fn link(rtt_ms: u64, loss: f64, mbits_per_s: u64) -> Link {
@@ -33,8 +36,12 @@ struct Download {
 
 impl Download {
     async fn start(net: &SimNet, link: Link) -> Self {
+        Self::start_with(net, link, TransportConfig::default()).await
+    }
+
+    async fn start_with(net: &SimNet, link: Link, config: TransportConfig) -> Self {
         net.set_link(link);
-        let node = sim_node(net, 1);
+        let node = Node::with(&net.env(host(1)), on(1), 1, node_credentials("n1"), config);
         let connection = connect(&sim_dialer(net), &node).await;
         let endless = scan(1_000_000, 10_000);
         let mut stream = connection.open_stream(&endless, Bytes::new(), later()).await.unwrap();
@@ -78,6 +85,29 @@ fn chance_losses_leave_most_of_a_long_link_in_use() {
             assert!(rate > 5.5, "{rate} of 8 Mbit/s at {rtt_ms} ms and a loss of {loss}");
         });
     }
+}
+
+#[test]
+fn plain_cubic_gives_way_to_every_loss() {
+    simulate(2, async |net| {
+        let config = TransportConfig { plain_cubic: true, ..TransportConfig::default() };
+        let rate = Download::start_with(&net, link(150, 0.01, 8), config).await.rate().await;
+        assert!((0.3..3.0).contains(&rate), "{rate} of 8 Mbit/s");
+    });
+}
+
+#[test]
+fn a_sender_gives_way_to_congestion_marks() {
+    simulate(7, async |net| {
+        let marks_after = Duration::from_millis(5);
+        net.set_uplink(host(200), Uplink { marks_after, ..Uplink::new(8_000_000, 40) });
+        let download = Download::start(&net, link(0, 0.0, 0)).await;
+        net.read_meter(host(200));
+        let (rate, meter) = (download.rate().await, net.read_meter(host(200)));
+        let seen = format!("{rate} of 8 Mbit/s, {meter:?}");
+        eprintln!("{seen}");
+        assert!(meter.marked > 0 && meter.marked < meter.datagrams / 5 && rate > 4.0, "{seen}");
+    });
 }
 
 #[test]

@@ -45,6 +45,7 @@ impl Authority {
             ca: self.pem.clone(),
             certificate,
             key,
+            file: None,
         })
     }
 }

@@ -46,7 +46,8 @@ impl<'a> Admin<'a> {
             connection: peer.connection().map(|connection| connection.usage()),
         };
         Usage {
-            budget_bytes: core.config.budget_bytes.saturating_sub(core.budget.available_permits()),
+            budget_bytes: core.config.budget_bytes.saturating_sub(core.budget.available_permits())
+                + (core.config.spare_bytes() as usize - core.spare.available_permits()),
             tasks: core.tasks.len(),
             connections: core.pool.dialer().endpoint().open_connections(),
             peers: core.pool.peers().iter().map(used).collect(),
@@ -73,7 +74,8 @@ impl<'a> Admin<'a> {
         self.core.foreign_seeds.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Reads the directory given to [`certificates`](crate::ClientBuilder::certificates) now, without waiting for the
+    /// Reads the directory given to [`certificates`](crate::ClientBuilder::certificates) or the file of its
+    /// invitation now, without waiting for the
     /// next [`poll`](crate::config::CertificatesConfig::poll).
     pub fn reload_certificates(self) {
         self.core.certificates.notify_one();

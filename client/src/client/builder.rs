@@ -93,7 +93,8 @@ impl ClientBuilder {
     }
 
     /// Takes the seeds and the credentials from the output of `quorate invite --client`, in place of [`Self::seeds`] and
-    /// [`Self::certificates`].
+    /// [`Self::certificates`]. If the invitation was read from a file, the client uses the credentials of a new one for the
+    /// same name that replaces the file, without a restart.
     ///
     /// ```no_run
     /// use quorate_client::{Client, certs::Invitation};
@@ -166,7 +167,7 @@ impl ClientBuilder {
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.connect_lazy()?;
         let deadline = Instant::now() + client.core.config.connect_timeout;
-        if let Err(unreached) = client.core.reached(deadline).await {
+        if let Err(unreached) = client.core.first_reached(deadline).await {
             client.close().await;
             return Err(unreached);
         }
@@ -209,7 +210,10 @@ impl ClientBuilder {
             Some(CredentialSource::Invited(invitation)) => {
                 let credentials =
                     invitation.credentials(env.unix_time()).map_err(SetupError::Invitation)?;
-                (credentials.with_time(env.certificate_time()), None)
+                let credentials = credentials.with_time(env.certificate_time());
+                let follow = |file| Folder::of_invitation(file, credentials.clone());
+                let followed = invitation.file().map(follow);
+                (credentials, followed)
             }
             Some(CredentialSource::Directory(directory)) => {
                 let time = Some(env.certificate_time());
@@ -247,6 +251,7 @@ fn open(
     let endpoint = endpoint.map_err(|error| unreachable(error.to_string()))?;
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
+    let config = config.transport(dialer.config().clone());
     let core = Core::new(dialer, seeds, config);
     core.tasks.spawn(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))

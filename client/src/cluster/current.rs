@@ -13,7 +13,10 @@ use quorate_protocol::{
     map::{ClusterMap, NodeState},
     message::{MetaSync, MetaSynced},
 };
-use quorate_transport::connection::{Connection, RequestError};
+use quorate_transport::{
+    connection::{Connection, RequestError},
+    patience::stretch,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -122,7 +125,7 @@ async fn sync(
     connection: &Arc<Connection>,
     timeout: Duration,
 ) -> Result<(), Unconfirmed> {
-    let deadline = Instant::now() + timeout + GRACE;
+    let deadline = Instant::now() + timeout + stretch(GRACE, connection.rtt());
     let before = core.topology.map().index;
     let (is_pending, reason) = match ask(core, connection, timeout, deadline).await {
         Ok((synced, updates)) => {

@@ -14,7 +14,10 @@ use quorate_protocol::{
     id::{MetaIndex, Version},
     message::{MetaChanged, MetaGet, MetaWatch, Propose, Proposed},
 };
-use quorate_transport::connection::{Connection, RequestError};
+use quorate_transport::{
+    connection::{Connection, RequestError},
+    patience::stretch,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -73,7 +76,7 @@ async fn listen(core: &Core, attempt: usize) {
                 index > core.topology.map().index
             };
             if lacks() {
-                sleep(MAX_LAG).await;
+                sleep(stretch(MAX_LAG, connection.rtt())).await;
                 if lacks() {
                     return;
                 }
@@ -123,7 +126,7 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
     {
         // Otherwise a deletion could cover the next write of a client that has been idle.
         if let Some(version) = deleted.filter(|_| deleted != passed) {
-            core.versions.move_past(version, connection, MAX_LAG).await;
+            core.versions.move_past(version, connection, stretch(MAX_LAG, connection.rtt())).await;
             passed = deleted;
         }
         if update.len() + piece.len() > most {

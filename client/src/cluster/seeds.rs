@@ -111,7 +111,7 @@ pub(crate) async fn find(core: &Core) {
         }
         // A dead node never answers a dial. So once one seed has answered, the others get only a short time.
         if known.iter().any(|seed| matches!(seed, Seed::Of(_))) {
-            deadline.get_or_insert(Instant::now() + core.config.settle);
+            deadline.get_or_insert(Instant::now() + core.stretched(core.config.settle));
         } else {
             deadline = None;
         }

@@ -94,9 +94,13 @@ impl Core {
         if self.reached(deadline).await.is_err() {
             return false;
         }
-        let moment = Instant::now() + self.config.settle;
+        let peers = self.pool.peers();
+        if !peers.iter().any(|peer| matches!(peer.state(), PeerState::Connecting)) {
+            return true;
+        }
+        let moment = Instant::now() + self.stretched(self.config.settle);
         let mut all_tried = true;
-        for peer in self.pool.peers() {
+        for peer in peers {
             all_tried &= tried(&peer, moment.min(deadline)).await;
         }
         let (live, all) = (self.live().len(), self.pool.peers().len());

@@ -121,7 +121,7 @@ impl Core {
         if connections.len() < needed {
             return false;
         }
-        let deadline = Instant::now() + self.config.transport.mute_after;
+        let deadline = Instant::now() + self.stretched(self.config.transport.mute_after);
         let mut pings = Vec::new();
         for connection in &connections {
             pings.push(connection.request(&Ping {}, Bytes::new(), deadline));

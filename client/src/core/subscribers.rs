@@ -67,7 +67,7 @@ impl Core {
     }
 
     fn ping_all(&self) {
-        let deadline = Instant::now() + 2 * self.config.transport.mute_after;
+        let deadline = Instant::now() + 2 * self.stretched(self.config.transport.mute_after);
         for connection in self.live().into_iter().filter_map(|node| self.connection(node)) {
             self.tasks.spawn(async move {
                 let _ = connection.request(&Ping {}, Bytes::new(), deadline).await;

@@ -1,6 +1,6 @@
 //! Waiting for room in the client's budget.
 //!
-//! Invariants: writes get the budget in the order in which they asked. While a write waits, the client gives up copies
+//! Invariants: writes get the budget in the order in which they asked, but a few small ones may overdraw it. While a write waits, the client gives up copies
 //! for slow owners that no level needs, to free their share ([`crate::core::backlog`]).
 
 use std::pin::pin;
@@ -16,6 +16,11 @@ impl Call<'_> {
         let budget = &self.core.budget;
         let bytes = u32::try_from(bytes.min(self.core.config.budget_bytes)).unwrap_or(u32::MAX);
         if let Some(share) = Share::at_once(budget, bytes) {
+            return Some(share);
+        }
+        if bytes <= self.core.config.spare_bytes() / 4
+            && let Some(share) = Share::at_once(&self.core.spare, bytes)
+        {
             return Some(share);
         }
         let begun = Instant::now();

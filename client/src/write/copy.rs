@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, Sequence},
     message::{Answer, Written},
 };
-use quorate_transport::backoff::Backoff;
+use quorate_transport::{backoff::Backoff, patience::stretch};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
@@ -373,7 +373,10 @@ impl CopyTask {
     /// The goal of one attempt. Its deadline leaves enough time to distinguish a mute owner, which gets a hint, from a
     /// slow owner. The caller does not wait for this extra time.
     fn patient(&self, goal: Goal) -> Goal {
-        let known = Instant::now() + self.core.config.transport.mute_after * 2;
+        let rtt = self.core.connection(self.owner).map(|it| it.rtt()).unwrap_or_default();
+        let (usual, idle) =
+            (self.core.config.transport.mute_after, self.core.config.transport.idle_timeout);
+        let known = Instant::now() + stretch(usual, rtt).min(idle.max(usual)) * 2;
         Goal { deadline: goal.deadline.max(known), ..goal }
     }
 

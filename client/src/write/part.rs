@@ -442,7 +442,7 @@ impl Collector {
                 // The owners usually agree, so a short wait for the others can make the failure definite.
                 let differ = !self.alone.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
-                    let grace = self.core.config.transport.mute_after;
+                    let grace = self.core.stretched(self.core.config.transport.mute_after);
                     self.unanimous.get_or_insert_with(|| Instant::now() + grace);
                     return;
                 }

@@ -23,6 +23,8 @@ use crate::{dev::directory, fail::Fail, host::Host, tell};
 
 pub(crate) const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
 pub(crate) const CERTS_VARIABLE: &str = "QUORATE_CERTS";
+/// Makes a command send with plain CUBIC, as `transport.plain_cubic` does for a node.
+const CUBIC_VARIABLE: &str = "QUORATE_PLAIN_CUBIC";
 
 /// How long a command waits for a database that its map lacks, in case another client has just created it.
 const CATCH_UP: Duration = Duration::from_secs(1);
@@ -56,16 +58,21 @@ struct Target {
     seeds: Vec<String>,
     /// `None` for an invitation.
     certs: Option<PathBuf>,
+    /// An invitation without its seeds.
+    invitation: Option<Invitation>,
     credentials: Credentials,
 }
 
 impl Target {
-    fn client(self, env: &Env, config: ClientConfig) -> ClientBuilder {
+    fn client(self, env: &Env, mut config: ClientConfig) -> ClientBuilder {
+        config.transport.plain_cubic |=
+            std::env::var_os(CUBIC_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
         let client = Client::builder().seeds(self.seeds).config(config).env(env.clone());
-        match self.certs {
-            // A long command can outlive its certificate, so the client watches the directory.
-            Some(certs) => client.certificates(certs),
-            None => client.credentials(self.credentials),
+        // A long command can outlive its certificate, so the client watches the directory or the file.
+        match (self.certs, self.invitation) {
+            (Some(certs), _) => client.certificates(certs),
+            (None, Some(invitation)) => client.invitation(invitation),
+            (None, None) => client.credentials(self.credentials),
         }
     }
 }
@@ -176,15 +183,15 @@ impl Seeds {
             (None, None) => Invitation::from_env(),
             (None, Some(_)) => Ok(None),
         };
-        if let Some(invitation) = invitation.map_err(Fail::failed)? {
+        if let Some(mut invitation) = invitation.map_err(Fail::failed)? {
             let credentials = invitation.credentials(unix_time(env)).map_err(Fail::failed)?;
-            let seeds =
-                if self.connect.is_empty() { invitation.seeds } else { self.connect.clone() };
-            return Ok(Target { seeds, certs: None, credentials });
+            let own = std::mem::take(&mut invitation.seeds);
+            let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
+            return Ok(Target { seeds, certs: None, invitation: Some(invitation), credentials });
         }
         let (seeds, certs) = if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok(Target { seeds, certs: Some(certs), credentials })
+        Ok(Target { seeds, certs: Some(certs), invitation: None, credentials })
     }
 
     fn given(&self) -> Result<(Vec<String>, PathBuf), Fail> {

@@ -231,6 +231,7 @@ async fn run_once(
     is_first: bool,
 ) -> Result<Option<Addresses>, Fail> {
     let env = settings.hosted.env();
+    let plain_cubic = settings.node.transport.plain_cubic;
     let world = NodeEnv { env: env.clone(), writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
     // clap requires --certs unless --print-config is given, which never gets here.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
@@ -247,7 +248,7 @@ async fn run_once(
     if let Some(http) = http {
         http.watch(Subject::Node(node.view()));
     }
-    let gateway = match settings.hosted.start(&node, &certs, env).await {
+    let gateway = match settings.hosted.start(&node, &certs, env, plain_cubic).await {
         Ok(gateway) => gateway,
         Err(why) => {
             node.shutdown().await;

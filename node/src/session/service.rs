@@ -107,6 +107,8 @@ pub(crate) struct Shared {
     pub(crate) config: TransportConfig,
     /// Sessions watch the credentials, so that a revoked peer is disconnected.
     pub(crate) credentials: watch::Sender<Arc<Credentials>>,
+    /// How the node accepts a quiet connection.
+    pub(crate) quiet: watch::Sender<Option<Arc<quinn::ServerConfig>>>,
     /// Set when the node stops: no new requests.
     pub(crate) stop: CancellationToken,
     pub(crate) limits: Arc<Limits>,

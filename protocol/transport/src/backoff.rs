@@ -74,7 +74,7 @@ impl Retries {
             announce();
         }
         let delay = self.backoff.failed(entropy);
-        self.waited += delay;
+        self.waited = self.waited.saturating_add(delay);
         Some(delay)
     }
 }

@@ -6,7 +6,7 @@
 //! packets there.
 //!
 //! Invariants: near hosts get plain CUBIC. For others, the window is at least CUBIC's, unless that would only lengthen a queue.
-//! Time comes only from quinn's calls, so a simulation can drive the controller.
+//! A path that marks congestion (ECN) gets no more than CUBIC's window. Time comes only from quinn's calls, so a simulation can drive the controller.
 
 mod path;
 
@@ -27,6 +27,8 @@ const LOWER_GAIN: f64 = 1.5;
 /// Each per cent of loss takes this many per cent off the lower bound. A link that drops packets before it queues them
 /// gives no other sign of congestion. From about 9 % on, the bound no longer grows, and CUBIC takes over.
 const LOSS_PENALTY: f64 = 3.0;
+/// There is no lower bound for this long after a mark. That bound is for losses by chance, and a mark never comes by chance.
+const MARK_LIFETIME: Duration = Duration::from_secs(10);
 /// The upper bound, as a multiple of what the path holds.
 const UPPER_GAIN: f64 = 2.0;
 /// The upper bound also covers acknowledgements that a busy peer sends this late.
@@ -48,7 +50,7 @@ pub(crate) struct Factory;
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Arc::new(CubicConfig::default()).build(now, mtu);
-        Box::new(BoundedCubic { cubic, path: Path::new(now), bounds: NO_BOUNDS, mtu })
+        Box::new(BoundedCubic { cubic, path: Path::new(now), bounds: NO_BOUNDS, marked: None, mtu })
     }
 }
 
@@ -57,6 +59,8 @@ struct BoundedCubic {
     path: Path,
     /// The smallest and the largest window, in bytes.
     bounds: (u64, u64),
+    /// When the path last marked a packet as congested.
+    marked: Option<Instant>,
     mtu: u16,
 }
 
@@ -80,7 +84,10 @@ impl Controller for BoundedCubic {
             return;
         };
         let holds = estimate.rate * estimate.min_rtt.as_secs_f64();
-        let lower = holds * LOWER_GAIN * (1.0 - LOSS_PENALTY * estimate.loss);
+        let is_marked =
+            self.marked.is_some_and(|at| now.saturating_duration_since(at) < MARK_LIFETIME);
+        let gain = if is_marked { 0.0 } else { LOWER_GAIN };
+        let lower = holds * gain * (1.0 - LOSS_PENALTY * estimate.loss);
         let upper = if estimate.is_remeasuring {
             holds * REMEASURE_GAIN
         } else {
@@ -95,6 +102,9 @@ impl Controller for BoundedCubic {
         self.path.lost(lost);
         if is_persistent {
             (self.path, self.bounds) = (Path::new(now), NO_BOUNDS);
+        } else if lost == 0 {
+            // quinn reports a mark as congestion without a loss.
+            (self.marked, self.bounds.0) = (Some(now), 0);
         }
     }
 

@@ -51,9 +51,9 @@ pub use stream::ReplyStream;
 use self::{dial::Tls, listen::Calls};
 use crate::{
     lane::{
-        Abandoned, Class, HeldPermits, LANES, Lane, credited,
+        Abandoned, Class, FEW_BYTES, HeldPermits, LANES, Lane, credited,
         framed::{FrameReader, FrameWriter, StreamError},
-        lane_for,
+        lane_for, passes_bulk,
     },
     usage::{ConnectionUsage, NodeTraffic},
 };
@@ -79,8 +79,10 @@ pub struct Connection {
     /// The certificate that this side presented, and its identity.
     own: (CertificateDer<'static>, Identity),
     lanes: [Arc<Lane>; LANES.len()],
-    /// Payload bytes that the peer still accepts, at most `limit`.
+    /// Payload bytes that the peer still accepts. Together with `spare` they are at most `limit`.
     credit: Arc<Semaphore>,
+    /// The part of the credit that is kept for small writes beside a bulk load.
+    spare: Arc<Semaphore>,
     limit: usize,
     /// Slots for open requests.
     requests: Arc<Semaphore>,
@@ -152,7 +154,9 @@ impl Connection {
         let limit = usize::try_from(welcome.credit)
             .unwrap_or(usize::MAX)
             // Semaphores take at most u32 at once, and one frame is far less.
-            .min(u32::MAX as usize);
+            .min(Semaphore::MAX_PERMITS.min(u32::MAX as usize));
+        let spare = limit.saturating_sub(MAX_PAYLOAD).min(FEW_BYTES);
+        let is_quiet = dial::is_quiet(&own.1);
         let requests = config.max_requests.max(1) as usize;
         let dedicated = (config.max_streams() as usize).saturating_sub(LANES.len()).max(1);
         let streams = Arc::new(Semaphore::new(dedicated));
@@ -169,7 +173,8 @@ impl Connection {
             identity,
             own,
             lanes: LANES.map(|_| Lane::new()),
-            credit: Arc::new(Semaphore::new(limit)),
+            credit: Arc::new(Semaphore::new(limit - spare)),
+            spare: Arc::new(Semaphore::new(spare)),
             limit,
             requests: Arc::new(Semaphore::new(slots.0)),
             streams,
@@ -182,14 +187,14 @@ impl Connection {
         };
         for ((class, lane), (writer, reader)) in LANES.iter().zip(&connection.lanes).zip(lanes) {
             writer.set_priority(class.priority());
-            tasks.spawn(connection.guard(Arc::clone(lane).write(writer)));
+            tasks.spawn(connection.guard(Arc::clone(lane).write(*class, writer)));
             tasks.spawn(connection.guard(Arc::clone(lane).read(reader)));
         }
         tasks.spawn(unresponsive::watch(
             connection.quic.clone(),
             Arc::clone(&connection.state),
             connection.lanes.clone(),
-            config.mute_after,
+            (config.clone(), is_quiet),
             dialer.stop().clone(),
         ));
         tasks.spawn(trust::watch(
@@ -309,7 +314,7 @@ impl Connection {
     /// Payload bytes that can be sent now without waiting for credit.
     #[must_use]
     pub fn credit_left(&self) -> usize {
-        self.credit.available_permits()
+        self.credit.available_permits() + self.spare.available_permits()
     }
 
     /// Number of unanswered requests, including abandoned requests.
@@ -325,7 +330,7 @@ impl Connection {
         ConnectionUsage {
             requests: self.open_requests(),
             places: taken(self.slots.0, &self.requests),
-            credit_bytes: taken(self.limit, &self.credit),
+            credit_bytes: self.limit.saturating_sub(self.credit_left()),
             streams: taken(self.slots.1, &self.streams)
                 + if self.calls.is_apart() { taken(self.slots.2, &self.endless) } else { 0 },
             owed: self.state.owed.load(Ordering::Relaxed),
@@ -356,14 +361,18 @@ impl Connection {
     /// lost.
     pub async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<Permit, RequestError> {
         let need = self.need(bytes)?;
-        if self.requests.available_permits() == 0 || self.credit_left() < need as usize {
+        if self.requests.available_permits() == 0 || self.credit.available_permits() < need as usize
+        {
             metrics::counter!("quorate_client_credit_waits_total").increment(1);
         }
         let acquire = async {
             let request = Arc::clone(&self.requests).acquire_owned().await;
             let credit = match need {
                 0 => None,
-                need => Some(Arc::clone(&self.credit).acquire_many_owned(need).await),
+                need => Some(match self.credit_at_once(need) {
+                    Ok(credit) => Ok(credit),
+                    Err(_) => Arc::clone(&self.credit).acquire_many_owned(need).await,
+                }),
             };
             (request, credit.transpose())
         };
@@ -392,9 +401,19 @@ impl Connection {
         let request = Arc::clone(&self.requests).try_acquire_owned().map_err(full)?;
         let credit = match need {
             0 => None,
-            need => Some(Arc::clone(&self.credit).try_acquire_many_owned(need).map_err(full)?),
+            need => Some(self.credit_at_once(need).map_err(full)?),
         };
         Ok(self.permit(request, credit, bytes))
+    }
+
+    /// Takes credit that is free now. A small write does not wait behind a bulk load for it.
+    fn credit_at_once(&self, bytes: u32) -> Result<OwnedSemaphorePermit, TryAcquireError> {
+        match Arc::clone(&self.credit).try_acquire_many_owned(bytes) {
+            Err(_) if passes_bulk(&self.lanes, bytes as usize) => {
+                Arc::clone(&self.spare).try_acquire_many_owned(bytes)
+            }
+            taken => taken,
+        }
     }
 
     fn need(&self, bytes: usize) -> Result<u32, RequestError> {

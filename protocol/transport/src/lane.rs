@@ -11,13 +11,15 @@
 pub mod framed;
 mod table;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+    task::Poll,
+};
 
 pub use quorate_protocol::message::nature::{Class, is_credited as credited};
-use quorate_protocol::{
-    frame::Frame,
-    message::{Cancel, Ping},
-};
+use quorate_protocol::{frame::Frame, message::Cancel};
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use crate::connection::{Lost, RequestError};
@@ -27,20 +29,37 @@ use table::Table;
 
 /// A write of at most this many bytes is small.
 const SMALL_BYTES: usize = 4 << 10;
+/// Up to this size, a write is also small if the open writes are [`BULK_RATIO`] times as large on average.
+const MEDIUM_BYTES: usize = 64 << 10;
+const BULK_RATIO: usize = 4;
 /// A lane carries a bulk load if its open requests have more bytes than this.
 const BULK_BYTES: usize = 32 << 10;
-/// Small writes use the control lane only while it has fewer open requests than this, so that they cannot fill it.
-const FEW_REQUESTS: usize = 8;
+/// Small writes use the control lane only while it has fewer open requests and bytes than this, so that they cannot fill it.
+const FEW_REQUESTS: usize = 64;
+pub(crate) const FEW_BYTES: usize = 128 << 10;
 
-/// The lane for a request of this class and size. A small write passes a bulk load on the control lane. The order of
-/// writes on the wire does not matter, because their versions decide between them.
+/// Whether a write of this size may pass a bulk load. The order of writes on the wire does not matter, because their versions
+/// decide between them.
+pub(crate) fn passes_bulk(lanes: &[Arc<Lane>; LANES.len()], bytes: usize) -> bool {
+    let [control, write, _] = lanes;
+    let load = |lane: &Lane| lane.with(|table| (table.open(), table.open_bytes()));
+    let is_small_beside_bulk = || {
+        let (requests, bulk) = load(write);
+        bulk > BULK_BYTES && bytes <= SMALL_BYTES.max(bulk / requests.max(1) / BULK_RATIO)
+    };
+    let has_room = || {
+        let (requests, open) = load(control);
+        requests < FEW_REQUESTS && open + bytes <= FEW_BYTES
+    };
+    bytes <= MEDIUM_BYTES && is_small_beside_bulk() && has_room()
+}
+
+/// The lane for a request of this class and size. A small write passes a bulk load on the control lane.
 pub(crate) fn lane_for(lanes: &[Arc<Lane>; LANES.len()], class: Class, bytes: usize) -> &Arc<Lane> {
     let [control, write, drain] = lanes;
-    let is_behind_bulk =
-        || bytes <= SMALL_BYTES && write.with(|table| table.open_bytes()) > BULK_BYTES;
     match class {
         Class::Control | Class::Read => control,
-        Class::Write if is_behind_bulk() && control.open() < FEW_REQUESTS => control,
+        Class::Write if passes_bulk(lanes, bytes) => control,
         Class::Write => write,
         Class::Drain | Class::Repair => drain,
     }
@@ -91,12 +110,6 @@ impl Lane {
         Ok(Call { lane: Arc::clone(self), id, answer, open: true })
     }
 
-    /// Sends a ping that bypasses all limits. The caller keeps the number of such pings small.
-    pub(crate) fn probe(self: &Arc<Self>) -> Option<Call> {
-        let frame = Frame::new(0, &Ping {}, bytes::Bytes::new()).ok()?;
-        self.submit(frame, HeldPermits::default()).ok()
-    }
-
     /// Number of unanswered requests.
     pub(crate) fn open(&self) -> usize {
         self.with(|table| table.open())
@@ -110,7 +123,11 @@ impl Lane {
     }
 
     /// Writes queued frames until the lane fails.
-    pub(crate) async fn write(self: Arc<Self>, mut writer: FrameWriter) -> Result<(), StreamError> {
+    pub(crate) async fn write(
+        self: Arc<Self>,
+        class: Class,
+        mut writer: FrameWriter,
+    ) -> Result<(), StreamError> {
         loop {
             let out = self.with(|table| table.take(BATCH));
             let Some(mut frames) = out.frames else {
@@ -121,8 +138,10 @@ impl Lane {
             }
             if frames.is_empty() {
                 self.wake.notified().await;
-            } else {
+            } else if matches!(class, Class::Control) {
                 writer.write(&frames).await?;
+            } else {
+                after_others(writer.write(&frames)).await?;
             }
         }
     }
@@ -138,6 +157,21 @@ impl Lane {
     }
 }
 
+/// Runs a write that lets other tasks go first whenever it is woken. When the window of the whole connection opens, QUIC gives
+/// it to the first stream that asks, whatever its priority.
+async fn after_others<T>(write: impl Future<Output = T>) -> T {
+    let (mut write, mut has_waited) = (pin!(write), false);
+    poll_fn(|context| {
+        if std::mem::take(&mut has_waited) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        has_waited = true;
+        write.as_mut().poll(context)
+    })
+    .await
+}
+
 /// An open request. Dropping it abandons the request: a sent request is cancelled, and a queued request is never sent.
 #[derive(Debug)]
 pub(crate) struct Call {
@@ -149,11 +183,6 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Whether the answer has arrived or can no longer arrive.
-    pub(crate) fn is_over(&mut self) -> bool {
-        !matches!(self.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty))
-    }
-
     /// Abandons the request and reports whether it had been sent.
     pub(crate) fn abandon(&mut self) -> Abandoned {
         if !self.open {

@@ -4,7 +4,7 @@
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
 //! `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
 //! [`certificates`] reloads a certificate directory, and [`config`] has the settings. Above them, [`image`] moves the file of
-//! a shard. Applications use `quorate-client`, which re-exports the modules that they need.
+//! a shard. [`patience`] fits waits to a slow link, and [`quiet`] spares a metered one. Applications use `quorate-client`, which re-exports the modules that they need.
 
 pub mod backoff;
 pub mod certificates;
@@ -14,7 +14,9 @@ pub mod connection;
 pub mod env;
 pub mod image;
 pub mod lane;
+pub mod patience;
 mod pauses;
 pub mod pool;
+pub mod quiet;
 pub mod rate_limit;
 pub mod usage;

@@ -71,11 +71,13 @@ impl Hosted {
         node: &Node,
         certs: &Path,
         env: Env,
+        plain_cubic: bool,
     ) -> Result<Option<Gateway>, Fail> {
         let Some(addr) = self.gateway else { return Ok(None) };
         let mut config = self.gateway_settings.clone();
         config.max_connections = files::connections(config.max_connections);
-        let client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
+        let mut client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
+        client.transport.plain_cubic = plain_cubic;
         let client = Client::builder().seed(local_address(node.addr()).to_string()).config(client);
         // Like the node, the client watches the directory for renewed certificates.
         let client = client.certificates(certs).env(env).connect_lazy()?;

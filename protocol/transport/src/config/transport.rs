@@ -17,26 +17,46 @@ const MAX_OFFLOAD_MTU: u16 = 6_500;
 const MIN_STREAMS: u32 = 8;
 /// Minimum window before `Welcome`. The opening messages fit into it, with room for future fields.
 const MIN_STRANGER_WINDOW: u32 = 4 << 10;
+/// Minimum window of a stream.
+const MIN_STREAM_WINDOW: u32 = 64 << 10;
+/// Longer than any process runs; unlike [`Duration::MAX`], it can be multiplied and added to a time.
+const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
+/// The shortest interval of a timer that repeats.
+const SHORTEST: Duration = Duration::from_millis(1);
+/// QUIC multiplies the round trip time by large factors when it backs off.
+const MAX_INITIAL_RTT: Duration = Duration::from_secs(60);
+/// A semaphore of a 32-bit machine can count this many requests.
+const MAX_REQUESTS: u32 = 1 << 24;
+/// The longest pause between the keep-alives of a client. Linux forgets a UDP flow through a NAT after 30 s.
+const MAX_QUIET_PAUSE: Duration = Duration::from_secs(25);
+/// The least idle timeout that a node offers on a quiet connection. The client's is usually shorter, and then applies.
+const QUIET_IDLE_OFFER: Duration = Duration::from_secs(60);
+/// How often a connection looks whether its path carries larger packets by now. Each search costs tens of kilobytes.
+const MTU_SEARCH_EVERY: Duration = Duration::from_secs(600);
+const QUIET_MTU_SEARCH_EVERY: Duration = Duration::from_secs(86_400);
 
-/// Settings of connections. The two sides may have different ones.
+/// Settings of connections. The two sides may have different ones. The longest duration means no limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "documented", derive(documented::Documented, documented::DocumentedFields))]
 #[serde(deny_unknown_fields, default)]
 pub struct TransportConfig {
-    /// How long a dial may take, from name resolution to `Welcome`. Default 2 s. Keep it shorter than
-    /// `idle_timeout`, so that a dead address can be told from a lost connection.
+    /// How long a dial may take, up to `Welcome`. Default 2 s. If the node answers, but only after more than 100 ms, the
+    /// dial gets up to ten times as long. Resolving a name may take as long again. Keep it shorter than `idle_timeout`,
+    /// so that a dead address can be told from a lost connection.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
     /// A connection is lost if nothing arrives for this long. Default 5 s. Less detects dead peers sooner
-    /// when there is nothing to send; more survives longer network gaps.
+    /// when there is nothing to send; more survives longer network gaps. An idle client sends a sign of life shortly before
+    /// this time is over, and at least every 25 s, so more also saves its traffic.
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
-    /// How long a quiet connection waits before it sends a sign of life. Default 300 ms; never more than a
-    /// third of `mute_after`, so that a slow peer does not count as mute.
+    /// How long a node waits on an idle connection before it sends a sign of life. Default 300 ms; never more than a
+    /// third of `mute_after`. Clients since 0.1.4 neither send nor get these; see `idle_timeout`.
     #[serde(with = "duration")]
     pub keep_alive: Duration,
     /// A peer that owes answers and sends nothing at all for this long is mute, and its connection is closed.
-    /// Default 1 s. A slow peer still acknowledges packets, so it is not mute.
+    /// Default 1 s. A slow peer still acknowledges packets, so it is not mute. Where a round trip takes more than 100 ms,
+    /// this time grows in proportion, up to `idle_timeout`.
     #[serde(with = "duration")]
     pub mute_after: Duration,
     /// First pause before a lost peer is dialled again. Default 50 ms; each failure doubles it.
@@ -92,6 +112,10 @@ pub struct TransportConfig {
     /// Bytes sent and not yet acknowledged per connection. Default 8 MiB. The congestion
     /// controller has no limit of its own.
     pub send_window: u32,
+    /// Whether this side sends with plain CUBIC, as TCP usually does. Default false: it keeps its rate through chance losses,
+    /// and keeps queues short, but can take most of a link with a short queue from TCP. With true it shares such a link
+    /// evenly, and is much slower on a long link that loses packets.
+    pub plain_cubic: bool,
     /// Largest UDP payload that is probed for, in bytes, 1,200 to 65,000. Default 6,000; a size is used only
     /// after a probe has passed. Above 6,500 segmentation offload is off, which costs more than the larger
     /// packets gain unless the network really carries them.
@@ -139,6 +163,7 @@ impl Default for TransportConfig {
             stream_window: 1 << 20,
             stranger_window: 64 << 10,
             send_window: 8 << 20,
+            plain_cubic: false,
             max_mtu: 6_000,
             segmentation_offload: true,
             migration: true,
@@ -152,11 +177,38 @@ impl Default for TransportConfig {
 }
 
 impl TransportConfig {
+    /// The same settings, with extreme values replaced by ones that mean the same and are safe to compute with.
+    #[must_use]
+    pub fn bounded(&self) -> Self {
+        // For QUIC, an idle timeout of 0 means none.
+        let idle = if self.idle_timeout < SHORTEST { FOREVER } else { self.idle_timeout };
+        Self {
+            connect_timeout: self.connect_timeout.min(FOREVER),
+            idle_timeout: idle.min(FOREVER),
+            keep_alive: self.keep_alive.min(FOREVER),
+            mute_after: self.mute_after.min(FOREVER),
+            backoff_min: self.backoff_min.min(FOREVER),
+            backoff_max: self.backoff_max.min(FOREVER),
+            breaker_hold: self.breaker_hold.clamp(SHORTEST, FOREVER),
+            renew_spread: self.renew_spread.min(FOREVER),
+            initial_rtt: self.initial_rtt.clamp(SHORTEST, MAX_INITIAL_RTT),
+            max_requests: self.max_requests.min(MAX_REQUESTS),
+            send_window: self.send_window.max(MIN_STRANGER_WINDOW),
+            drain_timeout: self.drain_timeout.min(FOREVER),
+            ..self.clone()
+        }
+    }
+
+    /// How long a client waits on a quiet connection before it sends a sign of life. The rest of `idle_timeout` is for the answer.
+    pub(crate) fn quiet_pause(&self) -> Duration {
+        (self.bounded().idle_timeout * 17 / 20).clamp(SHORTEST, MAX_QUIET_PAUSE)
+    }
+
     /// Number of streams for requests: half of the stream windows that fit into `receive_budget`. The other half is for
     /// answers that have no end.
     #[must_use]
     pub fn max_streams(&self) -> u32 {
-        (self.receive_budget / self.stream_window.max(1) / 2).max(MIN_STREAMS)
+        (self.receive_budget / self.stream_window.max(MIN_STREAM_WINDOW) / 2).max(MIN_STREAMS)
     }
 
     /// Payload bytes that this side grants to a dialler. The credit always covers one frame of maximum size.
@@ -168,7 +220,7 @@ impl TransportConfig {
     /// Bytes that all streams of a connection together may have received and not yet read.
     #[must_use]
     pub fn receive_window(&self) -> u64 {
-        let window = u64::from(self.stream_window.max(64 << 10));
+        let window = u64::from(self.stream_window.max(MIN_STREAM_WINDOW));
         // Both kinds of streams fill this window; see `max_streams`.
         u64::from(self.receive_budget)
             .max(window * u64::from(self.max_streams()) * 2)
@@ -188,31 +240,54 @@ impl TransportConfig {
         endpoint
     }
 
-    /// The settings of a connection, the same for both sides.
+    /// The settings of a connection that a node dials.
     #[must_use]
     pub fn quic(&self) -> Arc<quinn::TransportConfig> {
-        Arc::new(self.settings())
+        Arc::new(self.bounded().settings(MTU_SEARCH_EVERY))
+    }
+
+    /// The settings of a [quiet](crate::quiet) connection that a client dials.
+    pub(crate) fn quiet_quic(&self) -> Arc<quinn::TransportConfig> {
+        let config = self.bounded();
+        let mut quic = config.settings(QUIET_MTU_SEARCH_EVERY);
+        // The node has this timeout too, and hears the client only once in a pause. The client gives up earlier by itself.
+        quic.max_idle_timeout((config.idle_timeout * 2).try_into().ok())
+            .keep_alive_interval(Some(config.quiet_pause()));
+        Arc::new(quic)
     }
 
     /// The settings of an incoming connection. Its windows stay small until the peer is authenticated.
     #[must_use]
     pub fn quic_for_strangers(&self) -> Arc<quinn::TransportConfig> {
-        let mut quic = self.settings();
+        self.for_strangers(self.bounded().settings(MTU_SEARCH_EVERY))
+    }
+
+    /// Like [`Self::quic_for_strangers`], for a [quiet](crate::quiet) connection.
+    #[must_use]
+    pub fn quiet_quic_for_strangers(&self) -> Arc<quinn::TransportConfig> {
+        let config = self.bounded();
+        let mut quic = config.settings(QUIET_MTU_SEARCH_EVERY);
+        quic.max_idle_timeout((config.idle_timeout * 2).max(QUIET_IDLE_OFFER).try_into().ok())
+            .keep_alive_interval(None);
+        self.for_strangers(quic)
+    }
+
+    fn for_strangers(&self, mut quic: quinn::TransportConfig) -> Arc<quinn::TransportConfig> {
         let window = self.stranger_window.max(MIN_STRANGER_WINDOW);
         quic.receive_window(window.into()).send_window(window.into());
         Arc::new(quic)
     }
 
-    fn settings(&self) -> quinn::TransportConfig {
-        let window = self.stream_window.max(64 << 10);
+    fn settings(&self, mtu_search_every: Duration) -> quinn::TransportConfig {
+        let window = self.stream_window.max(MIN_STREAM_WINDOW);
         let streams = self.max_streams().saturating_mul(2);
         let connection = self.receive_window();
         let mut mtu = quinn::MtuDiscoveryConfig::default();
-        mtu.upper_bound(self.mtu());
+        mtu.upper_bound(self.mtu()).interval(mtu_search_every);
         let idle = quinn::IdleTimeout::try_from(self.idle_timeout).ok();
         let mut quic = quinn::TransportConfig::default();
         quic.max_idle_timeout(idle)
-            .keep_alive_interval(Some(self.keep_alive.min(self.mute_after / 3)))
+            .keep_alive_interval(Some(self.keep_alive.min(self.mute_after / 3).max(SHORTEST)))
             .initial_rtt(self.initial_rtt)
             .max_concurrent_bidi_streams(streams.into())
             .max_concurrent_uni_streams(0u32.into())
@@ -221,8 +296,12 @@ impl TransportConfig {
             .send_window(self.send_window.into())
             .mtu_discovery_config(Some(mtu))
             .enable_segmentation_offload(self.segmentation_offload && self.mtu() <= MAX_OFFLOAD_MTU)
-            .datagram_receive_buffer_size(None)
-            .congestion_controller_factory(Arc::new(crate::congestion::Factory));
+            .datagram_receive_buffer_size(None);
+        if self.plain_cubic {
+            quic.congestion_controller_factory(Arc::new(quinn::congestion::CubicConfig::default()));
+        } else {
+            quic.congestion_controller_factory(Arc::new(crate::congestion::Factory));
+        }
         quic
     }
 }

@@ -2,10 +2,16 @@
 //! and `Welcome`.
 //!
 //! Invariants: a connection is returned only after `Welcome` has arrived, because a node rejects our certificate only
-//! after the TLS handshake looks complete on this side. A dial always ends within `connect_timeout`, and its error says
-//! how to fix the cause. The pool's workers dial, and so does code that needs a single connection.
+//! after the TLS handshake looks complete on this side. The error of a dial says how to fix the cause, and [`attempts`]
+//! limits its time. The pool's workers dial, and so does code that needs a single connection.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+mod attempts;
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -20,10 +26,7 @@ use quorate_protocol::{
     succession::Kin,
 };
 use rustls_pki_types::CertificateDer;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{ConnectError, Connection, canonical, close_code};
@@ -34,7 +37,9 @@ use crate::{
         LANES,
         framed::{FrameReader, FrameWriter, StreamError},
     },
+    patience::stretch,
     pauses::Pauses,
+    quiet,
 };
 
 /// A hook that sees each new connection before any caller can use it.
@@ -104,6 +109,7 @@ pub struct Dialer {
     pauses: Option<Arc<Pauses>>,
     /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
     successor: watch::Sender<Option<ClusterId>>,
+    quickest_answer: Mutex<Option<Duration>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -123,12 +129,13 @@ impl Dialer {
             tls: watch::Sender::new(Arc::new(Tls::new(credentials, &config)?)),
             env,
             endpoint,
-            config,
+            config: config.bounded(),
             local: ArcSwap::default(),
             introduction: ArcSwap::default(),
             greeter: None,
             pauses: None,
             successor: watch::Sender::new(None),
+            quickest_answer: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -284,7 +291,7 @@ impl Dialer {
     /// for any node of our cluster.
     ///
     /// # Errors
-    /// See [`ConnectError`]. Takes at most `connect_timeout`.
+    /// See [`ConnectError`]. An address that does not answer takes `connect_timeout`.
     pub async fn dial(&self, addr: &str, expect: NodeId) -> Result<Arc<Connection>, ConnectError> {
         self.dial_named(addr, expect, None).await
     }
@@ -306,11 +313,18 @@ impl Dialer {
                 detail: "this side is shutting down".into(),
             });
         }
-        let limit = self.config.connect_timeout;
-        match timeout(limit, self.try_addresses(addr, expect, name)).await {
-            Ok(result) => result,
-            Err(_) => Err(ConnectError::Unreachable { addr: addr.into(), after: limit }),
-        }
+        self.try_addresses(addr, (expect, name)).await
+    }
+
+    /// The shortest time in which any node has answered a dial, or zero before the first answer.
+    #[must_use]
+    pub fn quickest_answer(&self) -> Duration {
+        self.quickest_answer.lock().unwrap_or_else(PoisonError::into_inner).unwrap_or_default()
+    }
+
+    fn answered_within(&self, took: Duration) {
+        let mut quickest = self.quickest_answer.lock().unwrap_or_else(PoisonError::into_inner);
+        *quickest = Some(quickest.map_or(took, |before| before.min(took)));
     }
 
     /// Shows a pool's new connection to the greeter; see [`Greeter::admit`].
@@ -326,48 +340,30 @@ impl Dialer {
         found.is_ok_and(|found| found.into_iter().any(|addr| canonical(addr) == to))
     }
 
-    async fn try_addresses(
-        &self,
-        addr: &str,
-        expect: NodeId,
-        name: Option<&str>,
-    ) -> Result<Arc<Connection>, ConnectError> {
-        let resolved = self.env.sockets.resolve(addr).await;
-        let mut found =
-            resolved.map_err(|source| ConnectError::Resolve { addr: addr.into(), source })?;
-        if self.endpoint.local_addr().is_ok_and(|local| local.is_ipv4()) {
-            found.retain(SocketAddr::is_ipv4);
-        }
-        let share = self.config.connect_timeout / u32::try_from(found.len().max(1)).unwrap_or(1);
-        let mut failed = ConnectError::Local {
-            addr: addr.into(),
-            detail: "the name has no address that this endpoint can reach".into(),
-        };
-        for remote in found {
-            match timeout(share, self.handshake(addr, remote, (expect, name))).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => failed = error,
-                Err(_) => failed = ConnectError::Unreachable { addr: addr.into(), after: share },
-            }
-        }
-        Err(failed)
-    }
-
+    /// Sets `answered` to the time that the node's first answer took.
     async fn handshake(
         &self,
         addr: &str,
         remote: SocketAddr,
         (expect, name): (NodeId, Option<&str>),
+        answered: &OnceLock<Duration>,
     ) -> Result<Arc<Connection>, ConnectError> {
+        let begun = Instant::now();
         let mut watch = self.tls.subscribe();
         let tls = Arc::clone(&watch.borrow_and_update());
         let local = self.local();
         let broken = |error: &quinn::ConnectionError| ConnectError::from_quic(addr, expect, error);
-        let connecting =
+        let mut connecting =
             self.endpoint.connect_with(tls.quic.clone(), remote, SERVER_NAME).map_err(|error| {
                 ConnectError::Local { addr: addr.into(), detail: error.to_string() }
             })?;
+        let has_answered = connecting.handshake_data().await.is_ok();
+        if has_answered {
+            self.answered_within(*answered.get_or_init(|| begun.elapsed()));
+        }
         let quic = connecting.await.map_err(|error| broken(&error))?;
+        // The first answer is late if a packet was lost, or if the node has only just started.
+        self.answered_within(quic.rtt());
         // From here on, a refusal sends its reason to the peer.
         let refuse = |code: Close, error: ConnectError| {
             quic.close(close_code(code), error.to_string().as_bytes());
@@ -421,7 +417,7 @@ impl Dialer {
         let greeting = (welcome, introduction);
         let connection = Connection::start(quic, greeting, identity, lanes, watch, own, self);
         if let Some(greeter) = &self.greeter {
-            greeter.greeted(&connection, self.config.mute_after).await;
+            greeter.greeted(&connection, stretch(self.config.mute_after, connection.rtt())).await;
         }
         Ok(connection)
     }
@@ -446,8 +442,18 @@ pub fn client_config(
     let tls = QuicClientConfig::try_from(tls)
         .map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut quic = quinn::ClientConfig::new(Arc::new(tls));
-    quic.transport_config(config.quic());
+    if is_quiet(credentials.identity()) {
+        quic.transport_config(config.quiet_quic())
+            .initial_dst_cid_provider(Arc::new(quiet::first_id));
+    } else {
+        quic.transport_config(config.quic());
+    }
     Ok(quic)
+}
+
+/// Whether a dialler asks for [`quiet`] connections. Nodes do not, because they must hear of each other's restarts at once.
+pub(super) fn is_quiet(own: &Identity) -> bool {
+    !own.is_node()
 }
 
 async fn exchange_hello(

@@ -1,6 +1,6 @@
-//! Closes the connection to a mute peer: a peer that owes answers and sends nothing.
+//! Closes the connection to a silent peer: soon if it owes answers (it is mute), and otherwise after `idle_timeout`.
 //!
-//! Invariants: any packet from the peer counts as a sign of life, and a quiet peer is pinged, so a peer that is only
+//! Invariants: any packet from the peer counts as a sign of life, and a silent peer is probed, so a peer that is only
 //! slow to answer is never mute. A peer that owes nothing is never mute. Silence is counted in timer ticks instead of
 //! wall time, so a pause of this process does not make all peers look mute. [`super::Connection`] starts one such task
 //! per connection.
@@ -10,71 +10,101 @@ use std::{
     time::Duration,
 };
 
+use quinn::VarInt;
 use quorate_protocol::code::Close;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{ConnectionState, Lost, close};
-use crate::lane::{Call, Lane};
+use crate::{config::TransportConfig, lane::Lane, patience::stretch};
 
-/// `mute_after` is divided into this many ticks.
+/// The time after which a peer is mute is divided into this many ticks.
 const TICKS: u32 = 8;
-/// Maximum number of unanswered pings. A ping is sent on every silent tick, because QUIC retransmits at growing
-/// intervals, which would make a short outage look like a long one.
-const PROBES: usize = 8;
+/// The pause between the keep-alives of a quiet connection is divided into this many ticks.
+const QUIET_TICKS: u32 = 32;
+/// A peer may always take this many round trips to answer.
+const ROUND_TRIPS: u32 = 3;
 
-/// Runs until the connection ends, and closes it when the peer is mute or `stop` is cancelled. After any other close
+/// Runs until the connection ends, and closes it when the peer is silent or `stop` is cancelled. After any other close
 /// from this side, the task waits for the peer's confirmation.
 pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
     lanes: [Arc<Lane>; N],
-    mute_after: Duration,
+    (config, is_quiet): (TransportConfig, bool),
     stop: CancellationToken,
 ) {
+    let silent = |why| state.give_up(&quic, &lanes, why, Close::Done, "no sign of life");
     tokio::select! {
         biased;
         lost = quic.closed() => if lost != quinn::ConnectionError::LocallyClosed { return },
         () = stop.cancelled() => state.give_up(&quic, &lanes, Lost::Local, Close::Done, ""),
-        () = silent(&quic, &state, &lanes, mute_after / TICKS) => {
-            state.give_up(&quic, &lanes, Lost::Mute, Close::Done, "no sign of life");
-            return;
-        }
+        () = mute(&quic, &state, &lanes, &config) => return silent(Lost::Mute),
+        // QUIC itself times the other connections out.
+        () = timed_out(&quic, &config), if is_quiet => return silent(Lost::TimedOut),
     }
-    close::confirmed(&quic, mute_after).await;
+    close::confirmed(&quic, config.mute_after).await;
+}
+
+/// How long the peer may take to acknowledge a packet, on this link.
+fn patience(quic: &quinn::Connection, config: &TransportConfig) -> Duration {
+    let rtt = quic.rtt();
+    let most = config.idle_timeout.max(config.mute_after).max(rtt * ROUND_TRIPS);
+    stretch(config.mute_after, rtt).min(most)
+}
+
+fn received(quic: &quinn::Connection) -> u64 {
+    quic.stats().udp_rx.datagrams
+}
+
+/// Makes QUIC send a packet that the peer must acknowledge. quinn has no call for that, but it announces a window that has
+/// grown. Unlike a request, this needs no credit, and works while the peer reads no stream.
+fn probe(quic: &quinn::Connection, config: &TransportConfig) {
+    let window = config.receive_window();
+    for bytes in [window - 1, window] {
+        quic.set_receive_window(VarInt::from_u64(bytes).unwrap_or(VarInt::MAX));
+    }
 }
 
 /// Waits until the peer has owed an answer and sent nothing for [`TICKS`] ticks.
-async fn silent(
+async fn mute(
     quic: &quinn::Connection,
     state: &ConnectionState,
     lanes: &[Arc<Lane>],
-    tick: Duration,
+    config: &TransportConfig,
 ) {
     let owed =
         || state.owed.load(Ordering::Relaxed) > 0 || lanes.iter().any(|lane| lane.open() > 0);
-    let received = || quic.stats().udp_rx.datagrams;
     loop {
         while !owed() {
             state.request_started.notified().await;
         }
-        let (mut last, mut quiet) = (received(), 0);
-        let mut probes = Vec::new();
+        let (mut last, mut silent) = (received(quic), 0);
         while owed() {
-            sleep(tick).await;
-            let now = received();
+            sleep(patience(quic, config) / TICKS).await;
+            let now = received(quic);
             if now != last {
-                (last, quiet) = (now, 0);
-                probes.retain_mut(|probe: &mut Call| !probe.is_over());
+                (last, silent) = (now, 0);
                 continue;
             }
-            quiet += 1;
-            if quiet >= TICKS {
+            silent += 1;
+            if silent >= TICKS {
                 return;
             }
-            if probes.len() < PROBES {
-                probes.extend(lanes.first().and_then(Lane::probe));
-            }
+            // QUIC retransmits at growing intervals, which would make a short outage look like a long one.
+            probe(quic, config);
         }
+    }
+}
+
+/// Waits until the peer of a quiet connection has left its keep-alives unanswered.
+async fn timed_out(quic: &quinn::Connection, config: &TransportConfig) {
+    let pause = config.quiet_pause();
+    let tick = (pause / QUIET_TICKS).max(Duration::from_millis(1));
+    let (mut last, mut silent) = (received(quic), Duration::ZERO);
+    while silent < config.idle_timeout || silent < pause + patience(quic, config) {
+        sleep(tick).await;
+        let now = received(quic);
+        (last, silent) = (now, if now == last { silent + tick } else { Duration::ZERO });
     }
 }

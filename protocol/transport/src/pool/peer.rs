@@ -28,7 +28,8 @@ use crate::connection::{ConnectError, Connection, Lost};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum PeerState {
-    /// The first dial is in progress, or the first after a pause of this side; it ends within `connect_timeout`.
+    /// The first dial is in progress, or the first after a pause of this side; it ends within `connect_timeout`
+    /// unless the peer answers over a slow link.
     Connecting,
     /// The peer is connected.
     Up(Arc<Connection>),

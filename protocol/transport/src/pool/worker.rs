@@ -29,6 +29,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     connection::{Connection, Dialer, Lost},
+    patience::stretch,
 };
 
 /// The task that keeps one peer connected.
@@ -287,7 +288,7 @@ async fn recover(
 
 /// Pings the node and returns whether it answered. An answer starts a trial.
 async fn ping(dialer: &Dialer, shared: &Peer, connection: &Connection) -> bool {
-    let deadline = Instant::now() + dialer.config().mute_after;
+    let deadline = Instant::now() + stretch(dialer.config().mute_after, connection.rtt());
     let answered = connection.request(&Ping {}, Bytes::new(), deadline).await.is_ok();
     if answered {
         shared.breaker(Breaker::answered);

@@ -1,0 +1,90 @@
+//! Tries the addresses of a name, and limits the time of a dial.
+//!
+//! Invariants: an address that does not answer is given up after `connect_timeout`. A dial that is answered goes on for as
+//! long as a link with that delay may need, and its error does not blame the firewall. A later address ends no earlier attempt.
+
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_protocol::id::NodeId;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Dialer;
+use crate::{
+    connection::{ConnectError, Connection},
+    patience::stretch,
+};
+
+/// The longest head start of an address before the next one is tried too, as in RFC 8305.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+impl Dialer {
+    /// Returns the first connection to an address of `addr`. `node` is the id and the name that must answer.
+    pub(super) async fn try_addresses(
+        &self,
+        addr: &str,
+        node: (NodeId, Option<&str>),
+    ) -> Result<Arc<Connection>, ConnectError> {
+        let limit = self.config.connect_timeout;
+        let resolved = timeout(limit, self.env.sockets.resolve(addr)).await;
+        let mut found = resolved
+            .unwrap_or_else(|late| Err(late.into()))
+            .map_err(|source| ConnectError::Resolve { addr: addr.into(), source })?;
+        if self.endpoint.local_addr().is_ok_and(|local| local.is_ipv4()) {
+            found.retain(SocketAddr::is_ipv4);
+        }
+        let head_start = HEAD_START.min(limit / u32::try_from(found.len().max(1)).unwrap_or(1));
+        let begun = Instant::now();
+        let mut attempts = FuturesUnordered::new();
+        for (position, remote) in (0u32..).zip(found) {
+            attempts.push(self.attempt(addr, remote, node, (begun, head_start * position)));
+        }
+        let mut failed = None;
+        while let Some(ended) = attempts.next().await {
+            match ended {
+                Ok(connection) => return Ok(connection),
+                // An answer says more than silence.
+                Err(ConnectError::Unreachable { .. }) if failed.is_some() => {}
+                Err(error) => failed = Some(error),
+            }
+        }
+        Err(failed.unwrap_or_else(|| ConnectError::Local {
+            addr: addr.into(),
+            detail: "the name has no address that this endpoint can reach".into(),
+        }))
+    }
+
+    /// Tries one address, `delay` after the dial has `begun`.
+    async fn attempt(
+        &self,
+        addr: &str,
+        remote: SocketAddr,
+        node: (NodeId, Option<&str>),
+        (begun, delay): (Instant, Duration),
+    ) -> Result<Arc<Connection>, ConnectError> {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let (limit, answered) = (self.config.connect_timeout, OnceLock::new());
+        let mut handshake = pin!(self.handshake(addr, remote, node, &answered));
+        if let Ok(ended) = timeout_at(begun + limit, &mut handshake).await {
+            return ended;
+        }
+        let Some(&first_answer) = answered.get() else {
+            return Err(ConnectError::Unreachable { addr: addr.into(), after: limit });
+        };
+        let limit = stretch(limit, first_answer);
+        timeout_at(begun + limit, handshake).await.unwrap_or_else(|_| {
+            let detail = format!(
+                "the node answered, but did not finish within {limit:.1?}; it is overloaded, or the link is too slow \
+                 or loses too many packets"
+            );
+            Err(ConnectError::Broken { addr: addr.into(), detail })
+        })
+    }
+}

@@ -1,0 +1,169 @@
+//! A client with the default settings behind a slow, long or metered link. All times are simulated.
+
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
+
+use quorate_client::{Client, ClientConfig, Level, WriteOptions};
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan, client_host},
+    limit::simulated,
+    load::{batch_of, large, sample},
+    net::Uplink,
+    observe::{create_database, export, wait_until},
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A cluster with a database that knows the test's fields, and a client beside it.
+async fn start(plan: Plan, seed: u64) -> (Cluster, Client) {
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let near = cluster.client().await;
+    create_database(&near, "db", 3).await;
+    let both = batch_of(&[sample(0, 0), large(0, 1)]);
+    near.write("db", &both, &WriteOptions::at(Level::All)).await.unwrap();
+    (cluster, near)
+}
+
+/// Gives the next client a link of its own.
+fn next_host(cluster: &Cluster, link: Uplink) -> Ipv4Addr {
+    let host = client_host(usize::from(cluster.last_client_host().octets()[3]) + 1);
+    cluster.net().set_uplink(host, link);
+    host
+}
+
+/// The time that a write of about so many bytes takes.
+async fn write(client: &Client, n: u64, bytes: usize) -> Duration {
+    let begun = Instant::now();
+    client.write("db", &batch_of(&[large(n, bytes)]), client.options()).await.unwrap();
+    begun.elapsed()
+}
+
+#[test]
+fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
+    simulated(async {
+        let (mut cluster, _) = start(Plan::of(3), 1).await;
+        let links = [(64_000, 200), (64_000, 20), (1_000_000, 1_200), (64_000, 1_200)];
+        for ((bits_per_s, rtt_ms), seeds) in links.into_iter().flat_map(|it| [(it, 3), (it, 1)]) {
+            let what = format!("{bits_per_s} bit/s, {rtt_ms} ms, {seeds} seeds");
+            let (host, begun) =
+                (next_host(&cluster, Uplink::new(bits_per_s, rtt_ms)), Instant::now());
+            let client = Client::builder()
+                .seeds(cluster.seeds().into_iter().take(seeds))
+                .credentials(cluster.client_credentials("device"))
+                .env(cluster.client_env());
+            let client = client.connect().await.expect(&what);
+            let connected = begun.elapsed();
+            let first = write(&client, 1, 10).await;
+            let bytes = cluster.net().read_meter(host).bytes;
+            eprintln!(
+                "{what}: connected in {connected:?}, first write in {first:?}, {bytes} bytes"
+            );
+            cluster.wait_up(&client, &cluster.ids()).await;
+            let connections =
+                || Vec::from_iter(client.admin().traffic().iter().map(|it| it.connection));
+            let before = connections();
+            // A burst fills the link's queue, and that must not make a node look dead.
+            let burst = write(&client, 2, 8_000).await;
+            sleep(SECOND * 12).await;
+            let later = write(&client, 3, 10).await;
+            eprintln!("burst {burst:?}, later {later:?}");
+            assert_eq!(
+                export(&client, "db", None).await.expect(&what).lines().count(),
+                5,
+                "{what}"
+            );
+            assert_eq!(connections(), before, "{what}");
+            assert!(client.close().await, "{what}");
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn an_idle_client_takes_less_than_ten_megabytes_a_day_and_stays_informed() {
+    simulated(async {
+        let (mut cluster, near) = start(Plan::of(3), 2).await;
+        let host = next_host(&cluster, Uplink::new(1_000_000, 60));
+        cluster.net().firewall(host);
+        let client = cluster.client().await;
+        write(&client, 1, 10).await;
+        sleep(SECOND * 10).await;
+        cluster.net().read_meter(host);
+        sleep(SECOND * 120).await;
+        let meter = cluster.net().read_meter(host);
+        eprintln!("{meter:?}, {} bytes a day", meter.bytes * 720);
+        assert!(meter.bytes * 720 < 10_000_000, "{meter:?} in two minutes");
+
+        let begun = Instant::now();
+        create_database(&near, "new", 3).await;
+        wait_until("the client knows", async || client.map().database_named("new").is_some()).await;
+        assert!(begun.elapsed() < SECOND, "{:?}", begun.elapsed());
+
+        // A call notices a dead node within `mute_after`, and an idle client within about `idle_timeout`.
+        let (begun, batch) = (Instant::now(), batch_of(&[sample(0, 1)]));
+        cluster.net().partition(host, quorate_tests::harness::cluster::host(NodeId(3)));
+        client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap_err();
+        assert!(begun.elapsed() < SECOND * 3 / 2, "{:?}", begun.elapsed());
+        let begun = Instant::now();
+        cluster.net().partition(host, quorate_tests::harness::cluster::host(NodeId(2)));
+        cluster.wait_up(&client, &[NodeId(1)]).await;
+        assert!(begun.elapsed() < SECOND * 6, "{:?}", begun.elapsed());
+        cluster.finish().await;
+    });
+}
+
+/// Compares small writes beside a bulk load of `batches` times 400 kB, from the loading client and from another one behind
+/// the same link.
+async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usize) {
+    let (mut cluster, _) = start(plan, 3).await;
+    let link = Uplink { queue: SECOND / 4, ..Uplink::new(4_000_000, 50) };
+    next_host(&cluster, link);
+    let mut clients = Vec::new();
+    for config in [config, ClientConfig::default()] {
+        clients
+            .push(cluster.client_as(cluster.client_credentials("device"), config).await.unwrap());
+    }
+    let points = Vec::from_iter((0..10).map(|n| large(1_000 + n, 40_000)));
+    let (batch, mut load) = (Arc::new(batch_of(&points)), JoinSet::new());
+    for _ in 0..batches {
+        let (client, batch) = (clients[0].clone(), Arc::clone(&batch));
+        let options = WriteOptions::default().timeout(SECOND * 600);
+        load.spawn(async move { while client.write("db", &batch, &options).await.is_ok() {} });
+    }
+    sleep(SECOND * 3).await;
+    let mut times = [Vec::new(), Vec::new()];
+    for n in 0..9 {
+        for (client, times) in clients.iter().zip(&mut times) {
+            times.push(write(client, n, small).await);
+            sleep(SECOND / 7).await;
+        }
+    }
+    times.iter_mut().for_each(|times| times.sort());
+    let [own, other] = times;
+    eprintln!("{batches} {small}: {own:?} against {other:?}");
+    assert!(own[4] <= other[4] * 2 && own[8] < SECOND * 2, "{own:?} against {other:?}");
+    assert!(load.try_join_next().is_none(), "the load has failed");
+    drop((load, clients));
+    cluster.finish().await;
+}
+
+#[test]
+fn a_small_write_passes_a_bulk_load_that_has_all_the_credit_and_the_budget() {
+    let plan = Plan::of(3).configured(|_, config| config.transport.credit = 4 << 20);
+    simulated(beside_bulk(plan, ClientConfig::default().budget_bytes(6 << 20), 20, 100));
+}
+
+#[test]
+fn a_write_of_some_kilobytes_passes_a_bulk_load() {
+    simulated(beside_bulk(Plan::of(3), ClientConfig::default(), 6, 6_000));
+}
+
+#[test]
+fn a_small_write_passes_a_bulk_load_that_fills_the_window_of_a_small_node() {
+    let plan = Plan::of(3).configured(|_, config| config.limits.window_bytes = 0);
+    simulated(beside_bulk(plan, ClientConfig::default(), 6, 100));
+}
