@@ -117,8 +117,8 @@ fn an_idle_client_takes_less_than_ten_megabytes_a_day_and_stays_informed() {
 }
 
 /// Compares small writes beside a bulk load of `batches` times 400 kB, from the loading client and from another one behind
-/// the same link.
-async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usize) {
+/// the same link. Returns the ratio of their medians.
+async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usize) -> f64 {
     let (mut cluster, _) = start(plan, 3).await;
     let link = Uplink { queue: SECOND / 4, ..Uplink::new(4_000_000, 50) };
     next_host(&cluster, link);
@@ -144,26 +144,31 @@ async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usiz
     }
     times.iter_mut().for_each(|times| times.sort());
     let [own, other] = times;
-    eprintln!("{batches} {small}: {own:?} against {other:?}");
-    assert!(own[4] <= other[4] * 2 && own[8] < SECOND * 2, "{own:?} against {other:?}");
+    assert!(own[8] < SECOND * 2, "{own:?} against {other:?}");
     assert!(load.try_join_next().is_none(), "the load has failed");
     drop((load, clients));
     cluster.finish().await;
+    own[4].div_duration_f64(other[4])
 }
 
 #[test]
 fn a_small_write_passes_a_bulk_load_that_has_all_the_credit_and_the_budget() {
     let plan = Plan::of(3).configured(|_, config| config.transport.credit = 4 << 20);
-    simulated(beside_bulk(plan, ClientConfig::default().budget_bytes(6 << 20), 20, 100));
+    let ratio =
+        simulated(beside_bulk(plan, ClientConfig::default().budget_bytes(6 << 20), 20, 100));
+    assert!(ratio <= 2.0, "{ratio}");
 }
 
 #[test]
 fn a_write_of_some_kilobytes_passes_a_bulk_load() {
-    simulated(beside_bulk(Plan::of(3), ClientConfig::default(), 6, 6_000));
+    let ratio = simulated(beside_bulk(Plan::of(3), ClientConfig::default(), 6, 6_000));
+    assert!(ratio <= 2.0, "{ratio}");
 }
 
 #[test]
 fn a_small_write_passes_a_bulk_load_that_fills_the_window_of_a_small_node() {
     let plan = Plan::of(3).configured(|_, config| config.limits.window_bytes = 0);
-    simulated(beside_bulk(plan, ClientConfig::default(), 6, 100));
+    let ratio = simulated(beside_bulk(plan, ClientConfig::default(), 6, 100));
+    // The write also waits until the node opens the window again.
+    assert!(ratio <= 4.0, "{ratio}");
 }

@@ -105,7 +105,6 @@ fn a_sender_gives_way_to_congestion_marks() {
         net.read_meter(host(200));
         let (rate, meter) = (download.rate().await, net.read_meter(host(200)));
         let seen = format!("{rate} of 8 Mbit/s, {meter:?}");
-        eprintln!("{seen}");
         assert!(meter.marked > 0 && meter.marked < meter.datagrams / 5 && rate > 4.0, "{seen}");
     });
 }

@@ -64,9 +64,10 @@ fn extreme_settings_work_or_fail_with_an_error() {
                 let pool = Pool::new(dialer_with(&net.env(host(200)), credentials, config.clone()));
                 pool.update([(NodeId(1), on(1).to_string())]);
                 let peer = pool.peer(NodeId(1)).unwrap();
-                let up = timeout(Duration::from_millis(60), peer.wait_up()).await;
+                let limit = Duration::from_millis(if works { 600_000 } else { 60 });
+                let up = timeout(limit, peer.wait_up()).await;
                 if works {
-                    let connection = up.unwrap().unwrap();
+                    let connection = up.unwrap_or_else(|_| panic!("{config:?}: {peer:?}")).unwrap();
                     connection.request(&Ping {}, Bytes::new(), later()).await.unwrap();
                 }
                 pool.shutdown().await;

@@ -28,7 +28,6 @@ fn a_longer_idle_timeout_saves_traffic_and_keeps_the_place_in_a_nat() {
         // This includes the time after which other connections search for larger packets again.
         sleep(MINUTE * 12).await;
         let meter = net.read_meter(host(200));
-        eprintln!("{meter:?}");
         assert!(meter.datagrams >= 2 * 2 * 12 && meter.bytes < 12 * 350, "{meter:?}");
         assert_eq!(connection.lost(), None);
     });
