@@ -104,6 +104,7 @@ mod membership {
 mod metadata {
     mod failover;
     mod large_groups;
+    mod many_fields;
     mod map_watchers;
     mod policies;
     mod policy_fields;

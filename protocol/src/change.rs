@@ -485,6 +485,8 @@ pub enum Change {
         /// What the lost cluster allowed.
         lost: LostAccess,
     },
+    /// Raises the [limit of fields](crate::schema::MAX_FIELDS). A node proposes this when a command meets the lower one.
+    AllowManyFields,
 }
 
 impl Change {
@@ -553,6 +555,7 @@ impl Change {
             | Self::Run { .. } => 4,
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
             Self::Withdraw { .. } => LostAccess::MINOR,
+            Self::AllowManyFields => 5,
         }
     }
 

@@ -22,7 +22,7 @@ mod strict;
 pub(crate) use strict::line_end;
 
 /// The most fields of a line, those included that are there twice.
-const MOST_FIELDS: usize = 1 << 12;
+const MOST_FIELDS: usize = crate::schema::MAX_FIELDS;
 
 /// The unit of the times in a text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -156,8 +156,8 @@ pub enum Reason {
     /// A newline in the name of a field.
     #[error("newline in a field key")]
     NewlineInFieldKey,
-    /// More than 4,096 fields. A measurement of a database has fewer, and each takes far more memory than text.
-    #[error("more than 4096 fields")]
+    /// More fields than a measurement may have. Each takes far more memory than text.
+    #[error("more than {MOST_FIELDS} fields")]
     TooManyFields,
     /// A field has no value after its equals sign.
     #[error("missing field value")]

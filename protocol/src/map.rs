@@ -90,6 +90,9 @@ pub struct ClusterMap {
     /// The state of the continuous queries. Known to nodes alone.
     #[serde(skip)]
     pub checkpoint: Arc<Checkpoint>,
+    /// Whether measurements have the higher [limit of fields](crate::schema::MAX_FIELDS). Known to nodes alone.
+    #[serde(skip)]
+    pub allows_many_fields: bool,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".

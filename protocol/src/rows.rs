@@ -102,6 +102,23 @@ impl Rows {
         merge::merge(parts)
     }
 
+    /// Like [`Self::merge`], in steps that follow each other in time. Every row has a slot in every column, so parts with
+    /// different fields could take far more memory in one piece than they do apart. Other parts need one step.
+    pub fn merge_in_steps(mut parts: Vec<Self>) -> impl DoubleEndedIterator<Item = Self> {
+        let cuts = merge::cuts(&parts);
+        (0..=cuts.len()).map(move |step| {
+            if cuts.is_empty() {
+                return merge::merge(std::mem::take(&mut parts));
+            }
+            let from = step.checked_sub(1).map_or(i64::MIN, |before| cuts[before]);
+            let to = cuts.get(step).copied().unwrap_or(i64::MAX);
+            let overlaps = |part: &&Self| {
+                part.time_range().is_some_and(|(first, last)| first < to && last >= from)
+            };
+            merge::merge(parts.iter().filter(overlaps).map(|part| part.slice(from, to)).collect())
+        })
+    }
+
     /// One row per time, with the winning value of every field and the highest version among them:
     /// what people see. The result is not for merging again.
     #[must_use]
@@ -153,8 +170,10 @@ impl Rows {
     /// Keeps only these fields, and only the rows that have one of them.
     #[must_use]
     pub fn select(&self, fields: &[FieldId]) -> Self {
+        let mut fields = fields.to_vec();
+        fields.sort_unstable();
         let kept: Vec<&Column> =
-            self.columns.iter().filter(|column| fields.contains(&column.field)).collect();
+            self.columns.iter().filter(|it| fields.binary_search(&it.field).is_ok()).collect();
         let mut out = Self {
             columns: kept.iter().map(|c| Column::new(c.field, c.name.clone(), c.kind())).collect(),
             ..Self::default()

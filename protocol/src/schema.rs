@@ -5,6 +5,12 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The fields that a measurement may have in a policy, after [`Change::AllowManyFields`](crate::change::Change::AllowManyFields).
+pub const MAX_FIELDS: usize = 16_384;
+
+/// The limit before that command, and in every cluster that has a member of protocol 1.4 or earlier.
+pub const MAX_FIELDS_AT_FIRST: usize = 1_024;
+
 /// The type of a field's values. The discriminants are on the wire and on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]

@@ -152,7 +152,7 @@ def a_lacking_value_is_a_failure(server: Influxd) -> None:
 
 def a_dry_run_finds_what_the_import_refuses(server: Influxd) -> None:
     """Too many fields, a long string and a late time, each beside one that is allowed. Then a lack of rights."""
-    wide = b",".join(b"f%d=1" % n for n in range(1024))
+    wide = b",".join(b"f%d=1" % n for n in range(16384))
     server.run("CREATE DATABASE limits")
     server.write("limits", b"fits %s 1\nwide %s,more=1 1\n" % (wide, wide))
     server.write("limits", b'long s="%s" 1\nfull s="%s" 1\n' % (b"x" * (2**20 + 1), b"x" * 2**20))

@@ -28,8 +28,8 @@ use crate::{
     store::{Rejected, quoted},
 };
 
-/// The most fields that a text brings into one batch. A field takes far more memory than its text, and a measurement has
-/// at most 1,024 fields.
+/// A batch takes no further line once a text has brought this many fields into it. A field takes far more memory than its
+/// text.
 const FIELDS: usize = 1 << 12;
 /// How a text is encoded, and how its lines end, shows within this many bytes.
 const LOOK: usize = 64 << 10;

@@ -26,6 +26,9 @@ const MAX_SPARE: usize = 64;
 const REST_PER_USE: usize = 32;
 /// A batch that was filled this often has repaid the work of learning its series.
 const REPAID_USES: usize = 64;
+/// A batch is dropped if a measurement has more fields than this that its request did not use. Every later request would
+/// pay for them.
+const MAX_UNUSED_FIELDS: usize = 1_024;
 
 /// What is known about a batch.
 #[derive(Debug, Default)]
@@ -113,7 +116,10 @@ impl Loan {
     pub(crate) fn give_back(mut self, mut batch: Batch) {
         // Fields of several types would slow down every later line of their measurement.
         let is_mixed = batch.measurements().iter().any(|it| it.has_mixed_fields());
-        if is_mixed || !self.history.census.is_current(&batch) {
+        let columns = batch.measurements().iter().map(|it| it.columns());
+        let unused = columns.map(|all| all.iter().filter(|column| column.is_empty()).count());
+        let is_wide = unused.max().is_some_and(|count| count > MAX_UNUSED_FIELDS);
+        if is_mixed || is_wide || !self.history.census.is_current(&batch) {
             return;
         }
         batch.clear_rows();

@@ -22,6 +22,7 @@ use quorate_protocol::{
     message::{ListDefinitions, MovePlan, PlannedMove},
     name::shell_word,
     restore::{Metadata, RestoreStep, RestoredGroup, Unfinished, is_loaded},
+    schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
     token::Token,
 };
 use serde::Serialize;
@@ -34,8 +35,6 @@ use crate::{cluster, concurrent::concurrently, error::Error};
 const COMMAND_BYTES: usize = 256 << 10;
 /// The number of databases whose commands are under way together.
 const DATABASES_AT_ONCE: usize = 16;
-/// The fields that a measurement may have in one list.
-const MAX_FIELDS: usize = 1_024;
 /// The most retired field ids in a restored deletion. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
@@ -157,9 +156,14 @@ impl Admin<'_> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
         // The policies of a measurement may have more names together than this step takes. Their own lists bring the rest.
+        // The higher limit needs every node to be upgraded, so it is used only if a policy needs it.
+        let own = metadata.schemas.iter().filter(|it| it.database == source.id);
+        let widest = own.flat_map(|it| &it.measurements).map(|it| it.fields.len()).max();
+        let is_narrow = widest.is_some_and(|fields| fields <= MAX_FIELDS_AT_FIRST);
+        let most = if is_narrow { MAX_FIELDS_AT_FIRST } else { MAX_FIELDS };
         let mut fields = Vec::new();
         for measurement in &source.measurements {
-            let first = measurement.fields.iter().take(MAX_FIELDS);
+            let first = measurement.fields.iter().take(most);
             fields.extend(first.map(|it| (measurement.name.clone(), it.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;

@@ -32,7 +32,7 @@ use super::{
     report::Report,
     retry::Retries,
     route::{Routed, Selection, ShardRows, route},
-    rows::{all_rows, row_ids, selection, split},
+    rows::{all_rows, narrow, row_ids, selection, split},
 };
 use crate::{
     admin::PolicyOptions,
@@ -409,7 +409,9 @@ impl<'a> Call<'a> {
     ) {
         let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
         for shard in shards {
-            let mut todo = split(self.batch, shard.selection, self.core.config.max_part_rows);
+            let pieces = narrow(self.batch, shard.selection).into_iter();
+            let most = self.core.config.max_part_rows;
+            let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
             while let Some(selection) = todo.pop() {
                 let header = PartHeader {
                     batch: self.core.next_batch_id(),

@@ -7,7 +7,7 @@
 //! is sent. Only the row's time, the version and the policy decide whether a row is dropped, so a resend decides the
 //! same.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use quorate_protocol::{
     batch::{Batch, MeasurementBuilder},
@@ -115,8 +115,7 @@ fn fates(
         database.policies.len() > 1
             && known.zip(shared).is_some_and(|(own, shared)| std::ptr::eq(own, shared))
     };
-    // The new fields of this measurement start at this index.
-    let first_new = out.new_fields.len();
+    let mut new_names = HashSet::new();
     let mut fates: Option<Vec<Fate>> = None;
     let columns = measurement.columns().iter().filter(|column| !column.is_empty());
     for column in columns.filter(|column| !drops.has(measurement.name(), column.name())) {
@@ -159,7 +158,7 @@ fn fates(
                     kind: column.kind(),
                 };
                 // Register the first type in the batch. Rows with another type then fail with a conflict.
-                if !out.new_fields[first_new..].iter().any(|known| known.field == new.field) {
+                if new_names.insert(&column.name()[..]) {
                     out.new_fields.push(new);
                 }
             }

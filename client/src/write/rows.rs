@@ -2,9 +2,78 @@
 //!
 //! Invariant: two rows with the same series and time always stay in one part, because the later row must win.
 
+use std::{collections::BTreeSet, mem::take};
+
 use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
 use crate::{error::RowId, write::route::Selection};
+
+/// A part may always have this many fields of one measurement.
+const NARROW: usize = 256;
+/// A part with more fields has at most this many cells for each value.
+const CELLS_PER_VALUE: usize = 8;
+
+/// Cuts a selection into pieces whose rows have few fields together, or mostly the same ones.
+///
+/// A part has a cell for each of its rows and fields. If thousands of rows each have a field of their own, a single part
+/// would cost the client and the nodes the square of that number.
+pub(super) fn narrow(batch: &Batch, selection: Selection) -> Vec<Selection> {
+    let mut pieces = vec![selection];
+    for (index, measurement) in batch.measurements().iter().enumerate() {
+        if pieces[0][index].is_empty() || !is_sparse(measurement) {
+            continue;
+        }
+        let groups = by_fields(measurement, take(&mut pieces[0][index]));
+        let count = pieces.len().max(groups.len());
+        pieces.resize_with(count, || vec![Vec::new(); batch.measurements().len()]);
+        pieces.iter_mut().zip(groups).for_each(|(piece, rows)| piece[index] = rows);
+    }
+    pieces
+}
+
+const fn is_too_wide(rows: usize, fields: usize, values: usize) -> bool {
+    fields > NARROW && rows.saturating_mul(fields) > CELLS_PER_VALUE * values
+}
+
+fn is_sparse(measurement: &MeasurementBuilder) -> bool {
+    let used = || measurement.columns().iter().map(|it| it.len()).filter(|values| *values > 0);
+    measurement.columns().len() > NARROW
+        && is_too_wide(measurement.len(), used().count(), used().sum())
+}
+
+/// Divides some rows of a measurement into groups that are not too wide.
+fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u32>> {
+    let places: Vec<_> =
+        measurement.rows().map(|(_, series, time)| (series.index() as usize, time)).collect();
+    let mut fields = vec![Vec::new(); places.len()];
+    let mut first_field = vec![usize::MAX; measurement.series_count()];
+    for (field, column) in measurement.columns().iter().enumerate() {
+        for row in column.rows() {
+            fields[row].push(field);
+            first_field[places[row].0] = field.min(first_field[places[row].0]);
+        }
+    }
+    // Series with the same fields become neighbours. A series keeps the order of its times, so its parts do not overlap.
+    let place = |row: &u32| places[*row as usize];
+    rows.sort_by_key(|row| (first_field[place(row).0], place(row)));
+    let (mut groups, mut group) = (Vec::new(), Vec::new());
+    let (mut taken, mut points, mut values) = (BTreeSet::<usize>::new(), 0, 0);
+    for point in rows.chunk_by(|a, b| place(a) == place(b)) {
+        let own: BTreeSet<usize> =
+            point.iter().flat_map(|row| &fields[*row as usize]).copied().collect();
+        let width = taken.len() + own.iter().filter(|field| !taken.contains(*field)).count();
+        if is_too_wide(points + 1, width, values + own.len()) {
+            groups.push(take(&mut group));
+            (taken, points, values) = (BTreeSet::new(), 0, 0);
+        }
+        group.extend_from_slice(point);
+        (points, values) = (points + 1, values + own.len());
+        taken.extend(own);
+    }
+    groups.push(group);
+    groups.iter_mut().for_each(|rows| rows.sort_unstable());
+    groups
+}
 
 /// Cuts a selection into pieces of at most `limit` rows, but never between two rows of the same
 /// series and time, since the later of those must win within one part.
@@ -94,6 +163,22 @@ mod tests {
         let batch = batch(&[1, 2, 1, 3, 2, 1]);
         let pieces = split(&batch, vec![(0..6).collect()], 2);
         assert_eq!(pieces, vec![vec![vec![0, 2, 5]], vec![vec![1, 4]], vec![vec![3]]]);
+    }
+
+    #[test]
+    fn rows_with_fields_of_their_own_go_into_narrow_pieces() {
+        let pieces_of = |series: fn(usize) -> usize| {
+            let mut batch = Batch::new();
+            for n in 0..1_000 {
+                let point = Point::builder("m").tag("id", series(n).to_string());
+                batch.push(&point.field(format!("f{n}"), Value::Float(1.0)).at(1).unwrap());
+            }
+            narrow(&batch, vec![(0..1_000).collect()])
+        };
+        let pieces = pieces_of(|n| n);
+        assert_eq!(Vec::from_iter(pieces.iter().map(|it| it[0].len())), [256, 256, 256, 232]);
+        assert!(pieces.concat().concat().into_iter().eq(0..1_000));
+        assert_eq!(pieces_of(|_| 0).len(), 1, "the rows of one point stay together");
     }
 
     #[test]

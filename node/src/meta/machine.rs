@@ -92,8 +92,8 @@ impl View {
 
 /// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
 /// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
-/// the moves, the wishes, the parts of minor 4, and the checkpoint. Empty parts at the end are left out, so that earlier
-/// versions can read the rest.
+/// the moves, the wishes, the parts of minor 4, the checkpoint, and whether many fields are allowed. Empty parts at the
+/// end are left out, so that earlier versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -105,6 +105,7 @@ pub(super) fn encode_snapshot(
     let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
     let has_checkpoint = *map.checkpoint != Checkpoint::default();
     if has_checkpoint
+        || map.allows_many_fields
         || !schemas.is_empty()
         || !definitions.is_empty()
         || runs.turn.is_some()
@@ -112,6 +113,9 @@ pub(super) fn encode_snapshot(
     {
         let later = (schemas, definitions, runs, allows_all_names);
         let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
+        if map.allows_many_fields {
+            return seal(what, &(all, &map.checkpoint, true));
+        }
         if !has_checkpoint {
             return seal(what, &all);
         }
@@ -153,6 +157,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     (map.moves, map.wishes) = (next_part(rest)?, next_part(rest)?);
     (map.schemas, map.definitions, map.runs, map.allows_all_names) = next_part(rest)?;
     map.checkpoint = next_part(rest)?;
+    map.allows_many_fields = next_part(rest)?;
     Ok((map, level, gaps))
 }
 

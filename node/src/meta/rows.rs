@@ -24,6 +24,7 @@
 //! 11                                            the turn and the progress
 //! 12                                            all names are allowed
 //! 13                                            the state of the continuous queries
+//! 14                                            many fields are allowed
 //! ```
 
 use heed::{RoTxn, RwTxn};
@@ -58,6 +59,7 @@ const DEFINITION: u8 = 16;
 const RUNS: u8 = 17;
 const ALL_NAMES: u8 = 18;
 const CHECKPOINT: u8 = 19;
+const MANY_FIELDS: u8 = 20;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -143,6 +145,7 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         MapChange::Runs(_) => vec![RUNS],
         MapChange::AllNames => vec![ALL_NAMES],
         MapChange::Checkpoint(_) => vec![CHECKPOINT],
+        MapChange::ManyFields => vec![MANY_FIELDS],
         _ => return None,
     })
 }

@@ -174,6 +174,10 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         }
         Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, states),
         Change::Withdraw { lost } => withdraw::apply(map, lost),
+        Change::AllowManyFields => {
+            map.allows_many_fields = true;
+            Ok(Outcome::Done)
+        }
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

@@ -268,6 +268,7 @@ fn changes() -> Vec<(&'static str, Change)> {
         ),
         ("change-restore-query-states", Change::RestoreQueryStates { states: Vec::new() }),
         ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
+        ("change-allow-many-fields", Change::AllowManyFields),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
@@ -441,4 +442,11 @@ fn a_snapshot_keeps_the_checkpoint() {
     let running = ClusterMap { runs, checkpoint, ..map() };
     let bytes = encode_snapshot(&running, 5, &[]).unwrap();
     assert_eq!(decode_snapshot(&bytes).unwrap(), (running, 5, vec![]));
+}
+
+#[test]
+fn a_snapshot_keeps_the_higher_limit_of_fields() {
+    let wide = ClusterMap { allows_many_fields: true, ..map() };
+    let bytes = encode_snapshot(&wide, 5, &[]).unwrap();
+    assert_eq!(decode_snapshot(&bytes).unwrap(), (wide, 5, vec![]));
 }

@@ -17,6 +17,9 @@ mod plan;
 mod tags;
 mod write;
 
+/// With at most this many columns, it does not pay to find out which of them the selected rows use.
+const FEW_COLUMNS: usize = 64;
+
 /// Which rows of a batch go into a part.
 #[derive(Clone, Copy, Debug)]
 pub enum Selection<'a> {
@@ -74,7 +77,10 @@ pub fn encode_part(
             Selection::All => None,
             Selection::Rows(rows) => Some(rows.get(at).map_or(&[][..], Vec::as_slice)),
         };
-        let columns = columns_of(measurement, field_id);
+        if selected.is_some_and(<[u32]>::is_empty) {
+            continue;
+        }
+        let columns = columns_of(measurement, selected, field_id);
         let Some(plan) = Plan::new(measurement, selected, &columns, &mut scratch.places)? else {
             continue;
         };
@@ -103,15 +109,27 @@ pub fn encode_part(
     Ok(out.into())
 }
 
-/// The columns that have an id, in the order of their ids.
+/// The columns that have an id, in the order of their ids. Of many columns, those that only other rows use are left out.
 fn columns_of<'a>(
     measurement: &'a MeasurementBuilder,
+    selected: Option<&[u32]>,
     field_id: &FieldIds<'_>,
 ) -> Vec<(FieldId, &'a FieldColumn)> {
+    let is_selected = selected.filter(|_| measurement.columns().len() > FEW_COLUMNS).map(|rows| {
+        let mut flags = vec![false; measurement.len()];
+        for row in rows {
+            // The plan refuses a row that the batch lacks.
+            flags.get_mut(*row as usize).into_iter().for_each(|flag| *flag = true);
+        }
+        flags
+    });
     let mut columns: Vec<(FieldId, &FieldColumn)> = measurement
         .columns()
         .iter()
-        .filter(|column| !column.is_empty())
+        .filter(|column| match &is_selected {
+            Some(flags) => column.rows().any(|row| flags[row]),
+            None => !column.is_empty(),
+        })
         .filter_map(|column| {
             let id = field_id(measurement.name(), column.name(), column.kind())?;
             Some((id, column))

@@ -67,6 +67,9 @@ impl MapDelta {
         if old.checkpoint != new.checkpoint {
             changes.push(MapChange::Checkpoint(Arc::clone(&new.checkpoint)));
         }
+        if new.allows_many_fields && !old.allows_many_fields {
+            changes.push(MapChange::ManyFields);
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 
@@ -145,15 +148,25 @@ fn fields(
     let gone = measurements.gone.into_iter().map(|old| (old, None));
     let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
     for (old, new) in gone.chain(changed) {
-        let stays = |field: &&Field| new.and_then(|new| new.field(&field.name)) == Some(field);
-        let fields: Vec<_> = old.fields.iter().filter(|it| !stays(it)).map(|it| it.id).collect();
+        let fields: Vec<_> = only_in(old, new.map(AsRef::as_ref)).map(|it| it.id).collect();
         changes.extend((!fields.is_empty()).then(|| removed(old.name.clone(), fields)));
     }
     for (old, new) in measurements.changed {
-        let known = |field: &&Field| old.and_then(|old| old.field(&field.name)) == Some(field);
-        let fields: Vec<Field> = new.fields.iter().filter(|field| !known(field)).cloned().collect();
+        let fields: Vec<Field> = only_in(new, old.map(AsRef::as_ref)).cloned().collect();
         changes.extend((!fields.is_empty()).then(|| added(new.name.clone(), fields)));
     }
+}
+
+/// The fields of one measurement that the other lacks. Both lists ascend by name, so one pass finds them.
+fn only_in<'a>(
+    one: &'a Measurement,
+    other: Option<&'a Measurement>,
+) -> impl Iterator<Item = &'a Field> {
+    let mut others = other.into_iter().flat_map(|it| &it.fields).peekable();
+    one.fields.iter().filter(move |field| {
+        while others.next_if(|it| it.name < field.name).is_some() {}
+        others.next_if_eq(field).is_none()
+    })
 }
 
 /// A record never changes, so its id stands for it.

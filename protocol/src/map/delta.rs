@@ -179,6 +179,8 @@ pub enum MapChange {
     AllNames,
     /// The state of the continuous queries is different. Never sent to clients.
     Checkpoint(Arc<Checkpoint>),
+    /// Measurements have the higher limit of fields from now on. Never sent to clients.
+    ManyFields,
 }
 
 /// How a map, or news of it, travels.
@@ -295,6 +297,7 @@ impl MapChange {
             | Self::Runs(_)
             | Self::Checkpoint(_)
             | Self::AllNames
+            | Self::ManyFields
             | Self::Wishes(_) => None,
         }
     }
@@ -320,6 +323,7 @@ impl MapChange {
                 | Self::Runs(_)
                 | Self::Checkpoint(_)
                 | Self::AllNames
+                | Self::ManyFields
         )
     }
 
@@ -433,6 +437,7 @@ impl MapChange {
             Self::Runs(runs) => map.runs = Arc::clone(runs),
             Self::Checkpoint(checkpoint) => map.checkpoint = Arc::clone(checkpoint),
             Self::AllNames => map.allows_all_names = true,
+            Self::ManyFields => map.allows_many_fields = true,
             Self::Deletion(deletion) => {
                 let inserted = map.insert_deletion(deletion.as_ref().clone());
                 inserted.map_err(|_| UpdateError::Unknown("predicate"))?;

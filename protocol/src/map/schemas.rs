@@ -6,7 +6,7 @@
 //! Invariants: an id stands for one name and type, and the database lists every name of its policies. Policies share the id of a
 //! name and type, unless one of them has dropped it. While a policy's stored fields are in an [inventory](FieldInventory), the database's list counts for it.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -168,6 +168,7 @@ pub(super) fn remove_fields(
     measurement: &[u8],
     fields: &[FieldId],
 ) {
+    let fields: BTreeSet<FieldId> = fields.iter().copied().collect();
     list.retain_mut(|known| {
         if known.name == measurement {
             Arc::make_mut(known).fields.retain(|field| !fields.contains(&field.id));

@@ -6,7 +6,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     ops::Range,
 };
 
@@ -17,6 +17,11 @@ use crate::{
     point::ValueRef,
     schema::FieldType,
 };
+
+/// The cells of one step of a merge, unless the rows of a single time have more.
+const STEP_CELLS: usize = 1 << 20;
+/// A merge takes several steps only if its result would have this many times the cells of its parts.
+const GROWTH: usize = 4;
 
 /// Where rows of the result come from.
 enum Source {
@@ -67,6 +72,26 @@ pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
     }
     let columns = Columns::of(&parts);
     columns.gather(&parts, Plan::of(&parts, &columns))
+}
+
+/// The times at which the second and the later steps of a merge begin.
+pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
+    let rows: usize = parts.iter().map(Rows::len).sum();
+    let cells: usize = parts.iter().map(|part| part.len() * part.columns.len()).sum();
+    let fits = |width: usize| rows.saturating_mul(width) <= STEP_CELLS.max(GROWTH * cells);
+    let columns = || parts.iter().flat_map(|part| &part.columns);
+    if fits(columns().count()) {
+        return Vec::new();
+    }
+    let width = BTreeSet::from_iter(columns().map(|column| column.field)).len();
+    if fits(width) {
+        return Vec::new();
+    }
+    let mut times = Vec::from_iter(parts.iter().flat_map(|part| part.times.iter().copied()));
+    times.sort_unstable();
+    let mut cuts = Vec::from_iter(times.into_iter().step_by((STEP_CELLS / width).max(1)).skip(1));
+    cuts.dedup();
+    cuts
 }
 
 /// Joins parts that follow each other in time, and have every time once.
@@ -121,16 +146,17 @@ impl Columns {
             // One field has one name; this only keeps the result independent of the order.
             *name = (*name).min(&column.name);
         }
-        let index = parts
-            .iter()
-            .map(|part| {
-                let at = |key: &(FieldId, FieldType)| {
-                    part.columns.iter().position(|c| (c.field, c.kind()) == *key)
-                };
-                heads.keys().map(at).collect()
-            })
-            .collect();
-        let heads = heads.into_iter().map(|((id, kind), name)| (id, kind, name.clone())).collect();
+        let heads: Vec<_> =
+            heads.into_iter().map(|((id, kind), name)| (id, kind, name.clone())).collect();
+        let index = |part: &Rows| {
+            let mut index = vec![None; heads.len()];
+            for (at, column) in part.columns.iter().enumerate() {
+                let key = (column.field, column.kind());
+                index[heads.partition_point(|(id, kind, _)| (*id, *kind) < key)].get_or_insert(at);
+            }
+            index
+        };
+        let index = parts.iter().map(index).collect();
         Self { heads, index }
     }
 

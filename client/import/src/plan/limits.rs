@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::map;
+use quorate_protocol::{map, schema::MAX_FIELDS};
 
 use super::{Schema, Table};
 use crate::error::Problem;
 
-const MAX_FIELDS: usize = 1_024;
 const MAX_MEASUREMENTS: usize = 10_000;
 const MAX_POLICIES: usize = 100;
 /// A problem names at most this many of the items that do not fit.

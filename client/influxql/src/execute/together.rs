@@ -213,7 +213,7 @@ impl Shared {
         }
         let map = self.source.map();
         let name = &state.directory.names()[at];
-        let own = Vec::from_iter(named(schema_of(&map, query)?, name, &state.fields));
+        let own = named(schema_of(&map, query)?, name, &state.fields);
         // The debug form has every part of a query, also those that are added later, and its size can be bounded.
         let (wide, mut text) = (Query { measurement: None, ..query.clone() }, Short(String::new()));
         if query.limit.is_some() || write!(text, "{wide:?}{grid:?}{own:?}").is_err() {
@@ -306,13 +306,13 @@ impl Shared {
         if directory.keys(query, at).is_none() {
             return Ok((series, steps));
         }
-        let own = Vec::from_iter(named(schema, &directory.names()[at], fields));
+        let own = named(schema, &directory.names()[at], fields);
         // A question that few measurements ask must not look through all the others each time.
         let most = question.asked.saturating_mul(AHEAD);
         for step in (first..directory.names().len()).take(most.saturating_mul(AHEAD)) {
             let at = self.mirrored(state, step);
             let Some(keys) = directory.keys(query, at) else { continue };
-            if !named(schema, &directory.names()[at], fields).eq(own.iter().copied()) {
+            if named(schema, &directory.names()[at], fields) != own {
                 continue;
             }
             bytes += keys.iter().map(|key| key.len() + 3).sum::<usize>();
@@ -349,10 +349,16 @@ fn schema_of<'m>(map: &'m ClusterMap, query: &Query) -> Result<Schema<'m>, Error
 fn named<'a>(
     schema: Schema<'a>,
     measurement: &[u8],
-    among: &'a BTreeSet<Bytes>,
-) -> impl Iterator<Item = (&'a Bytes, FieldType)> + use<'a> {
-    let fields = schema.measurement(measurement).into_iter().flat_map(|it| &it.fields);
-    fields.filter(|it| among.contains(&it.name)).map(|it| (&it.name, it.kind))
+    among: &BTreeSet<Bytes>,
+) -> Vec<(&'a Bytes, FieldType)> {
+    let Some(known) = schema.measurement(measurement) else { return Vec::new() };
+    // Both lists ascend, and either may be long.
+    if among.len() < known.fields.len() {
+        let found = among.iter().filter_map(|name| known.field(name));
+        return found.map(|it| (&it.name, it.kind)).collect();
+    }
+    let found = known.fields.iter().filter(|it| among.contains(&it.name));
+    found.map(|it| (&it.name, it.kind)).collect()
 }
 
 /// A stream of items whose memory stays counted until it is dropped.

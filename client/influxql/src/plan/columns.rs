@@ -18,8 +18,9 @@ use crate::{
     syntax::Size,
 };
 
-/// The most columns of a statement. Wildcards in nested subqueries could otherwise multiply without bound.
-const MAX_COLUMNS: usize = 16_384;
+/// The most columns of a statement. Wildcards in nested subqueries could otherwise multiply without bound. The limit
+/// leaves room for all fields of a measurement, and for its tags.
+const MAX_COLUMNS: usize = 20_000;
 
 /// The list behind `SELECT`, without wildcards and without `time`.
 #[derive(Default)]

@@ -216,7 +216,7 @@ impl Input<'_> {
         let is_dimension = |name: &String, cast: Option<Cast>| {
             let is_column =
                 columns.contains_key(name) || matches!(scope.role(name, cast), Role::Field(_));
-            dimensions.contains_key(name) && !is_column && !inner.scope.columns.contains_key(name)
+            dimensions.contains_key(name) && !is_column && inner.scope.column(name).is_none()
         };
         let is_other =
             |part: &Expr| matches!(part, Expr::Name { name, cast } if !is_dimension(name, *cast));
@@ -291,7 +291,7 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
             scan.query.newest_first = descending && keep.is_some();
         }
         Work::Reduce { reductions, grid, beside } => {
-            if let Some(fields) = reduced_fields(&scan.shape, reductions, measurement) {
+            if let Some(fields) = reduced_fields(&scan, reductions, measurement) {
                 let needs_rows =
                     !beside.is_empty() || reductions.iter().any(|it| it.stamp == Stamp::Point);
                 let whole = grid.is_none();
@@ -316,15 +316,15 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
 
 /// The names of the stored fields that are reduced, unless one is read in another type.
 fn reduced_fields(
-    shape: &Shape,
+    scan: &Scan,
     reductions: &[Reduction],
     measurement: &Measurement,
 ) -> Option<Vec<Bytes>> {
     let mut names = BTreeSet::new();
-    let stored: HashMap<_, _> =
-        measurement.fields.iter().map(|it| ((it.id, it.kind), &it.name)).collect();
+    let read = scan.query.fields.iter().filter_map(|name| measurement.field(name));
+    let stored: HashMap<_, _> = read.map(|it| ((it.id, it.kind), &it.name)).collect();
     for reduction in reductions {
-        if let Some(Slot::Field(id, kind)) = shape.slots.get(reduction.column) {
+        if let Some(Slot::Field(id, kind)) = scan.shape.slots.get(reduction.column) {
             names.insert(Bytes::clone(stored.get(&(*id, *kind))?));
         }
     }

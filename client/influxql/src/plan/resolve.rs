@@ -151,11 +151,12 @@ impl Plan {
         keys: &mut TagKeys,
     ) -> Result<Scope, Error> {
         let mut scope = Scope::default();
+        let lists_all = select.fields.iter().any(|field| field.expr.find(&is_pattern).is_some());
         for input in &select.from {
             heritage.allowance.spend(SOURCE)?;
             match input {
                 Input::Measurement(stored) => {
-                    scope.add_stored(stored, setting, heritage.allowance)?
+                    scope.add_stored(stored, lists_all, setting, heritage.allowance)?
                 }
                 Input::Subquery(inner) => {
                     let plan = Self::resolve(inner, false, heritage, setting, keys)?;

@@ -17,6 +17,7 @@ use super::{
     PlanContext,
     allowance::{Allowance, NAME_BYTES},
     grouping::span,
+    kinds::Kinds,
     resolve::Plan,
     time::intersect,
 };
@@ -28,6 +29,11 @@ use crate::{
 
 /// The memory of a query that has only names.
 const QUERY_BYTES: usize = size_of::<Query>() + 2 * NAME_BYTES;
+
+/// The fields of a measurement with more than this many are looked up when a statement names them, and not listed.
+const FEW_FIELDS: usize = 64;
+/// The most measurements in which a name is looked up. The fields of further ones are listed.
+const MAX_UNLISTED: usize = 32;
 
 /// What a name stands for. Where sources differ, the smallest role wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,8 +96,12 @@ pub(super) struct Scope {
     pub(super) origins: Vec<Origin>,
     /// The measurements that rows can come from.
     pub(super) measurements: BTreeSet<Bytes>,
-    /// The fields of measurements, and the columns of subqueries.
+    /// The fields of measurements, and the columns of subqueries. The list is complete if the statement selects by pattern.
     pub(super) columns: BTreeMap<String, Role>,
+    /// The measurements whose fields are not in `columns`.
+    unlisted: Vec<Arc<Measurement>>,
+    /// The types in which fields of those measurements are read, where these are not the stored ones.
+    kinds: Kinds,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
     /// Times outside of which there are no rows; `None` if there are none at all.
@@ -99,9 +109,11 @@ pub(super) struct Scope {
 }
 
 impl Scope {
+    /// Adds the measurements of one source. With `lists_all`, a wildcard or a regular expression needs all of their fields.
     pub(super) fn add_stored(
         &mut self,
         from: &ast::Measurement,
+        lists_all: bool,
         setting: PlanContext<'_>,
         allowance: &Allowance,
     ) -> Result<(), Error> {
@@ -129,8 +141,18 @@ impl Scope {
         // The answer has a second set of the names.
         allowance.hold(QUERY_BYTES + 2 * NAME_BYTES * measurements.len())?;
         for measurement in &measurements {
-            allowance.spend(measurement.fields.len())?;
             self.measurements.insert(measurement.name.clone());
+            let is_wide = measurement.fields.len() > FEW_FIELDS;
+            if is_wide && !lists_all && self.unlisted.len() < MAX_UNLISTED {
+                allowance.spend(FEW_FIELDS)?;
+                if self.unlisted.is_empty() {
+                    allowance.hold_names(setting.kinds.keys())?;
+                    self.kinds.clone_from(setting.kinds);
+                }
+                self.unlisted.push(Arc::clone(measurement));
+                continue;
+            }
+            allowance.spend(measurement.fields.len())?;
             for field in &measurement.fields {
                 let name = String::from_utf8_lossy(&field.name);
                 let role = Role::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
@@ -191,8 +213,15 @@ impl Scope {
         Ok(())
     }
 
+    /// The role of a field or of a subquery's column, if there is one with this name.
+    pub(super) fn column(&self, name: &str) -> Option<Role> {
+        let stored = self.unlisted.iter().filter_map(|it| it.field(name.as_bytes()));
+        let roles = stored.map(|it| Role::Field(self.kinds.get(name).copied().unwrap_or(it.kind)));
+        roles.chain(self.columns.get(name).copied()).min()
+    }
+
     pub(super) fn role(&self, name: &str, cast: Option<Cast>) -> Role {
-        let column = self.columns.get(name).copied();
+        let column = self.column(name);
         match cast {
             None => {
                 column.unwrap_or(if self.tags.contains(name) { Role::Tag } else { Role::Unknown })

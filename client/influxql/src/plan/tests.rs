@@ -240,7 +240,7 @@ fn a_refusal_names_its_cause() {
         ("SELECT mean(note) FROM cpu", "mean() does not take a field of type string"),
         ("SELECT mean(usage), idle FROM cpu", "mixing aggregate and non-aggregate"),
         ("SELECT usage FROM year.cpu", "retention policy not found: year"),
-        (&format!("SELECT * FROM {stars}"), "at most 16384 columns"),
+        (&format!("SELECT * FROM {stars}"), "at most 20000 columns"),
         (&format!("SELECT * FROM {forks}"), "too large to plan"),
     ] {
         let error = tree(text).unwrap_err().to_string();

@@ -12,12 +12,10 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, FieldId},
     map::{ClusterMap, Database, Field, NextIds, add_fields},
+    schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
 };
 
 use super::{Refusal, refuse, take_id};
-
-/// Fields that one measurement may have in one list.
-const MAX_FIELDS: usize = 1_024;
 
 /// Measurements that one database may have.
 const MAX_MEASUREMENTS: usize = 10_000;
@@ -25,16 +23,21 @@ const MAX_MEASUREMENTS: usize = 10_000;
 /// Longest name of a measurement or field in bytes, as in the line protocol's keys.
 const MAX_NAME: usize = 65_535;
 
+/// The fields that one measurement may have in one list. Commands in old logs were judged by the lower limit.
+pub(super) const fn most_fields(map: &ClusterMap) -> usize {
+    if map.allows_many_fields { MAX_FIELDS } else { MAX_FIELDS_AT_FIRST }
+}
+
 pub(super) fn register(
     map: &mut ClusterMap,
     database: DatabaseId,
     fields: &[NewField],
 ) -> Result<Outcome, Refusal> {
-    let mut ids = map.next;
+    let (mut ids, most) = (map.next, most_fields(map));
     let database = map
         .database_mut(database)
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
-    let outcome = register_each(fields, |field| register_one(database, &mut ids, field));
+    let outcome = register_each(fields, |field| register_one(database, &mut ids, field, most));
     map.next = ids;
     Ok(outcome)
 }
@@ -56,20 +59,26 @@ pub(super) fn register_one(
     database: &mut Database,
     next: &mut NextIds,
     new: &NewField,
+    most: usize,
 ) -> Result<(), Refusal> {
     let measurement = database.measurement(&new.measurement);
     if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
         return Ok(());
     }
-    check(database, new, measurement.map_or(0, |it| it.fields.len()))?;
+    check(database, new, measurement.map_or(0, |it| it.fields.len()), most)?;
     let field =
         Field { id: FieldId(take_id!(next.field)?), name: owned(&new.field), kind: new.kind };
     add_fields(&mut database.measurements, &owned(&new.measurement), &[field]);
     Ok(())
 }
 
-/// Refuses a new field that is past a limit. Its measurement has `known` fields in the list that it is for.
-pub(super) fn check(database: &Database, new: &NewField, known: usize) -> Result<(), Refusal> {
+/// Refuses a new field that is past a limit. Its measurement has `known` fields in its list, and may have `most`.
+pub(super) fn check(
+    database: &Database,
+    new: &NewField,
+    known: usize,
+    most: usize,
+) -> Result<(), Refusal> {
     let valid = 1..=MAX_NAME;
     if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
         return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
@@ -82,11 +91,8 @@ pub(super) fn check(database: &Database, new: &NewField, known: usize) -> Result
             format!("a database may have {MAX_MEASUREMENTS} measurements"),
         ));
     }
-    if known >= MAX_FIELDS {
-        return Err(refuse(
-            Code::LimitExceeded,
-            format!("a measurement may have {MAX_FIELDS} fields"),
-        ));
+    if known >= most {
+        return Err(refuse(Code::LimitExceeded, format!("a measurement may have {most} fields")));
     }
     Ok(())
 }

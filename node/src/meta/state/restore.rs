@@ -136,7 +136,7 @@ fn add_fields(
     database: DatabaseId,
     wanted: &[(Bytes, Field)],
 ) -> Result<(), Refusal> {
-    let next = map.next;
+    let (next, most) = (map.next, fields::most_fields(map));
     let database = restoring(map, database)?;
     let known = database.measurements.iter().flat_map(|measurement| &measurement.fields);
     let mut taken: BTreeSet<FieldId> = known.map(|field| field.id).collect();
@@ -144,7 +144,7 @@ fn add_fields(
         if field.id.0 < next.field && taken.insert(field.id) {
             let (measurement, kind) = (measurement.clone(), field.kind);
             let new = NewField { measurement, field: field.name.clone(), kind };
-            fields::register_one(database, &mut NextIds { field: field.id.0, ..next }, &new)?;
+            fields::register_one(database, &mut NextIds { field: field.id.0, ..next }, &new, most)?;
         }
         if database.field(measurement, &field.name) != Some(field) {
             let (name, measurement) = (field.name.escape_ascii(), measurement.escape_ascii());

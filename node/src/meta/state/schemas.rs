@@ -84,7 +84,8 @@ fn register_one(
     if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
         return Ok(());
     }
-    fields::check(database, new, measurement.map_or(0, |it| it.fields.len()))?;
+    let known = measurement.map_or(0, |it| it.fields.len());
+    fields::check(database, new, known, fields::most_fields(map))?;
     let namesakes =
         map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
     let is_retired = |field| map.deletions_of(id).is_some_and(|it| it.is_retired_in(policy, field));

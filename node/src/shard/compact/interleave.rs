@@ -68,6 +68,8 @@ pub(crate) fn interleave<S: Sink>(
                 cursor.consume(sources, count);
             }
         }
-        add_merged(sources, assembler, Rows::merge(parts))?;
+        for merged in Rows::merge_in_steps(parts) {
+            add_merged(sources, assembler, merged)?;
+        }
     }
 }

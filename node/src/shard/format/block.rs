@@ -34,7 +34,8 @@ const FORMAT: u8 = 1;
 /// The maximum number of rows in a block.
 pub(crate) const MAX_ROWS: usize = 1 << 17;
 /// The maximum number of cells (rows times columns) in a block. It bounds the memory for decoding: 8 bytes for each
-/// cell, or 32 for a string. The code that fills a row group must stay below it.
+/// cell, or 32 for a string. The code that fills a row group must stay below it, unless the rows of one point
+/// have more.
 pub(crate) const MAX_CELLS: usize = quorate_protocol::batch::MAX_CELLS;
 
 /// How much processor time the encoder spends on a block.

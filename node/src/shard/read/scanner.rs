@@ -216,7 +216,14 @@ impl<C: Consumer> Scanner<C> {
             walk: Walk::new(&scope, config.scan_series),
             blocks: Decoded::new(access.store.reads(), config.scan_cache_bytes, &scope),
             environment: None,
-            merger: Merger { shard: access.id, consumer, fresh, open: None, damaged: Vec::new() },
+            merger: Merger {
+                shard: access.id,
+                consumer,
+                fresh,
+                newest_first: scope.newest_first,
+                open: None,
+                damaged: Vec::new(),
+            },
             scope,
             last,
             collector,
@@ -264,6 +271,7 @@ struct Merger<C> {
     shard: ShardId,
     consumer: C,
     fresh: FreshRows,
+    newest_first: bool,
     /// The series within which the last step ended.
     open: Option<OpenSeries>,
     /// The damaged blocks that this step has met.
@@ -398,10 +406,13 @@ impl<C: Consumer> Merger<C> {
             return true;
         }
         ready.spend(parts.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
-        let mut rows = Rows::merge(parts);
-        if let Some(cover) = cover {
-            cover.apply(&mut rows);
-        }
-        rows.is_empty() || self.consumer.take(Piece::Rows(rows), ready)
+        let (mut steps, newest_first) = (Rows::merge_in_steps(parts), self.newest_first);
+        let feed = |mut rows: Rows| {
+            if let Some(cover) = cover {
+                cover.apply(&mut rows);
+            }
+            rows.is_empty() || self.consumer.take(Piece::Rows(rows), ready)
+        };
+        if newest_first { steps.rev().all(feed) } else { steps.all(feed) }
     }
 }

@@ -242,8 +242,9 @@ fn add<S: Sink>(
             }
         } else {
             let rows = |piece: &Piece| sources.get(piece.source).rows(piece.rows.clone());
-            let merged = Rows::merge(pieces[at..end].iter().map(rows).collect());
-            add_merged(sources, assembler, merged)?;
+            for merged in Rows::merge_in_steps(pieces[at..end].iter().map(rows).collect()) {
+                add_merged(sources, assembler, merged)?;
+            }
         }
         at = end;
     }

@@ -72,7 +72,7 @@ impl<'a> View<'a> {
         if count == 0 {
             return Err(BlockError::Invalid("a block has no columns"));
         }
-        if count.saturating_mul(rows) > MAX_CELLS {
+        if count.saturating_mul(rows) > MAX_CELLS && !may_be_one_point(rows, count) {
             return Err(BlockError::TooLarge("too many cells"));
         }
         let solo = (spans.len() == 1).then_some(range);
@@ -254,6 +254,12 @@ impl<'a> View<'a> {
         }
         Ok(group)
     }
+}
+
+/// Whether a block may be so large because of one point. The rows of a time stay in one block, and each field of a point
+/// may come from a write of its own, which makes a row. Twice the limit leaves room for dropped fields and other times.
+const fn may_be_one_point(rows: usize, columns: usize) -> bool {
+    columns <= 2 * quorate_protocol::schema::MAX_FIELDS && rows <= 2 * columns
 }
 
 fn every_row(columns: &[Column], rows: usize) -> bool {
