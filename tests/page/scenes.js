@@ -52,10 +52,10 @@ async function press(page, ...keys) {
 }
 
 /**
- * Closes the list of a filter's values. The browser reports that in a later task, and the page then moves the focus.
+ * Closes the open list. The browser reports that in a later task, and the page then moves the focus.
  * @param {Page} page
  */
-async function closeFilter(page) {
+async function closeList(page) {
   const picker = page.locator("#picker");
   await picker.evaluate((dialog) => {
     dialog.reported = new Promise((resolve) => dialog.addEventListener("close", () => resolve(), { once: true }));
@@ -75,11 +75,34 @@ async function run(page, statement) {
 
 /**
  * @param {Page} page
- * @param {string} token
+ * @param {string} secret A password, or without a name a token.
  */
-async function enter(page, token) {
-  await page.locator("#token").fill(token);
+async function enter(page, secret, name = "") {
+  await page.getByLabel("User name").fill(name);
+  await page.getByLabel("Password or token").fill(secret);
   await press(page, "Enter");
+}
+
+/**
+ * Types, waits for a suggestion to come first, and accepts it with Tab.
+ * @param {Page} page
+ * @param {string} typed
+ * @param {string} first
+ */
+async function complete(page, typed, first) {
+  await page.keyboard.type(typed);
+  await sees(page, "#suggestions li:first-child", first);
+  await press(page, "Tab");
+}
+
+/**
+ * Asserts that an element lies within the window.
+ * @param {Page} page
+ * @param {string} selector
+ */
+async function fits(page, selector) {
+  const [{ x, y, width, height }, view] = [await page.locator(selector).boundingBox(), page.viewportSize()];
+  assert.ok(x >= 0 && y >= 0 && x + width <= view.width && y + height <= view.height, `${selector} is cut off`);
 }
 
 /** @type {Record<string, (stage: Stage) => Promise<void>>} */
@@ -137,7 +160,7 @@ module.exports = {
     await sees(page, "#options li", "2");
     await press(page, "ArrowDown", "Enter");
     await sees(page, "#facts", "1 series · 10 rows");
-    await closeFilter(page);
+    await closeList(page);
     await page.locator("#m").press("Enter");
     await page.keyboard.type("TOT\n");
     await sees(page, "#legend", "bytes");
@@ -197,7 +220,7 @@ module.exports = {
     await page.getByPlaceholder(`Search values of ${shown}`).waitFor();
     await sees(page, "#options li", shown);
     await isPlain();
-    await closeFilter(page);
+    await closeList(page);
     await run(page, `DROP MEASUREMENT "${turned}"`);
     await sees(page, "#change", shown);
     await press(page, "Enter");
@@ -264,7 +287,7 @@ module.exports = {
   },
 
   async "axes have exact labels for any values, and follow the clock when it changes"({ page }) {
-    const { values, times } = await page.evaluate(async () => {
+    const { values, prefixed, times } = await page.evaluate(async () => {
       const { timeTicks, valueTicks } = await import("./page/axes.js");
       const ranges = [
         [0, 0],
@@ -279,11 +302,14 @@ module.exports = {
       const day = { from: Date.parse("2023-03-25T23:00:00Z"), to: Date.parse("2023-03-26T22:00:00Z") };
       return {
         values: ranges.map(([low, high]) => ({ low, high, ticks: valueTicks(low, high, 6) })),
+        prefixed: [4e4, 1.5e6, 7e9, 3e12].map((high) => valueTicks(0, high, 4).map(({ label }) => label).join(" ")),
         times: timeTicks(day, 4),
       };
     });
+    assert.deepEqual(prefixed, ["0 10k 20k 30k 40k", "0 500k 1M 1.5M", "0 2G 4G 6G 8G", "0 1T 2T 3T"]);
+    const read = (label) => label.replaceAll(",", "").replace(/[kMGTPE]/, (it) => `e${" kMGTPE".indexOf(it) * 3}`);
     for (const { low, high, ticks } of values) {
-      const isExact = ({ at, label }) => Math.abs(label.replaceAll(",", "") - at) <= Math.abs(at) * 1e-14;
+      const isExact = ({ at, label }) => Math.abs(read(label) - at) <= Math.abs(at) * 1e-14;
       assert.ok(ticks[0].at <= low && high <= ticks.at(-1).at && ticks.length > 1, JSON.stringify(ticks));
       assert.ok(ticks.every(isExact), JSON.stringify(ticks));
     }
@@ -302,6 +328,141 @@ module.exports = {
     await sees(page, "#result", "There is no measurement rom.");
     await run(page, "SELECT mean(temperature) AS t FROM room WHERE time < 0");
     await sees(page, "#result", "nothing matched it");
+  },
+
+  async "the keyboard completes keywords, measurements, fields, tags and their values"({ page, url }) {
+    await page.goto(`${url}#${ROOMS}`);
+    await sees(page, "#facts", "2 series · 20 rows");
+    const editor = page.getByLabel("InfluxQL");
+    await editor.fill("");
+    await complete(page, "sel", "SELECT");
+    await complete(page, "mea", "mean()");
+    await complete(page, "tem", "temperature");
+    await complete(page, ") fr", "FROM");
+    await complete(page, "ro", "room");
+    await complete(page, " wh", "WHERE");
+    await complete(page, "fl", "floor");
+    await page.keyboard.type(" = '");
+    await sees(page, "#suggestions li:first-child", "1value");
+    await fits(page, "#suggestions");
+    await press(page, "ArrowDown", "ArrowDown", "Enter");
+    assert.equal(await editor.inputValue(), "SELECT mean(temperature) FROM room WHERE floor = '2'");
+    await press(page, "Enter");
+    await sees(page, "#result", "50");
+
+    // Enter runs the statement although the list is open, and Escape gives Tab back to the browser.
+    await editor.fill("SELECT * FROM ro");
+    await sees(page, "#suggestions", "room");
+    await press(page, "Enter");
+    await sees(page, "#result", "There is no measurement ro.");
+    await press(page, "Control+Space");
+    await sees(page, "#suggestions", "room");
+    await press(page, "Escape", "Tab");
+    assert.equal(await page.evaluate(() => document.activeElement.textContent), "Run");
+  },
+
+  async "suggestions follow the place in the statement, and quote what needs it"({ page, url }) {
+    const many = Array.from({ length: 300 }, (_, at) => `m${at},id=${at} v=1 ${START}`);
+    const hosts = Array.from({ length: 300 }, (_, at) => `cpu,host=h${at} idle=1 ${START}`);
+    await write(url, "names", [...many, ...hosts, `disk\\ io,name=it's a"b=1,limit=2,read_bytes=3 ${START}`]);
+    const cases = {
+      "SHOW TAG |": ["SHOW TAG KEYS ", "SHOW TAG VALUES "],
+      "SHOW MEASUREMENTS ON nam|": ["SHOW MEASUREMENTS ON names"],
+      "SHOW TAG VALUES FROM cpu WITH KEY = |": ["SHOW TAG VALUES FROM cpu WITH KEY = host"],
+      "SELECT * FROM dis|": ['SELECT * FROM "disk io"'],
+      "SELECT * FROM m99|": ["SELECT * FROM m99"],
+      "SELECT * FROM home..ro|": ["SELECT * FROM home..room"],
+      'SELECT li| FROM "disk io"': ['SELECT "limit" FROM "disk io"'],
+      'SELECT "a"| FROM "disk io"': [],
+      'SELECT "a\\"| FROM "disk io"': ['SELECT "a\\"b" FROM "disk io"'],
+      'SELECT "byt|es" FROM "disk io"': ['SELECT "read_bytes" FROM "disk io"'],
+      'SELECT * FROM "disk io" WHERE "name"::tag = |': [`SELECT * FROM "disk io" WHERE "name"::tag = 'it\\'s'`],
+      "SELECT * FROM cpu WHERE host = 'h99|": ["SELECT * FROM cpu WHERE host = 'h99'"],
+      "SELECT * FROM m1; SELECT 2 * idl| FROM /^cp/": ["SELECT * FROM m1; SELECT 2 * idle FROM /^cp/"],
+      "SELECT max(x) FROM (SELECT idl| FROM cpu)": ["SELECT max(x) FROM (SELECT idle FROM cpu)"],
+      "SELECT * FROM cpu GROUP BY time(1m), ho|": ["SELECT * FROM cpu GROUP BY time(1m), host"],
+      "SELECT * FROM cpu GROUP BY host fill(pre|": ["SELECT * FROM cpu GROUP BY host fill(previous"],
+      "SELECT * FROM cpu WHERE time > $f|": ["SELECT * FROM cpu WHERE time > $from"],
+      "SELECT * FROM cpu WHERE host =~ /h|": [],
+      "SELECT * FROM cpu -- whe|": [],
+      "CREATE USER a WITH PASSWORD 'se|": [],
+    };
+    const found = await page.evaluate(async (texts) => {
+      const [{ placeOf }, { suggestions }] = await Promise.all([import("./page/syntax.js"), import("./page/suggestions.js")]);
+      const completed = async (marked) => {
+        const text = marked.replace("|", "");
+        const place = placeOf(text, marked.indexOf("|"));
+        const all = await suggestions(place, { db: "names", m: "", rp: "" });
+        return [marked, all.map(({ insert }) => text.slice(0, place.start) + insert + text.slice(place.end))];
+      };
+      // No beginning of a statement makes the page fail.
+      for (const text of texts) for (let at = 0; at <= text.length; at++) placeOf(text, at);
+      const results = [];
+      for (const text of texts) results.push(await completed(text));
+      return Object.fromEntries(results);
+    }, Object.keys(cases));
+    assert.deepEqual(found, cases);
+  },
+
+  async "the history outlasts a reload, only reads, and has no passwords"({ page, url }) {
+    await page.goto(`${url}#${ROOMS}`);
+    await sees(page, "#facts", "2 series · 20 rows");
+    const editor = page.getByLabel("InfluxQL");
+    await run(page, "SHOW TAG KEYS");
+    await sees(page, "#tables", "floor");
+    await run(page, "SHOW MEASUREMENTS");
+    await sees(page, "#tables", "total");
+    await run(page, "CREATE USER nobody WITH PASSWORD 'hidden'");
+    await sees(page, "#change", "CREATE USER");
+    await press(page, "Enter");
+    assert.doesNotMatch(await page.evaluate(() => JSON.stringify(localStorage)), /hidden/);
+    await page.goto(`${url}#db=names&q=SHOW+DATABASES`);
+    await page.reload();
+    await sees(page, "#tables", "home");
+    await editor.focus();
+    for (const [key, expected] of [
+      ["Control+ArrowUp", "SHOW MEASUREMENTS"],
+      ["ArrowUp", "SHOW TAG KEYS"],
+      ["ArrowDown", "SHOW MEASUREMENTS"],
+      ["ArrowDown", "SHOW DATABASES"],
+    ]) {
+      await press(page, key);
+      assert.equal(await editor.inputValue(), expected);
+    }
+    await press(page, "Tab", "Tab", "Enter");
+    await sees(page, "#options li", "SHOW MEASUREMENTS" + "home");
+    await fits(page, "#picker");
+    await page.keyboard.type("tag keys\n");
+    await sees(page, "#tables", "floor");
+    assert.match(page.url(), /db=home/);
+    await page.getByRole("button", { name: "History" }).click();
+    await page.getByRole("option", { name: "DROP DATABASE hostile" }).click();
+    await sees(page, "#notice", "The statement was not run");
+    await page.getByRole("button", { name: "History" }).click();
+    await page.getByRole("button", { name: "Clear" }).click();
+    await sees(page, "#picker-note", "No statements");
+    await closeList(page);
+  },
+
+  async "a finger completes and recalls statements on a phone"({ url, browser }) {
+    const page = await browser.newPage({ viewport: { width: 360, height: 640 }, hasTouch: true, isMobile: true });
+    try {
+      await page.goto(`${url}#${ROOMS}`);
+      await sees(page, "#facts", "2 series · 20 rows");
+      await page.getByLabel("InfluxQL").tap();
+      await page.getByLabel("InfluxQL").fill("SHOW FIELD KEYS FROM ");
+      await sees(page, "#suggestions", "total");
+      await fits(page, "#suggestions");
+      await page.getByRole("option", { name: "total" }).tap();
+      await page.getByRole("button", { name: "Run", exact: true }).tap();
+      await sees(page, "#tables", "bytes");
+      await page.getByRole("button", { name: "History" }).tap();
+      await sees(page, "#options li", "SHOW FIELD KEYS FROM total");
+      await fits(page, "#picker");
+      assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 360);
+    } finally {
+      await page.close();
+    }
   },
 
   async "all views fit a phone, and follow dark mode"({ page, url }) {
@@ -338,7 +499,7 @@ module.exports = {
 
     await page.reload();
     await enter(page, "mistyped");
-    await sees(page, "#token-error", "does not know that token");
+    await sees(page, "#login-error", "does not know that token");
     await enter(page, reader);
     await sees(page, "#legend", "floor=1");
     await page.reload();
@@ -351,14 +512,49 @@ module.exports = {
     await page.locator("#cluster-notice button").click();
     await enter(page, admin);
     await sees(page, "#nodes tr", "n1" + "up" + "leader");
-    const forget = page.getByRole("button", { name: "Forget token" });
+    const forget = page.getByRole("button", { name: "Log out" });
     await page.setViewportSize({ width: 360, height: 740 });
     assert.ok(await forget.evaluate((it) => it.scrollWidth <= it.clientWidth && it.getBoundingClientRect().right <= 360));
     await forget.click();
-    await sees(page, "#token-dialog", "Enter a token");
+    await sees(page, "#login-dialog", "Log in");
     assert.equal(await page.locator("#overview").isVisible(), false);
     assert.ok(
       addresses.length > 10 && !addresses.some((address) => address.includes(reader) || address.includes(admin)),
     );
+  },
+
+  async "a user logs in with a name and a password, and has a history of their own"({ page, url, quorate }) {
+    const [name, password] = ["zoë", " pä:ss €"];
+    quorate("ql", "home", `CREATE USER "${name}" WITH PASSWORD '${password}' WITH ALL PRIVILEGES`);
+    const headers = { Authorization: `Basic ${Buffer.from(`${name}:${password}`).toString("base64")}` };
+    // An early try would count as a wrong guess, so a token tells when the gateway has heard of the user.
+    const later = { Authorization: `Bearer ${quorate("token", "create", "later", "--role", "admin")}` };
+    for (const shown of [later, headers]) {
+      for (let tries = 0; !(await fetch(`${url}api/cluster`, { headers: shown })).ok; tries++) assert.ok(tries < 5000);
+    }
+    for (const width of [1280, 360]) {
+      await page.setViewportSize({ width, height: 740 });
+      await page.goto(`${url}#${ROOMS}`);
+      await page.reload();
+      await sees(page, "#login-dialog", "Log in");
+      await fits(page, "#login-dialog");
+      await page.keyboard.type(name);
+      await press(page, "Tab");
+      await page.keyboard.type("wrong\n");
+      await sees(page, "#login-error", "The name or the password is wrong.");
+      assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+      await page.keyboard.type(`${password}\n`);
+      await sees(page, "#legend", "floor=1");
+      await page.reload();
+      await sees(page, "#legend", "floor=1");
+      await run(page, "SHOW USERS");
+      await sees(page, "#tables", name);
+      await page.getByRole("button", { name: "Log out" }).click();
+      await sees(page, "#login-dialog", "Log in");
+      assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+    }
+    await enter(page, later.Authorization.slice("Bearer ".length));
+    await page.getByRole("button", { name: "History" }).click();
+    await sees(page, "#picker-note", "No statements");
   },
 };

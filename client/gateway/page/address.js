@@ -1,7 +1,7 @@
 // The state of the page, which lives in the fragment of its address. A browser sends the fragment to no server.
 //
 // Invariants: an address is a stranger's input, so every word that is not quoted later comes from a fixed list. The
-// page writes only the keys of `State` into the address, and a token is not among them.
+// page writes only the keys of `State` into the address, and a login is not among them.
 
 import { FUNCTIONS } from "./influxql.js";
 import { DEFAULT_RANGE, WINDOWS, isRange } from "./range.js";

@@ -3,7 +3,7 @@
 // Invariants: the gateway refuses a statement that changes anything, unless the caller passes `mayChange`. An answer
 // that ends early is an error or is marked as cut, and never looks complete. Integers keep all their digits.
 
-import { token, tokenWasRefused } from "./token.js";
+import { authorization, loginWasRefused } from "./login.js";
 
 /**
  * @typedef {string | number | bigint | boolean | null} Value
@@ -24,7 +24,7 @@ export class RequestError extends Error {
     this.status = status;
   }
 
-  /** Whether the caller needs a token, or another one. */
+  /** Whether the caller has to log in, or to log in as somebody else. */
   get isDenied() {
     return this.status === 401 || this.status === 403;
   }
@@ -41,14 +41,14 @@ export class RequestError extends Error {
  */
 async function request(path, options, accept = "application/json") {
   const headers = new Headers({ Accept: accept });
-  const secret = token();
-  if (secret) headers.set("Authorization", `Bearer ${secret}`);
+  const shown = authorization();
+  if (shown) headers.set("Authorization", shown);
   const response = await fetch(path, { ...options, headers, cache: "no-store" }).catch(() => {
     throw new RequestError("The gateway does not answer. Check that it is still running.");
   });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  if (response.status === 401 && secret === token()) tokenWasRefused();
+  if (response.status === 401 && shown === authorization()) loginWasRefused();
   throw new RequestError(body?.error ?? `The gateway answered with status ${response.status}.`, response.status);
 }
 

@@ -11,6 +11,8 @@ import { milliseconds } from "./range.js";
 const DAY = milliseconds("1d");
 const MONTH = 30 * DAY;
 const MONTHS = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(" ");
+/** The SI prefix of each power of 1,000. */
+const PREFIXES = ["", "k", "M", "G", "T", "P", "E"];
 const STEPS = [
   ...[1, 2, 5, 10, 20, 50, 100, 200, 500],
   ..."1s 2s 5s 10s 15s 30s 1m 2m 5m 10m 15m 30m 1h 2h 3h 6h 12h 1d 2d 7d 14d".split(" ").map(milliseconds),
@@ -35,7 +37,7 @@ export function valueTicks(low, high, wanted) {
   const finite = (/** @type {number} */ value) => Math.max(-Number.MAX_VALUE, Math.min(Number.MAX_VALUE, value));
   const values = Array.from({ length: last - first + 1 }, (_, at) => finite((first + at) * step));
   const format = labeller(Math.max(...values.map(Math.abs)), step);
-  return values.map((at) => ({ at, label: at ? format(at).replace("E", "e") : "0" }));
+  return values.map((at) => ({ at, label: at ? format(at) : "0" }));
 }
 
 /**
@@ -46,9 +48,11 @@ export function valueTicks(low, high, wanted) {
 function labeller(largest, step) {
   const power = (/** @type {number} */ value) => Number(value.toExponential(14).split("e")[1]);
   const digits = power(largest) - power(step) + 1;
-  const isExtreme = largest >= 1e15 || largest < 1e-4;
-  const notation = isExtreme ? "scientific" : largest >= 1e4 && digits <= 5 ? "compact" : "standard";
-  return new Intl.NumberFormat("en-US", { notation, maximumSignificantDigits: digits }).format;
+  const hasPrefix = largest >= 1e4 && largest < 1000 ** PREFIXES.length && digits <= 5;
+  const notation = hasPrefix ? "engineering" : largest >= 1e15 || largest < 1e-4 ? "scientific" : "standard";
+  const { format } = new Intl.NumberFormat("en-US", { notation, maximumSignificantDigits: digits });
+  return (/** @type {number} */ value) =>
+    format(value).replace(/E(.*)/, (_, exponent) => (hasPrefix ? PREFIXES[exponent / 3] : `e${exponent}`));
 }
 
 /**

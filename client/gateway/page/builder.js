@@ -175,7 +175,7 @@ byId("rebuild").addEventListener("click", () => {
   byId("m").focus();
   go({ q: "" });
 });
-addEventListener("tokenchange", () => (counted = ""));
+addEventListener("loginchange", () => (counted = ""));
 
 // On a narrow screen the pickers fold away, so that the plot comes first.
 const narrow = matchMedia("(max-width: 760px)");

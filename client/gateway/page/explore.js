@@ -8,8 +8,10 @@
 import { go, readAddress, settle } from "./address.js";
 import { RequestError, csv, query } from "./api.js";
 import { showBuilder } from "./builder.js";
+import { closeSuggestions, steersSuggestions } from "./completion.js";
 import { ask, byId, element, fill, notice } from "./dom.js";
 import { failure } from "./failure.js";
+import { record, stepsThroughHistory } from "./history.js";
 import { followsRange, statementOf } from "./influxql.js";
 import { milliseconds, spanOf, windowFor } from "./range.js";
 import { showAnswer, showNotice } from "./result.js";
@@ -158,10 +160,14 @@ editor.addEventListener("submit", (event) => {
   event.preventDefault();
   const typed = text.value.trim();
   [isRunPressed, written] = [true, text.value];
+  closeSuggestions();
+  record(typed, readAddress().db);
   go({ q: typed === statementOf({ ...readAddress(), q: "" }) ? "" : typed });
 });
 text.addEventListener("keydown", (event) => {
-  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+  if (event.isComposing) return;
+  if (steersSuggestions(event) || stepsThroughHistory(event)) return event.preventDefault();
+  if (event.key !== "Enter" || event.shiftKey) return;
   event.preventDefault();
   editor.requestSubmit();
 });

@@ -4,7 +4,7 @@
 
 import { RequestError } from "./api.js";
 import { element, notice } from "./dom.js";
-import { askForToken } from "./token.js";
+import { askForLogin } from "./login.js";
 
 /** @param {unknown} error */
 export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
@@ -21,8 +21,9 @@ export function failure(error, retry) {
   }
   const words = element("p", {}, messageOf(error));
   if (error instanceof RequestError && error.isDenied) {
-    const enter = element("button", { onclick: () => askForToken() }, "Enter a token");
-    return notice("empty", error.status === 401 ? "This gateway needs a token" : "You may not see this", words, enter);
+    const isUnknown = error.status === 401;
+    const enter = element("button", { onclick: () => askForLogin() }, isUnknown ? "Log in" : "Log in as somebody else");
+    return notice("empty", isUnknown ? "This gateway needs a login" : "You may not see this", words, enter);
   }
   if (error instanceof RequestError && error.status === 400) return notice("error", "The statement failed", words);
   return notice("error", "The request failed", words, element("button", { onclick: retry }, "Try again"));

@@ -8,6 +8,15 @@
 export const MAX_SERIES = 100;
 export const MAX_RAW_ROWS = 5000;
 
+/** A name that is one of these words needs quotes. */
+export const KEYWORDS = new Set(
+  `ALL ALTER ANALYZE AND ANY AS ASC BEGIN BY CARDINALITY CONTINUOUS CREATE DATABASE DATABASES DEFAULT DELETE DESC
+  DESTINATIONS DIAGNOSTICS DISTINCT DROP DURATION END EVERY EXACT EXPLAIN FALSE FIELD FOR FROM GRANT GRANTS GROUP GROUPS IN
+  INF INSERT INTO KEY KEYS KILL LIMIT MEASUREMENT MEASUREMENTS NAME OFFSET ON OR ORDER PASSWORD POLICIES POLICY PRIVILEGES
+  QUERIES QUERY READ REPLICATION RESAMPLE RETENTION REVOKE SELECT SERIES SET SHARD SHARDS SHOW SLIMIT SOFFSET STATS
+  SUBSCRIPTION SUBSCRIPTIONS TAG TO TRUE USER USERS VALUES WHERE WITH WRITE`.split(/\s+/),
+);
+
 const call = (/** @type {string} */ name) => (/** @type {string} */ field) => `${name}(${field})`;
 
 /** @type {Record<string, (field: string) => string>} */
@@ -37,6 +46,9 @@ function quoted(text, mark) {
 /** @param {string} text */
 export const name = (text) => quoted(text, '"');
 
+/** @param {string} value */
+export const text = (value) => quoted(value, "'");
+
 /**
  * A regular expression that finds this text in any case.
  * @param {string} text
@@ -65,7 +77,7 @@ export function valuesByKey(tags) {
  */
 export function conditions(tags) {
   return valuesByKey(tags).map(([key, values]) => {
-    const tests = values.map((value) => `${name(key)}::tag = ${quoted(value, "'")}`);
+    const tests = values.map((value) => `${name(key)}::tag = ${text(value)}`);
     return tests.length === 1 ? tests[0] : `(${tests.join(" OR ")})`;
   });
 }

@@ -1,7 +1,8 @@
-// The gateway's web page. It shows the view that the address names, again whenever the address or the token changes.
+// The gateway's web page. It shows the view that the address names, again whenever the address or the login changes.
 //
 // Reading order: `address` holds the state. `explore` turns it into a statement with `influxql`, sends that through
 // `api`, and hands the answer to `result`, which shows a `plot` or a `table`. `builder` and `toolbar` change the address.
+// The editor has a `history`, and `completion` shows the `suggestions` for the place that `syntax` finds at the caret.
 // `cluster` and `usage` are the other views.
 //
 // Invariant: one view loads at a time. A newer state aborts the request for the older one, and a hidden tab does not
@@ -40,6 +41,6 @@ function refresh() {
 
 for (const [id, view] of VIEWS) byId(`to-${id}`).onclick = () => go({ view });
 addEventListener("popstate", show);
-addEventListener("tokenchange", show);
+addEventListener("loginchange", show);
 document.addEventListener("visibilitychange", () => isRefreshDue && refresh());
 show();

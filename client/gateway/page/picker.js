@@ -14,6 +14,8 @@ import { MAX_LISTED } from "./schema.js";
  * @property {string[]} chosen
  * @property {(chosen: string[]) => void} onChange
  * @property {boolean} [isMultiple]
+ * @property {(statement: string) => string} [detail] Makes it a list of statements, each with this line under it.
+ * @property {() => void} [onClear] Adds a button that empties the list.
  */
 
 /** The pause in typing after which a search starts, in milliseconds. */
@@ -39,8 +41,11 @@ export async function pick(next) {
   [choice, names] = [next, []];
   Object.assign(search, { value: "", placeholder: `Search ${visible(next.noun)}`, ariaLabel: `Search ${next.noun}` });
   Object.assign(list, { ariaLabel: next.noun, ariaMultiSelectable: String(Boolean(next.isMultiple)) });
-  const { left, bottom } = next.anchor.getBoundingClientRect();
+  dialog.className = next.detail ? "statements" : "";
+  byId("clear").hidden = !next.onClear;
+  const { left, right, bottom } = next.anchor.getBoundingClientRect();
   dialog.style.setProperty("--left", `${left}px`);
+  dialog.style.setProperty("--right", `${right}px`);
   dialog.style.setProperty("--top", `${bottom + 4}px`);
   note.textContent = "Loading…";
   draw();
@@ -73,7 +78,7 @@ function draw() {
     return element(
       "li",
       { id: `option-${at}`, role: "option", ariaSelected, className, onclick: () => choose(at) },
-      name,
+      ...(choice.detail ? [element("code", {}, name), element("small", {}, choice.detail(name))] : [name]),
     );
   };
   fill(list, ...names.map(option));
@@ -107,6 +112,11 @@ search.addEventListener("keydown", (event) => {
 });
 // The search keeps the focus while the user clicks on entries.
 list.addEventListener("mousedown", (event) => event.preventDefault());
+byId("clear").addEventListener("click", () => {
+  choice.onClear?.();
+  search.focus();
+  loading = load(0);
+});
 byId("picked").addEventListener("click", () => dialog.close());
 dialog.addEventListener("click", (event) => {
   if (event.target === dialog) dialog.close();

@@ -17,7 +17,7 @@ const FEW = 10;
  * @param {string} db
  * @param {string} q
  */
-async function rows(db, q) {
+export async function rows(db, q) {
   const { series } = await query({ db, q });
   return series.flatMap(({ values }) => values.map((row) => row.map(String)));
 }

@@ -1,0 +1,210 @@
+// Reads enough of a statement that is being typed to tell what may come at the caret.
+//
+// Invariant: it is pure, and takes any text. The parts before and behind the caret are read separately, so a quote that is
+// still open does not swallow the rest.
+
+import { KEYWORDS, name } from "./influxql.js";
+
+/**
+ * @typedef {object} Token
+ * @property {"keyword" | "name" | "text" | "regex" | "number" | "comment" | "symbol"} kind
+ * @property {string} value Without quotes and escapes; a keyword in capitals.
+ * @property {number} start
+ * @property {number} end
+ * @property {string} open The quote that is not closed yet, if any.
+ *
+ * @typedef {object} Place
+ * @property {number} start The start of the text that a suggestion replaces.
+ * @property {number} end
+ * @property {string} typed The part of it before the caret, without its quote.
+ * @property {string} quote The quote that the user has opened, if any.
+ * @property {string[]} words The keywords, functions and other fixed words that may come.
+ * @property {("databases" | "measurements" | "fields" | "tags" | "values")[]} lists The stored names that may come.
+ * @property {string} source The measurements that the statement reads, as InfluxQL; empty if it names none yet.
+ * @property {string} db The database that the statement names, if any.
+ * @property {string} key The tag whose values may come.
+ */
+
+const list = (/** @type {string} */ text) => text.trim().split(/,\s+/);
+const BEGINNINGS = list(`SELECT, SHOW DATABASES, SHOW MEASUREMENTS, SHOW FIELD KEYS, SHOW TAG KEYS, SHOW TAG VALUES,
+  SHOW SERIES, SHOW SERIES CARDINALITY, SHOW RETENTION POLICIES, SHOW CONTINUOUS QUERIES, SHOW SUBSCRIPTIONS, SHOW USERS,
+  SHOW GRANTS FOR, SHOW QUERIES, SHOW SHARDS, SHOW SHARD GROUPS, SHOW STATS, SHOW DIAGNOSTICS, CREATE DATABASE,
+  CREATE RETENTION POLICY, CREATE CONTINUOUS QUERY, CREATE SUBSCRIPTION, CREATE USER, ALTER RETENTION POLICY, DELETE FROM,
+  DROP DATABASE, DROP MEASUREMENT, DROP SERIES, DROP RETENTION POLICY, DROP CONTINUOUS QUERY, DROP SUBSCRIPTION, DROP USER,
+  DROP SHARD, GRANT, REVOKE, SET PASSWORD FOR, KILL QUERY`);
+const FUNCTIONS = list(`mean, max, min, sum, count, last, first, median, percentile, derivative, non_negative_derivative,
+  difference, non_negative_difference, cumulative_sum, moving_average, elapsed, distinct, integral, mode, spread, stddev, top,
+  bottom, sample, abs, ceil, floor, round, sqrt, pow, exp, ln, log, log2, log10, sin, cos, tan, asin, acos, atan, atan2`);
+const PAGING = "LIMIT, OFFSET, SLIMIT, SOFFSET, tz(";
+/** The words that may follow a complete part of each clause. */
+const AFTER = new Map([
+  ["SELECT", list("FROM, AS, INTO")],
+  ["INTO", ["FROM"]],
+  ["FROM", list(`WHERE, GROUP BY, ORDER BY, ${PAGING}`)],
+  ["WHERE", list(`AND, OR, GROUP BY, ORDER BY, ${PAGING}`)],
+  ["GROUP", list(`fill(, ORDER BY, ${PAGING}`)],
+  ["ORDER", list(`DESC, ASC, ${PAGING}`)],
+  ["LIMIT", list(PAGING)],
+]);
+const AFTER_SHOW = list("FROM, WHERE, WITH KEY =, WITH MEASUREMENT =, ON, AND, OR, LIMIT, OFFSET");
+/** The words that may be the argument of a function. */
+const ARGUMENTS = new Map([
+  ["time", ["$interval"]],
+  ["fill", list("none, null, previous, linear")],
+  ["now", []],
+  ["tz", []],
+]);
+const TOKEN = new RegExp(
+  String.raw`(?<comment>--.*|/\*[^]*?(?:\*/|$))|(?<quote>["'])(?<inner>(?:(?!\k<quote>)[^\\]|\\[^]?)*)(?<closed>\k<quote>)?` +
+    String.raw`|(?<word>[\p{L}_$][\p{L}\w]*)|(?<number>\d[\p{L}\w.]*)|[=!]~|[!<>]=|<>|::|\S`,
+  "gu",
+);
+const REGEX = /\/(?:[^/\\]|\\[^]?)*(\/)?/y;
+
+/** Whether a token is one of these keywords or symbols. */
+const is = (/** @type {Token | undefined} */ token, /** @type {string[]} */ ...values) =>
+  (token?.kind === "keyword" || token?.kind === "symbol") && values.includes(token.value);
+
+/** Whether the last token ends a value, so that an operator or a keyword comes next. */
+function endsValue(/** @type {Token[]} */ tokens) {
+  const [before, last] = [tokens.at(-2), tokens.at(-1)];
+  if (is(last, "*")) return is(before, "SELECT", "BY", ",", "(");
+  if (last?.kind === "keyword") return is(before, "::") || is(last, "TRUE", "FALSE", "ASC", "DESC");
+  return last !== undefined && (last.kind !== "symbol" || last.value === ")");
+}
+
+/** @param {string} text */
+function tokensOf(text) {
+  /** @type {Token[]} */
+  const tokens = [];
+  TOKEN.lastIndex = 0;
+  for (let found; (found = TOKEN.exec(text)); ) {
+    const { comment, quote, inner, closed, word, number } = found.groups ?? {};
+    /** @type {Token} */
+    const token = { kind: "symbol", value: found[0], start: found.index, end: TOKEN.lastIndex, open: "" };
+    if (quote) {
+      const value = inner.replace(/\\([^])/g, "$1");
+      Object.assign(token, { kind: quote === '"' ? "name" : "text", value, open: closed ? "" : quote });
+    } else if (word && KEYWORDS.has(word.toUpperCase())) {
+      Object.assign(token, { kind: "keyword", value: word.toUpperCase() });
+    } else if (token.value === "/" && !endsValue(tokens)) {
+      REGEX.lastIndex = token.start;
+      const [value = "", end] = REGEX.exec(text) ?? [];
+      Object.assign(token, { kind: "regex", value, end: REGEX.lastIndex, open: end ? "" : "/" });
+      TOKEN.lastIndex = token.end;
+    } else if (comment || word || number) token.kind = comment ? "comment" : word ? "name" : "number";
+    if (token.kind !== "comment" || token.end === text.length) tokens.push(token);
+  }
+  return tokens;
+}
+
+/**
+ * The positions of the tokens that enclose or precede the end, nearest first. Closed parentheses are skipped.
+ * @param {Token[]} tokens
+ */
+function outwards(tokens) {
+  const found = [];
+  for (let [at, depth] = [tokens.length - 1, 0]; at >= 0; at--) {
+    if (is(tokens[at], ")")) depth++;
+    else if (depth && is(tokens[at], "(")) depth--;
+    else if (!depth) found.push(at);
+  }
+  return found;
+}
+
+/**
+ * The measurements behind the first `FROM` that has any, with every name quoted anew.
+ * @param {Token[]} tokens
+ */
+function sourceOf(tokens) {
+  const isPart = (/** @type {Token | undefined} */ it) => it?.kind === "name" || (it?.kind === "regex" && !it.open);
+  const from = tokens.findIndex((token, at) => is(token, "FROM") && isPart(tokens[at + 1]));
+  let [whole, pending] = ["", ""];
+  for (const token of from < 0 ? [] : tokens.slice(from + 1)) {
+    if (is(token, ".", ",")) pending += token.value;
+    else if (isPart(token) && (pending || !whole)) {
+      [whole, pending] = [whole + pending + (token.kind === "name" ? name(token.value) : token.value), ""];
+    } else break;
+  }
+  return whole;
+}
+
+/**
+ * What may follow the tokens of a statement.
+ * @param {Token[]} before
+ * @returns {Partial<Place>}
+ */
+function expected(before) {
+  const begun = before.map((token) => `${token.kind === "keyword" ? token.value : "?"} `).join("");
+  const rests = BEGINNINGS.filter((it) => it.startsWith(begun)).map((it) => it.slice(begun.length));
+  const isShow = is(before[0], "SHOW");
+  if (!begun) return { words: [...new Set(rests.map((it) => it.split(" ")[0]))] };
+  if (rests.length) return { words: BEGINNINGS.includes(begun.trim()) ? [...rests, ...AFTER_SHOW] : rests };
+
+  const [second, last] = [before.at(-2), before.at(-1)];
+  const around = outwards(before);
+  const clause = around.map((at) => before[at]).find((it) => is(it, "WITH", ...AFTER.keys()))?.value ?? "";
+  if (is(last, "::")) return { words: list("field, tag, float, integer, unsigned, string, boolean") };
+  if (is(last, "GROUP", "ORDER")) return { words: ["BY"] };
+  if (is(last, "ON") || begun === "DROP DATABASE ") return { lists: ["databases"] };
+  if (begun === "DROP MEASUREMENT " || (is(second, "MEASUREMENT") && is(last, "="))) return { lists: ["measurements"] };
+  if (is(last, "AS", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "PASSWORD")) return {};
+  if (isShow && is(last, "WITH")) return { words: ["KEY =", "MEASUREMENT ="] };
+  if (isShow && (!clause || endsValue(before))) return { words: AFTER_SHOW };
+  if (isShow && clause === "WITH") return is(last, "KEY", "MEASUREMENT") ? {} : { lists: ["tags"] };
+  if (!AFTER.has(clause)) return { words: [...KEYWORDS] };
+  if (endsValue(before)) return { words: AFTER.get(clause) };
+
+  const call = is(last, "(") && second?.kind === "name" && ARGUMENTS.get(second.value.toLowerCase());
+  if (call) return { words: call };
+  if (clause === "SELECT") return { lists: ["fields", "tags"], words: FUNCTIONS.map((it) => `${it}(`) };
+  if (clause === "GROUP") return { lists: ["tags"], words: ["time("] };
+  if (clause === "ORDER") return { words: ["time"] };
+  if (clause === "WHERE") return inCondition(before);
+  if (is(last, "(")) return { words: ["SELECT"] };
+  // In `database.policy.`, and in `database..`, the measurement is one of that database.
+  const dots = is(last, ".") ? [-3, -2].find((at) => is(before.at(at), ".")) : undefined;
+  return { lists: ["measurements"], ...(dots && { db: before.at(dots - 1)?.value ?? "" }) };
+}
+
+/**
+ * What may follow a keyword or an operator in a condition.
+ * @param {Token[]} before
+ * @returns {Partial<Place>}
+ */
+function inCondition(before) {
+  const last = before.at(-1);
+  if (is(last, "WHERE", "AND", "OR", "(")) return { lists: ["tags", "fields"], words: ["time"] };
+  const left = before.at(is(before.at(-3), "::") ? -4 : -2);
+  if (left?.kind !== "name") return {};
+  if (left.value === "time") return { words: list("now(), $from, $to") };
+  return is(last, "=", "!=", "<>") ? { lists: ["values"], key: left.value } : {};
+}
+
+/**
+ * @param {string} text
+ * @param {number} caret
+ * @returns {Place}
+ */
+export function placeOf(text, caret) {
+  const [tokens, rest] = [tokensOf(text.slice(0, caret)), text.slice(caret)];
+  /** @type {Place} */
+  const place = { start: caret, end: caret, typed: "", quote: "", words: [], lists: [], source: "", db: "", key: "" };
+  const last = tokens.at(-1);
+  if (last?.end === caret && last.kind !== "symbol") {
+    const isWord = /^[\p{L}_$]/u.test(text.slice(last.start));
+    if (!isWord && last.open !== '"' && last.open !== "'") return place;
+    tokens.pop();
+    // An odd number of quotes behind the caret means that the first of them closes this one.
+    const closing = last.open && rest.split(last.open).length % 2 === 0 ? rest.indexOf(last.open) + 1 : 0;
+    const end = caret + (isWord ? rest.search(/[^\p{L}\w]|$/u) : closing);
+    Object.assign(place, { start: last.start, end, typed: last.value, quote: last.open });
+  }
+  const before = tokens.slice(tokens.findLastIndex((token) => is(token, ";")) + 1);
+  const after = tokensOf(text.slice(place.end));
+  const end = after.findIndex((token) => is(token, ";"));
+  const whole = [...before, ...(end < 0 ? after : after.slice(0, end))];
+  const select = outwards(before).find((at) => is(before[at], "SELECT")) ?? 0;
+  const named = whole.find((token, at) => token.kind === "name" && is(whole[at - 1], "ON"));
+  return { ...place, source: sourceOf(whole.slice(select)), db: named?.value ?? "", ...expected(before) };
+}
