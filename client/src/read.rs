@@ -144,7 +144,7 @@ pub(crate) async fn query_versions(core: &Arc<Core>, query: &Query) -> Result<Ro
         let detail = "versions are read only by measurement, tags, fields and times";
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
-    let start = |unconfirmed| rows::scanned(core, query, scan::Versioned, unconfirmed);
+    let start = |unconfirmed| rows::scanned(core, query, scan::Scanned::versioned, unconfirmed);
     prepared(core, query, "rows", start).await
 }
 

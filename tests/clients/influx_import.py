@@ -152,9 +152,10 @@ def a_lacking_value_is_a_failure(server: Influxd) -> None:
 
 def a_dry_run_finds_what_the_import_refuses(server: Influxd) -> None:
     """Too many fields, a long string and a late time, each beside one that is allowed. Then a lack of rights."""
-    wide = b",".join(b"f%d=1" % n for n in range(16384))
+    # InfluxDB would take a minute to count the values of a measurement at the limit.
+    fits, wide = (b",".join(b"f%d=1" % n for n in range(count)) for count in (1025, 16385))
     server.run("CREATE DATABASE limits")
-    server.write("limits", b"fits %s 1\nwide %s,more=1 1\n" % (wide, wide))
+    server.write("limits", b"fits %s 1\nwide %s 1\n" % (fits, wide))
     server.write("limits", b'long s="%s" 1\nfull s="%s" 1\n' % (b"x" * (2**20 + 1), b"x" * 2**20))
     server.write("limits", b"late v=1 %d\nsoon v=1 %d" % (time.time_ns() + 600 * WEEK, time.time_ns() + WEEK))
     (problem,) = imported(server.url, "limits", "--dry-run", code=1)["problems"]

@@ -108,6 +108,11 @@ fn a_series_whose_rows_have_different_fields_is_read_in_steps() {
         // One series, whose times each have another field, and a point with all of them in their midst.
         let lines = String::from_iter((0..3_000).map(|n| format!("m,id=wide f{n:05}=-1i {n}\n")));
         put(&client, "default", &lines).await.unwrap();
+        let shard = client.map().shards().next().unwrap().shard.id;
+        let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX).unwrap();
+        while let Some((_, rows)) = stored.next().await.unwrap() {
+            assert!(rows.len() * rows.columns.len() < 2 << 20);
+        }
         put(&client, "default", &point(0..3_000, 1_500)).await.unwrap();
         let text = export(&client, "metrics", None).await.unwrap();
         assert_eq!((text.lines().count(), text.matches("=-1i").count()), (3_000, 2_999));

@@ -72,7 +72,9 @@ pub(super) fn start(
     bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<RowStream, Error> {
-    let Some(evaluator) = evaluator else { return scanned(core, query, |scan| scan, unconfirmed) };
+    let Some(evaluator) = evaluator else {
+        return scanned(core, query, scan::Scanned::collapsed, unconfirmed);
+    };
     let (join, reading) = (JoinRows::new(query)?, select::reading(core, query, evaluator, bytes)?);
     Ok(RowStream { items: merged(core, query, reading, join, unconfirmed) })
 }

@@ -107,34 +107,56 @@ pub(super) struct Blocks {
 
 /// Merges the owners' rows of a series into one row for each time.
 pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
-    merge_versions(copies).map(Rows::collapse)
+    merge_in_steps(copies).map(|steps| Rows::merge(steps).collapse())
 }
 
-/// Merges the owners' rows of a series, and keeps the version of each value.
-pub(super) fn merge_versions(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
-    let mut parts = Vec::with_capacity(copies.len());
+/// Merges the owners' rows of a series, and keeps the version of each value. There are several steps only if the rows have
+/// very different fields.
+fn merge_in_steps(copies: &[Option<&Blocks>]) -> Result<Vec<Rows>, (usize, BlockError)> {
+    let (mut parts, mut distinct) = (Vec::new(), 0);
     for (source, copy) in copies.iter().enumerate() {
         // Identical blocks hold identical rows, so they are decoded only once.
         let Some(copy) = copy.filter(|_| !copies[..source].contains(copy)) else { continue };
-        let blocks = copy.blocks.iter().map(|block| Rows::decode(block));
-        parts.push(Rows::merge(blocks.collect::<Result<_, _>>().map_err(|it| (source, it))?));
+        distinct += 1;
+        for block in &copy.blocks {
+            parts.push(Rows::decode(block).map_err(|error| (source, error))?);
+        }
     }
-    Ok(merge_copies(parts))
+    if distinct > 1 {
+        keep_newest_ids(&mut parts);
+    }
+    let mut steps = Vec::from_iter(Rows::merge_in_steps(parts));
+    if steps.len() > 1 {
+        steps.retain(|rows| !rows.is_empty());
+    }
+    Ok(steps)
 }
 
-/// Merges decoded copies of a series. If a field was dropped and written again between the answers of two owners, its name
-/// has two ids, and the values of the older id are left out.
-pub(super) fn merge_copies(copies: Vec<Rows>) -> Rows {
-    let may_differ = copies.len() > 1;
-    let rows = Rows::merge(copies);
-    if !may_differ {
-        return rows;
+/// Merges decoded copies of a series.
+pub(super) fn merge_copies(mut copies: Vec<Rows>) -> Rows {
+    if copies.len() > 1 {
+        keep_newest_ids(&mut copies);
     }
-    // Columns ascend by id, so the newest id of a name stays. A column without a name is told apart by its id.
-    let named = rows.columns.iter();
-    let named = named.map(|it| ((&it.name[..], it.name.is_empty().then_some(it.field)), it.field));
-    let fields: Vec<_> = named.collect::<BTreeMap<_, _>>().into_values().collect();
-    if fields.len() == rows.columns.len() { rows } else { rows.select(&fields) }
+    Rows::merge(copies)
+}
+
+/// If a field was dropped and written again between the answers of two owners, its name has two ids. This leaves the values
+/// of the older id out.
+fn keep_newest_ids(parts: &mut [Rows]) {
+    let mut newest = BTreeMap::new();
+    for column in parts.iter().flat_map(|part| &part.columns) {
+        let id = newest.entry(column.name.clone()).or_insert(column.field);
+        *id = column.field.max(*id);
+    }
+    for part in parts {
+        // A column without a name is told apart by its id.
+        let columns = part.columns.iter();
+        let kept = columns.filter(|it| it.name.is_empty() || newest[&it.name] == it.field);
+        let fields = Vec::from_iter(kept.map(|column| column.field));
+        if fields.len() < part.columns.len() {
+            *part = part.select(&fields);
+        }
+    }
 }
 
 impl Paged for Scan {
@@ -169,30 +191,45 @@ impl Paged for Scan {
     }
 }
 
-impl Reader for Owners<Scan> {
-    type Piece = Content;
+/// The merged rows of a scan, series by series.
+pub(super) struct Scanned {
+    pub(super) owners: Owners<Scan>,
+    /// Whether values keep their own versions, so that one time may have several rows.
+    keeps_versions: bool,
+    /// The current series, and those of its steps that were not delivered yet.
+    key: Bytes,
+    steps: std::vec::IntoIter<Rows>,
+}
 
-    fn paging(&mut self) -> &mut dyn Paging {
-        self
+impl Scanned {
+    pub(super) fn collapsed(owners: Owners<Scan>) -> Self {
+        Self { owners, keeps_versions: false, key: Bytes::new(), steps: Vec::new().into_iter() }
     }
 
-    fn bytes(piece: &Content) -> usize {
-        kept::bytes(piece)
+    pub(super) fn versioned(owners: Owners<Scan>) -> Self {
+        Self { keeps_versions: true, ..Self::collapsed(owners) }
     }
 
-    async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
-        Ok(self.next(merge).await?.map(|(key, rows)| (key, Content::Rows(rows))))
+    /// The next series, or the next piece of the same series.
+    pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
+        loop {
+            if let Some(rows) = self.steps.next() {
+                let rows = if self.keeps_versions { rows } else { rows.collapse() };
+                return Ok(Some((self.key.clone(), rows)));
+            }
+            let Some((key, steps)) = self.owners.next(merge_in_steps).await? else {
+                return Ok(None);
+            };
+            (self.key, self.steps) = (key, steps.into_iter());
+        }
     }
 }
 
-/// A scan whose values keep their own versions, so that one time may have several rows.
-pub(super) struct Versioned(pub(super) Owners<Scan>);
-
-impl Reader for Versioned {
+impl Reader for Scanned {
     type Piece = Content;
 
     fn paging(&mut self) -> &mut dyn Paging {
-        &mut self.0
+        &mut self.owners
     }
 
     fn bytes(piece: &Content) -> usize {
@@ -200,6 +237,6 @@ impl Reader for Versioned {
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
-        Ok(self.0.next(merge_versions).await?.map(|(key, rows)| (key, Content::Rows(rows))))
+        Ok(self.next().await?.map(|(key, rows)| (key, Content::Rows(rows))))
     }
 }

@@ -6,13 +6,13 @@
 use std::{fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{code::Code, consistency::Level, id::ShardId, message::Scan, rows::Rows};
+use quorate_protocol::{code::Code, consistency::Level, id::ShardId, rows::Rows};
 
 use super::{
-    owners::{Owners, budget::Budget},
+    owners::budget::Budget,
     plan::Shard,
     query::Query,
-    scan::{merge_versions, of_query},
+    scan::{Scanned, of_query},
     series::Paging,
 };
 use crate::{core::Core, error::Error};
@@ -21,7 +21,7 @@ use crate::{core::Core, error::Error};
 const PAGE_BYTES: usize = 8 << 20;
 
 /// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
-pub struct StoredRows(Owners<Scan>);
+pub struct StoredRows(Scanned);
 
 impl StoredRows {
     pub(crate) fn new(core: &Arc<Core>, id: ShardId, times: Range<i64>) -> Result<Self, Error> {
@@ -48,21 +48,24 @@ impl StoredRows {
             has_equal_copies: false,
         };
         let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
-        Ok(Self(of_query(shard, &query)))
+        Ok(Self(Scanned::versioned(of_query(shard, &query))))
     }
 
-    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend.
+    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose
+    /// rows have very different fields, and over a million cells, comes in several pieces that follow each other in time.
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
-        self.0.ask_ahead();
-        self.0.next(merge_versions).await
+        self.0.owners.ask_ahead();
+        self.0.next().await
     }
 }
 
 impl fmt::Debug for StoredRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredRows").field("shard", &self.0.shard().id).finish_non_exhaustive()
+        f.debug_struct("StoredRows")
+            .field("shard", &self.0.owners.shard().id)
+            .finish_non_exhaustive()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the rows keep the order of their pieces, and each has the version of its batch.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use quorate_protocol::{
     batch::{Column, Presence, Values},
@@ -14,6 +14,9 @@ use super::{fresh_index::Shared, fresh_pieces::of};
 
 /// Pieces are short if they have at most this many rows on average, as those of scrapes do.
 const SHORT: usize = 4;
+/// Joined rows may always have this many cells. Beyond that, they have at most [`GROWTH`] times those of their pieces.
+const CELLS: usize = 1 << 18;
+const GROWTH: usize = 4;
 
 /// The times and the wanted columns of one measurement of one batch.
 pub(super) struct Source {
@@ -40,6 +43,21 @@ impl Source {
 
 /// A piece: some rows of one source.
 type SourceRows<'a> = (&'a Source, &'a Range<u32>);
+
+/// Whether the pieces have such different fields that they would be mostly empty cells when joined.
+pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> bool {
+    let (mut len, mut cells, mut least, mut greatest) = (0, 0, u32::MAX, 0);
+    for (source, rows) in pieces.clone() {
+        (len, cells) = (len + rows.len(), cells + rows.len() * source.columns.len());
+        least = source.columns.first().map_or(least, |first| least.min(first.field.0));
+        greatest = source.columns.last().map_or(greatest, |last| greatest.max(last.field.0));
+    }
+    let exceeds = |fields: usize| len.saturating_mul(fields) > CELLS.max(GROWTH * cells);
+    let fields = pieces.flat_map(|(source, _)| source.columns.iter().map(|column| column.field));
+    // The ids of a measurement mostly lie close together, and then the fields need not be counted.
+    exceeds(greatest.saturating_sub(least) as usize + 1)
+        && exceeds(BTreeSet::from_iter(fields).len())
+}
 
 /// Concatenates rows of some sources. The result may have rows and columns without values.
 pub(super) fn join<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> Rows {

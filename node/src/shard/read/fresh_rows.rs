@@ -26,7 +26,7 @@ use super::{
     access::Access,
     fold_first::{fold_for_read, fold_overdue, is_much},
     fresh_index::{Found, FreshIndex, Round, Series, rows_of},
-    fresh_join::{Source, join},
+    fresh_join::{Source, is_sparse, join},
     fresh_pieces::{Piece, Pieces, time_range, within},
     fresh_search::Search,
     memory::{CACHE_BYTES, Lease},
@@ -101,12 +101,23 @@ impl FreshRows {
         // Usually the pieces do not overlap, so there is one part.
         let apart = pieces.chunk_by(|((_, last), ..), ((first, _), ..)| last < first);
         let cover = self.deletions.as_ref().map(|it| it.cover(&series.key)).unwrap_or_default();
-        let part = |pieces: &[(_, &Source, Range<u32>)]| {
-            let mut rows = join(pieces.iter().map(|(_, source, rows)| (*source, rows)));
-            cover.apply(&mut rows);
-            rows
-        };
-        apart.map(part).collect()
+        let mut parts = Vec::new();
+        for mut rest in apart {
+            let mut count = rest.len();
+            while !rest.is_empty() {
+                let taken = rest[..count].iter().map(|(_, source, rows)| (*source, rows));
+                if count > 1 && is_sparse(taken.clone()) {
+                    count /= 2;
+                    continue;
+                }
+                let mut rows = join(taken);
+                cover.apply(&mut rows);
+                parts.push(rows);
+                rest = &rest[count..];
+                count = rest.len().min(2 * count);
+            }
+        }
+        parts
     }
 }
 
