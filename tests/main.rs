@@ -71,14 +71,17 @@ mod library {
     mod closing;
     mod early_start;
     mod embedded_cluster;
+    mod errors;
     mod example_servers;
     mod examples;
+    mod extreme_settings;
     mod first_use;
     mod first_write;
     mod loader;
     mod long_pause;
     mod metrics;
     mod spool;
+    mod typed_influxql;
     mod typed_reads;
     mod typed_writes;
     mod write_history;

@@ -16,6 +16,12 @@ struct Client;
 #[doc = include_str!("../docs/using/client-blocking.md")]
 struct ClientBlocking;
 
+#[doc = include_str!("../docs/using/client-errors.md")]
+struct ClientErrors;
+
+#[doc = include_str!("../docs/using/client-influxql.md")]
+struct ClientInfluxql;
+
 #[doc = include_str!("../docs/using/client-metrics.md")]
 struct ClientMetrics;
 

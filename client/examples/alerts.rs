@@ -46,7 +46,7 @@ pub(crate) async fn run(
     now: i64,
     report: impl Fn(String),
 ) -> Result<(), Box<dyn Error>> {
-    let mut watch = Watch { limit, last: now, stations: HashMap::new() };
+    let mut watch = Watch { limit, stations: HashMap::new() };
     while let Some(event) = subscription.next().await {
         match event? {
             Event::Batch(batch) => {
@@ -61,13 +61,20 @@ pub(crate) async fn run(
             }
             // The subscription has missed batches. They are stored, so a query can read them.
             Event::Gap(_) => {
-                let missed = Query::builder("metrics").range(watch.last..).build()?;
-                let mut missed = client.query_as::<Weather>(missed).await?;
-                while let Some(weather) = missed.next().await {
-                    match weather {
-                        Ok(weather) => watch.check(weather, &report),
-                        Err(quorate_client::Error::Row(_)) => {}
-                        Err(error) => return Err(error.into()),
+                for times in subscription.take_missing_times() {
+                    // Rows from before the start are of no interest.
+                    let times = times.start.max(now)..times.end;
+                    if times.is_empty() {
+                        continue;
+                    }
+                    let missed = Query::builder("metrics").range(times).build()?;
+                    let mut missed = client.query_as::<Weather>(missed).await?;
+                    while let Some(weather) = missed.next().await {
+                        match weather {
+                            Ok(weather) => watch.check(weather, &report),
+                            Err(quorate_client::Error::Row(_)) => {}
+                            Err(error) => return Err(error.into()),
+                        }
                     }
                 }
             }
@@ -79,8 +86,6 @@ pub(crate) async fn run(
 
 struct Watch {
     limit: f64,
-    /// The time of the newest row.
-    last: i64,
     /// The newest row of each station: its time, and whether it was too warm.
     stations: HashMap<String, (i64, bool)>,
 }
@@ -98,6 +103,5 @@ impl Watch {
             report(format!("weather,station={station}: {state}, {temperature} degrees"));
         }
         *newest = (time, is_warm);
-        self.last = self.last.max(time);
     }
 }

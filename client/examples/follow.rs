@@ -41,8 +41,10 @@ pub(crate) async fn run(
                 rows += batch.header().rows as usize;
                 received += 1;
             }
-            // The missed batches are stored, so a query can read them.
-            Event::Gap(gap) => println!("# shard {}: {} ({:?})", gap.shard, gap.reason, gap.missed),
+            // The missed batches are stored, so a query for these times can read them.
+            Event::Gap(gap) => {
+                println!("# {}: {:?}", gap.reason, subscription.take_missing_times())
+            }
             _ => {}
         }
     }

@@ -62,7 +62,8 @@ pub(crate) async fn run(
             }
             Err(error) => {
                 println!("{} samples wait: {error}", batch.rows());
-                if !error.retryable() || batch.rows() >= KEPT {
+                let is_refused = !error.retryable() && error.blocked().is_none();
+                if is_refused || batch.rows() >= KEPT {
                     batch.clear_rows();
                 }
             }

@@ -75,7 +75,7 @@ pub use self::{
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
     usage::{DatabaseUsage, Figure, MeasurementUsage},
 };
-use crate::{cluster, core::Core, error::Error};
+use crate::{cluster, config::deadline_in, core::Core, error::Error};
 
 /// The largest answer of a single node, in bytes.
 const MAX_ANSWER: usize = 64 << 20;
@@ -119,7 +119,7 @@ impl<'a> Admin<'a> {
         request: &R,
         timeout: Duration,
     ) -> Result<R::Reply, Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         let connection = self.core.dialled_connection(node, deadline).await?;
         let reply = connection.request(request, Bytes::new(), deadline).await;
         reply.map(|(body, _)| body).map_err(|error| node_error(&self.core.name_of(node), error))
@@ -132,7 +132,7 @@ impl<'a> Admin<'a> {
         request: &R,
         timeout: Duration,
     ) -> Result<Reply<R>, Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         let connection = self.core.dialled_connection(node, deadline).await?;
         let reply = connection.exchange(request, Bytes::new(), deadline, MAX_ANSWER).await;
         reply.map_err(|error| node_error(&self.core.name_of(node), error))
@@ -161,6 +161,9 @@ fn node_error(name: &str, error: RequestError) -> Error {
     match error {
         RequestError::Failure(failure) => {
             Error::refused(failure.code, format!("node {name}: {}", failure.detail))
+        }
+        other if !other.retryable() => {
+            Error::refused(other.code(), format!("node {name}: {other}"))
         }
         other => Error::Unreachable { seeds: format!("node {name}"), reason: other.to_string() },
     }

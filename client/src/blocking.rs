@@ -3,7 +3,7 @@
 //! ```no_run
 //! use std::time::SystemTime;
 //!
-//! use quorate_client::{Point, Query, blocking, write::LineOptions, writer::WriterConfig};
+//! use quorate_client::{Point, Query, blocking, write::LineOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let builder = quorate_client::Client::builder().seed("n1.example:7100").certificates("pki/app");
@@ -11,7 +11,7 @@
 //! client.create_database("metrics")?;
 //! client.write_lines("metrics", "cpu,host=a usage=12.5", &LineOptions::default())?;
 //!
-//! let writer = client.writer("metrics", WriterConfig::default());
+//! let writer = client.writer("metrics", client.writer_config());
 //! let point = Point::builder("cpu").tag("host", "b").field("usage", 3.0);
 //! writer.write(&point.at_time(SystemTime::now())?)?;
 //!
@@ -42,7 +42,7 @@
 mod runtime;
 mod writer;
 
-use std::{fmt, future::poll_fn, pin::Pin, sync::Arc, time::Duration};
+use std::{fmt, future::poll_fn, ops::Range, pin::Pin, sync::Arc, time::Duration};
 
 use futures_core::Stream;
 
@@ -162,7 +162,14 @@ impl Client {
         self.block_on(self.as_async().converged(receipt, timeout))
     }
 
-    /// Creates a writer, which collects single points from many threads into batches.
+    /// The default settings of a writer, with the write options of this client.
+    #[must_use]
+    pub fn writer_config(&self) -> WriterConfig {
+        self.as_async().writer_config()
+    }
+
+    /// Creates a writer, which collects single points from many threads into batches. Its policy and level come from
+    /// `config` alone; pass [`Self::writer_config`] to use those of this client.
     #[must_use]
     pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
         let writer = self.0.runtime.enter(|| self.as_async().writer(database, config));
@@ -249,11 +256,16 @@ impl Client {
         self.0.runtime.block_on(future)
     }
 
+    /// Turns a stream into an iterator, which waits for each item with this client's runtime.
+    pub fn block_on_stream<S>(&self, stream: S) -> Iter<S> {
+        Iter { stream, client: self.clone() }
+    }
+
     fn iter<S: Send>(
         &self,
         start: impl Future<Output = Result<S, Error>> + Send,
     ) -> Result<Iter<S>, Error> {
-        Ok(Iter { stream: self.block_on(start)?, client: self.clone() })
+        Ok(self.block_on_stream(self.block_on(start)?))
     }
 }
 
@@ -263,13 +275,20 @@ impl fmt::Debug for Client {
     }
 }
 
-/// The results of a query or a subscription. The iterator yields the items of the stream `S`, and ends after an error.
-/// Dropping it cancels the rest of the request.
+/// The results of a query or a subscription. The iterator yields the items of the stream `S`. It continues after a row
+/// that does not fit its type, and ends after any other error. Dropping it cancels the rest of the request.
 #[derive(Debug)]
 #[must_use = "errors of the request arrive through the iterator"]
 pub struct Iter<S> {
     stream: S,
     client: Client,
+}
+
+impl Iter<Subscription> {
+    /// As [`Subscription::take_missing_times`].
+    pub fn take_missing_times(&mut self) -> Vec<Range<i64>> {
+        self.stream.take_missing_times()
+    }
 }
 
 impl<S: Stream<Item: Send> + Send + Unpin> Iterator for Iter<S> {

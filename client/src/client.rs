@@ -26,7 +26,7 @@ pub use self::builder::ClientBuilder;
 use crate::{
     admin::{Admin, DeleteQuery, PolicyOptions},
     cluster,
-    config::{FOREVER, WriteOptions},
+    config::{WriteOptions, deadline_in},
     core::Core,
     error::{Error, LinesError, NotConverged, SpoolError, WriteError},
     lines::{self, LineOptions, LinesReceipt},
@@ -86,7 +86,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unreachable`] after `timeout`, with the seeds and a reason.
     pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
-        self.core.reached(Instant::now() + timeout).await
+        self.core.reached(deadline_in(timeout)).await
     }
 
     /// Replaces the credentials of this client, for applications whose certificates are not in files. Connections with
@@ -109,7 +109,7 @@ impl Client {
     /// writer failed during this call, and none failed earlier after its [`Pending`](crate::writer::Pending) was
     /// dropped. Points in a spool are not given up: the next writer that opens its directory sends them.
     pub async fn close(&self) -> bool {
-        let deadline = Instant::now() + self.core.config.close_timeout.min(FOREVER);
+        let deadline = deadline_in(self.core.config.close_timeout);
         let writers = self.writers.close();
         // Points that are left at the deadline fail below, or go to their spool.
         let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
@@ -239,8 +239,18 @@ impl Client {
         self.core.observe(receipt.version, receipt.meta_index)
     }
 
+    /// The default settings of a writer, with the policy, the level and the other [write options](Self::options) of this
+    /// client. If those have no `retry_for`, the writer keeps its two minutes.
+    #[must_use]
+    pub fn writer_config(&self) -> WriterConfig {
+        self.options().into()
+    }
+
     /// Returns a writer, which collects single points from many tasks into batches. Must be called within a Tokio
     /// runtime; the writer sends its batches on that runtime.
+    ///
+    /// The writer's policy and level come from `config` alone. Pass [`Self::writer_config`] to use those of this client;
+    /// `WriterConfig::default()` does not have them.
     #[must_use]
     pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
         self.writers.open(database.into(), None, config)
@@ -268,6 +278,8 @@ impl Client {
 
     /// Returns a writer that keeps points in a directory while the cluster does not take them, even across a restart of
     /// the application. It also sends the points that an earlier writer has left there. See [`crate::spool`].
+    ///
+    /// To write with the policy and the level of this client, give [`Spool::writer`] the [`Self::writer_config`].
     ///
     /// The call blocks to read and write a few small files and the end of the last segment. It must be made within a
     /// Tokio runtime.

@@ -2,15 +2,30 @@
 //!
 //! Each struct has public fields, and a chainable setter for each field. Invariant: the comment of every limit gives
 //! its unit, its default and its trade-off.
+//!
+//! No value panics. [`Duration::MAX`] means no limit, here and for the timeout of any call.
 
 use std::time::Duration;
 
 use quorate_protocol::{consistency::Level, hlc::MAX_CLOCK_SKEW_NS, id::Version};
+use tokio::{sync::Semaphore, time::Instant};
 
 pub use quorate_transport::config::{CertificatesConfig, TransportConfig};
 
 /// Longer than any process runs; unlike [`Duration::MAX`], it can be added to a time.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
+
+/// The deadline for a timeout that the application has chosen.
+pub(crate) fn deadline_in(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(FOREVER)
+}
+
+/// Shortens these durations so far that they can be added to a time.
+pub(crate) fn bound<const N: usize>(durations: [&mut Duration; N]) {
+    for duration in durations {
+        *duration = FOREVER.min(*duration);
+    }
+}
 
 /// Gives an options struct one chainable setter per field. A setter of an `Option` takes the plain value.
 macro_rules! setters {
@@ -40,7 +55,7 @@ pub(crate) use setters;
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Maximum encoded bytes of writes in flight, including background copies. Each part and each owner's copy of it
-    /// count 2 KiB extra. Default 64 MiB. When the budget is full, a write waits until its deadline. A larger budget
+    /// count 2 KiB extra. Default 64 MiB, and at most 4 GiB. When the budget is full, a write waits until its deadline. A larger budget
     /// rides out longer pauses of a node, but takes more memory.
     ///
     /// A part is in memory once, whether it is queued, sent or hinted. Writing therefore takes at most this budget,
@@ -128,6 +143,23 @@ impl Default for ClientConfig {
     }
 }
 
+impl ClientConfig {
+    /// The same settings, with values that the client can compute with.
+    pub(crate) fn bounded(mut self) -> Self {
+        // Closing waits for the whole budget, and a semaphore lends no more than this at once.
+        self.budget_bytes = self.budget_bytes.min(u32::MAX as usize).min(Semaphore::MAX_PERMITS);
+        bound([
+            &mut self.max_clock_skew,
+            &mut self.connect_timeout,
+            &mut self.settle,
+            &mut self.close_timeout,
+            &mut self.meta_timeout,
+            &mut self.transport.mute_after,
+        ]);
+        self
+    }
+}
+
 /// Options of one write.
 ///
 /// ```
@@ -148,7 +180,8 @@ pub struct WriteOptions {
     /// How long to wait for those copies. Default 10 s.
     pub timeout: Duration,
     /// How long a write is retried, counted from its start; `timeout` then limits each attempt. Only rows with a
-    /// retryable error are sent again, with the version of the first attempt. The default, 0, makes one attempt.
+    /// retryable error are sent again, with the version of the first attempt. So are those of a client that is locked out,
+    /// because its certificate may be renewed meanwhile. The default, 0, makes one attempt.
     pub retry_for: Duration,
     /// The retention policy. `None` means the database's default policy.
     pub retention_policy: Option<String>,

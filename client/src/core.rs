@@ -8,6 +8,7 @@ pub(crate) mod backlog;
 mod connection_check;
 mod health;
 mod lineage;
+mod lockout;
 pub(crate) mod metadata_requests;
 mod refusals;
 mod shard_finder;
@@ -20,7 +21,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use quorate_protocol::id::{BatchId, MetaIndex, NodeId, Version};
+use quorate_protocol::{
+    code::Code,
+    id::{BatchId, MetaIndex, NodeId, Version},
+};
 use quorate_transport::{connection::Dialer, env::Env, pool::Pool};
 use tokio::{
     sync::{Notify, Semaphore},
@@ -29,7 +33,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog, connection_check::ClientGreeter, lineage::Lineage,
+    backlog::Backlog, connection_check::ClientGreeter, lineage::Lineage, lockout::Lockout,
     metadata_requests::MetadataRequests, refusals::Refusals, subscribers::Subscribers,
     topology::Topology, versions::Versions,
 };
@@ -42,6 +46,7 @@ pub(crate) struct Core {
     pub(crate) topology: Arc<Topology>,
     /// The processes of nodes whose updates apply to the map.
     lineage: Lineage,
+    lockout: Lockout,
     /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
     /// The seeds that belong to another cluster.
@@ -91,6 +96,7 @@ impl Core {
         Self {
             budget: Arc::new(Semaphore::new(config.budget_bytes)),
             backlog: Arc::new(Backlog::new(&config)),
+            lockout: Lockout::new(pool.dialer()),
             env,
             pool,
             topology,
@@ -113,11 +119,17 @@ impl Core {
     /// the process was suspended, waits for a new connection.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`].
+    /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`]; [`Error::Refused`] if
+    /// the cluster has locked the client out since.
     pub(crate) async fn reached(&self, deadline: Instant) -> Result<(), Error> {
+        if self.cancel.is_cancelled() {
+            return Err(Error::Closed);
+        }
         if self.topology.is_known() {
             self.redialled(deadline).await;
-            return Ok(());
+            return self
+                .lockout()
+                .map_or(Ok(()), |why| Err(Error::refused(Code::Unavailable, why)));
         }
         let mut map = self.topology.watch();
         let first = async { map.wait_for(|map| map.index.0 > 0).await.is_ok() };
@@ -149,7 +161,8 @@ impl Core {
     fn unreached(&self) -> Error {
         let silent =
             "no answer; is a node running there, and may its UDP port be reached from here?";
-        let reason = self.last_failure().unwrap_or_else(|| silent.to_owned());
+        let reason =
+            self.lockout().or_else(|| self.last_failure()).unwrap_or_else(|| silent.to_owned());
         Error::Unreachable { seeds: self.seeds.join(","), reason }
     }
 

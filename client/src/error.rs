@@ -3,9 +3,18 @@
 //! Writes return a [`WriteError`], and most other calls an [`Error`]. Both have a [`Code`] and say whether another
 //! attempt may succeed, so a program never has to look at the text. The error of a write also says, for each group of
 //! rows, whether the rows can still be stored ([`Certainty`]). Sending them again is always safe.
+//!
+//! | `retryable()` | `blocked()` | what to do |
+//! |---|---|---|
+//! | true | `None` | Pause, and make the same call again. |
+//! | false | `Some` | Stop, and keep the data. The client is closed or locked out; see [`Blocked`]. |
+//! | false | `None` | The call, its data or the cluster has to change first. The [`Code`] says what. |
+//!
+//! Every error of this module that a call returns converts into [`Error`], so one function can write and read with `?`.
 
 // Invariant: the files of this module import only data types, never the code that makes calls.
 
+mod blocked;
 mod converged;
 mod lines;
 mod query;
@@ -19,12 +28,17 @@ use std::fmt;
 
 #[doc(inline)]
 pub use quorate_protocol::{
-    aggregate::SumOverflow, batch::FillError, code::Code, pattern::PatternError, point::PointError,
+    aggregate::SumOverflow,
+    batch::{DecodeError, FillError},
+    code::Code,
+    pattern::PatternError,
+    point::PointError,
 };
 use quorate_protocol::{code::Class, id::ShardId};
 
-pub(crate) use self::query::MAX_QUERY_BYTES;
+use self::blocked::Reason;
 pub use self::{
+    blocked::Blocked,
     converged::{Lacking, NotConverged},
     lines::LinesError,
     query::QueryError,
@@ -34,9 +48,16 @@ pub use self::{
     write::{FailedRows, RowId, WriteError, WriteErrorKind},
     writer::{GivenUp, PushError},
 };
+pub(crate) use self::{
+    blocked::{CLIENT_CLOSED, locked_out},
+    query::MAX_QUERY_BYTES,
+};
 pub use crate::certainty::Certainty;
 
-/// Why a call other than a write failed. `{:?}` prints the same line as `{}`; `{:#?}` adds the code.
+/// The code of [`Error::Unreachable`].
+const UNREACHABLE: Code = Code::DeadlineExceeded;
+
+/// Why a call failed. Writes have errors of their own, which convert into this one. `{:?}` prints the same line as `{}`; `{:#?}` adds the code.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -46,7 +67,7 @@ pub enum Error {
     /// The query is invalid; nothing was sent.
     #[error(transparent)]
     Query(#[from] QueryError),
-    /// No node answered.
+    /// No node answered, or none accepted the client; [`Self::blocked`] tells the two apart.
     #[error("no node reachable at {seeds}: {reason}")]
     Unreachable {
         /// The seeds, or the node, that the client tried to reach.
@@ -55,7 +76,7 @@ pub enum Error {
         reason: String,
     },
     /// A node, or the client itself, refused the call.
-    #[error("{code}{}{detail}", if detail.is_empty() { "" } else { ": " })]
+    #[error("{}", Reason(*code, detail))]
     Refused {
         /// The code of the refusal.
         code: Code,
@@ -77,11 +98,41 @@ pub enum Error {
         reason: String,
     },
     /// The client has been closed.
-    #[error("the client is closed")]
+    #[error("{}", CLIENT_CLOSED)]
     Closed,
     /// A row does not fit the type that it is read as.
     #[error(transparent)]
     Row(#[from] RowError),
+    /// A value cannot be a point.
+    #[error(transparent)]
+    Point(#[from] PointError),
+    /// Rows do not fit their layout.
+    #[error(transparent)]
+    Fill(#[from] FillError),
+    /// Rows of a batch did not reach their level.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// Lines did not reach their level.
+    #[error(transparent)]
+    Lines(#[from] LinesError),
+    /// An owner does not have its copy of a write.
+    #[error(transparent)]
+    NotConverged(#[from] NotConverged),
+    /// A point of a writer did not reach its level.
+    #[error(transparent)]
+    Push(#[from] PushError),
+    /// A writer has given points up.
+    #[error(transparent)]
+    GivenUp(#[from] GivenUp),
+    /// A spool cannot be opened.
+    #[error(transparent)]
+    Spool(#[from] SpoolError),
+    /// A batch of a subscription cannot be decoded.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The sum of a window does not fit its type.
+    #[error(transparent)]
+    Sum(#[from] SumOverflow),
 }
 
 impl fmt::Debug for Error {
@@ -119,6 +170,9 @@ impl Error {
     pub(crate) fn into_reason(self) -> (Code, String) {
         match self {
             Self::Refused { code, detail } => (code, detail),
+            Self::Unreachable { reason, .. } if Blocked::of(UNREACHABLE, &reason).is_some() => {
+                (UNREACHABLE, reason)
+            }
             other => (other.code(), other.to_string()),
         }
     }
@@ -128,20 +182,50 @@ impl Error {
     pub const fn code(&self) -> Code {
         match self {
             Self::Refused { code, .. } | Self::ReadLevel { code, .. } => *code,
-            Self::Unreachable { .. } => Code::DeadlineExceeded,
+            Self::Unreachable { .. } => UNREACHABLE,
             Self::Closed => Code::ShuttingDown,
             Self::Setup(_) => Code::Malformed,
-            Self::Query(_) | Self::Row(_) => Code::Invalid,
+            Self::Query(_) | Self::Row(_) | Self::Point(_) | Self::Fill(_) => Code::Invalid,
+            Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.code(),
+            Self::NotConverged(error) if error.reason.pending() => Code::DeadlineExceeded,
+            Self::NotConverged(_) => Code::Unavailable,
+            Self::Push(push) | Self::GivenUp(GivenUp { last: push, .. }) => push.code,
+            Self::Spool(SpoolError::InUse { .. }) => Code::Busy,
+            Self::Spool(SpoolError::Io { .. }) => Code::Io,
+            Self::Spool(_) => Code::Invalid,
+            Self::Decode(_) => Code::Corrupt,
+            Self::Sum(_) => Code::LimitExceeded,
         }
     }
 
-    /// Whether another attempt may succeed.
+    /// Whether the same call may succeed later, without anything being changed for it.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
             // A new query reads the shards of a newer map.
             Self::ReadLevel { code: Code::ShardGone, .. } => true,
-            other => other.code().class() != Class::Never,
+            Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.retryable(),
+            Self::NotConverged(error) => error.reason.pending(),
+            Self::Push(error) => error.retryable(),
+            // The writer is closed, and no longer has the points.
+            Self::GivenUp(_) => false,
+            // The other writer may be a process that is just ending.
+            Self::Spool(error) => matches!(error, SpoolError::InUse { .. }),
+            other => other.code().class() != Class::Never && other.blocked().is_none(),
+        }
+    }
+
+    /// Why the client can make no call at all, if that is the cause.
+    #[must_use]
+    pub fn blocked(&self) -> Option<Blocked> {
+        match self {
+            Self::Closed => Some(Blocked::Closed),
+            Self::Unreachable { reason: detail, .. } | Self::Refused { detail, .. } => {
+                Blocked::of(self.code(), detail)
+            }
+            Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.blocked(),
+            Self::Push(push) | Self::GivenUp(GivenUp { last: push, .. }) => push.blocked(),
+            _ => None,
         }
     }
 }

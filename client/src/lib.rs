@@ -44,6 +44,7 @@
 //! | write single points from many tasks | [`Client::writer`] | [`writer`] |
 //! | keep points on disk during an outage | [`Client::spooled_writer`] | [`spool`] |
 //! | read rows or aggregates | [`Client::query_as`], [`Client::aggregate_every`] | [`read`] |
+//! | query with InfluxQL, into your own structs | `client.influxql(..)` | the crate `quorate-influxql` |
 //! | list series, tag keys or tag values | [`Client::series`], [`Client::list`] | [`read`] |
 //! | follow new writes | [`Client::subscribe`] | [`subscribe`] |
 //! | delete points, or drop a field | [`Admin::delete`](admin::Admin::delete), [`Client::preview_delete`] | [`admin`] |

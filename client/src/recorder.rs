@@ -4,14 +4,14 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use quorate_client::{Client, recorder::Recorder, writer::WriterConfig};
+//! use quorate_client::{Client, recorder::Recorder};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! // Install the recorder first, so that it also sees the metrics of the start-up.
 //! let recorder = Recorder::builder().tag("service", "shop").tag("host", "a").install()?;
 //!
 //! let client = Client::from_env().await?;
-//! let writer = client.writer("metrics", WriterConfig::default());
+//! let writer = client.writer("metrics", client.writer_config());
 //! recorder.report_every(Duration::from_secs(10), &writer);
 //!
 //! metrics::counter!("orders_total", "country" => "fr").increment(1);

@@ -5,7 +5,8 @@
 //! use quorate_client::{Client, Point, spool::Spool};
 //!
 //! # async fn example(client: Client, now_ns: i64) -> Result<(), Box<dyn std::error::Error>> {
-//! let writer = client.spooled_writer("metrics", Spool::at("/var/lib/app/spool"))?;
+//! let spool = Spool::at("/var/lib/app/spool").writer(client.writer_config());
+//! let writer = client.spooled_writer("metrics", spool)?;
 //! let point = Point::builder("door").tag("room", "7").field("open", true).at(now_ns)?;
 //! // The point is now in the cluster or synced in the spool, so a crash of this process cannot lose it.
 //! writer.write(&point).await?;

@@ -12,8 +12,8 @@
 //!                 println!("{}: {} rows", String::from_utf8_lossy(&key), rows.len());
 //!             }
 //!         }
-//!         // A query can read the rows that were missed.
-//!         Event::Gap(gap) => println!("shard {}: {}", gap.shard, gap.reason),
+//!         // A query for these times reads the rows that were missed.
+//!         Event::Gap(gap) => println!("{}: {:?}", gap.reason, subscription.take_missing_times()),
 //!         _ => {}
 //!     }
 //! }
@@ -50,7 +50,10 @@
 //! - the shard is new, and its first batches were folded before the subscription followed it;
 //! - the journal of the new owner was damaged.
 //!
-//! To read the missed rows, run a query that starts before the gap.
+//! Every shard also gets a gap if the cluster may have been restored from copies of its directories. The client cannot
+//! tell that from a restart during which it has lost the majority of the nodes.
+//!
+//! To read the missed rows, query the times that [`Subscription::take_missing_times`] returns.
 //!
 //! # Memory
 //!
@@ -78,6 +81,7 @@ mod stream;
 
 use std::{
     future::poll_fn,
+    ops::Range,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
@@ -101,7 +105,12 @@ pub use self::{
     events::{Event, Gap, GapReason},
 };
 use self::{deduplicate::Seen, events::Events, filter::Filter, shards::Shards};
-use crate::{Client, cluster, config::setters, core::Core, error::Error};
+use crate::{
+    Client, cluster,
+    config::{bound, deadline_in, setters},
+    core::Core,
+    error::Error,
+};
 
 /// The filter and the limits of a subscription.
 ///
@@ -181,7 +190,8 @@ pub struct Group {
 impl Group {
     /// A group without subscriptions.
     #[must_use]
-    pub fn new(client: &Client, options: SubscribeOptions) -> Self {
+    pub fn new(client: &Client, mut options: SubscribeOptions) -> Self {
+        bound([&mut options.patience, &mut options.start_timeout]);
         Self { client: client.clone(), seen: Seen::new(options.remembered), options }
     }
 
@@ -226,6 +236,27 @@ impl Subscription {
         self.shared.events().next().flatten()
     }
 
+    /// Returns the times that may be missing because of the gaps that this subscription has returned since the last call.
+    /// The ranges are in ns since the Unix epoch, ascend, and do not overlap.
+    ///
+    /// If the subscription's buffer has dropped batches, their range reaches from their first row to their last. If
+    /// batches never arrived, their times are unknown, and the range is that of their shard group.
+    ///
+    /// ```no_run
+    /// # use quorate_client::{Client, Error, Query, subscribe::{Event, Subscription}};
+    /// # async fn example(client: Client, mut subscription: Subscription) -> Result<(), Error> {
+    /// if let Some(Ok(Event::Gap(_))) = subscription.next().await {
+    ///     for times in subscription.take_missing_times() {
+    ///         let missed = client.query(Query::builder("metrics").range(times).build()?).await?;
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn take_missing_times(&mut self) -> Vec<Range<i64>> {
+        self.shared.events().take_missing()
+    }
+
     /// Returns a future that waits until every batch that the live owners have now was turned into an event. Keep reading
     /// events meanwhile, and then take the rest with [`Self::try_next`].
     ///
@@ -236,7 +267,7 @@ impl Subscription {
         &self,
         timeout: Duration,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        catch_up::run(Arc::clone(&self.shared), Instant::now() + timeout)
+        catch_up::run(Arc::clone(&self.shared), deadline_in(timeout))
     }
 
     /// Why no owner sends the batches of some shard at this moment, if that is so. The subscription keeps trying, and
@@ -267,6 +298,8 @@ struct Shared {
     core: Arc<Core>,
     database: DatabaseId,
     policy: PolicyId,
+    /// The names of the database and the policy.
+    names: (String, String),
     options: SubscribeOptions,
     filter: Filter,
     shards: Mutex<Shards>,
@@ -331,6 +364,7 @@ async fn start(group: &Group, database: &str, policy: Option<&str>) -> Result<Su
         core: Arc::clone(core),
         database: found.id,
         policy: policy.id,
+        names: (found.name.clone(), policy.name.clone()),
         shards: Mutex::new(Shards::new(&options, group.seen.join())),
         events: Mutex::new(Events::new(options.buffer_bytes)),
         filter: Filter::of(&options.measurements),

@@ -44,7 +44,9 @@ use quorate_protocol::point::{Point, PointBuilder, PointError};
 ///
 /// **Fields** can have any type that converts into a [`Value`](crate::write::Value): numbers, `bool`, strings,
 /// `Duration` (stored as an integer of nanoseconds) and `IpAddr` (stored as a string). For a type of your own,
-/// implement `From<Mine> for Value`.
+/// implement `From<Mine> for Value`. Unsigned types are stored as unsigned integers. If the field has signed integers,
+/// as those of Telegraf and InfluxDB 1.x do, mark the member `#[point(signed)]`; see
+/// [`Value::signed`](crate::write::Value::signed).
 ///
 /// **The time** can be a `SystemTime`, any type that converts into it, nanoseconds since the Unix epoch as `i64` or
 /// `u64`, or a `Duration` since that epoch. If the struct has no time, a [`Writer`](crate::Writer) uses the time of the

@@ -25,7 +25,7 @@ use std::{
     borrow::Cow,
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -75,7 +75,7 @@ const OVERHEAD: usize = 256;
 /// ```no_run
 /// use std::time::SystemTime;
 ///
-/// use quorate_client::{Client, ToPoint, writer::WriterConfig};
+/// use quorate_client::{Client, ToPoint};
 ///
 /// #[derive(ToPoint)]
 /// struct Reading {
@@ -87,7 +87,7 @@ const OVERHEAD: usize = 256;
 /// }
 ///
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let writer = client.writer("metrics", WriterConfig::default());
+/// let writer = client.writer("metrics", client.writer_config());
 /// // Returns when the point has reached its consistency level.
 /// writer.write(&Reading { room: "hall", celsius: 20.5, at: SystemTime::now() }).await?;
 /// writer.finish().await?;
@@ -189,6 +189,7 @@ impl Writers {
         config: WriterConfig,
         store: Option<Arc<Store>>,
     ) -> Writer {
+        let config = config.bounded();
         let budget = config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
             core: Arc::clone(&self.core),
@@ -255,6 +256,9 @@ impl Writer {
         value: &'a impl Writable<Via>,
     ) -> Result<Cow<'a, Point>, PushError> {
         let point = value.writable_point(|| self.now());
+        if point.is_err() {
+            self.shared.counters.invalid.fetch_add(1, Ordering::Relaxed);
+        }
         point.map_err(|error| PushError::definite(Code::Invalid, &error.to_string()))
     }
 

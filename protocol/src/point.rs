@@ -30,7 +30,9 @@ pub const FIELD_SEPARATOR_LEN: usize = 4;
 pub const MAX_STRING_LEN: usize = 1 << 20;
 
 /// Why something cannot be a point. Nothing of the point is kept. `{:?}` is the line that `{}` is.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+///
+/// `==` ignores the names in [`Self::NotFiniteField`] and [`Self::EmptyTag`], so these equal their forms without a name.
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum PointError {
     /// A point needs at least one field.
@@ -83,7 +85,42 @@ pub enum PointError {
         /// The type of the value.
         given: FieldType,
     },
+    /// [`Self::NotFinite`], where the name of the field is known.
+    #[error("the value of field \"{}\" is not a finite number; leave the field out", .0.escape_ascii())]
+    NotFiniteField(Bytes),
+    /// [`Self::Empty`] for the value of the tag with this key.
+    #[error("empty tag value of \"{}\"; leave the tag out", .0.escape_ascii())]
+    EmptyTag(Bytes),
 }
+
+impl PointError {
+    /// Adds the name of the field or tag whose value was refused.
+    #[cold]
+    pub(crate) fn of(self, name: &[u8]) -> Self {
+        match self {
+            Self::NotFinite => Self::NotFiniteField(Bytes::copy_from_slice(name)),
+            Self::Empty(Part::TagValue) => Self::EmptyTag(Bytes::copy_from_slice(name)),
+            other => other,
+        }
+    }
+
+    fn unnamed(&self) -> Self {
+        match self {
+            Self::NotFiniteField(_) => Self::NotFinite,
+            Self::EmptyTag(_) => Self::Empty(Part::TagValue),
+            other => other.clone(),
+        }
+    }
+}
+
+impl PartialEq for PointError {
+    fn eq(&self, other: &Self) -> bool {
+        // Each variant has a message of its own, which shows all of its data.
+        self.unnamed().to_string() == other.unnamed().to_string()
+    }
+}
+
+impl Eq for PointError {}
 
 impl std::fmt::Debug for PointError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -245,7 +282,7 @@ impl PointBuilder {
         for (name, value) in &fields {
             key::check_field_name(name)?;
             check_key_len(key.len(), name.len())?;
-            check_value(value.as_ref())?;
+            check_value(value.as_ref()).map_err(|error| error.of(name))?;
         }
         Ok(Point { key: key.into(), fields, time })
     }

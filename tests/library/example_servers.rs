@@ -41,10 +41,10 @@ impl Application {
         Self { process, said, address }
     }
 
-    /// Ends the application with Ctrl-C, and returns its last output.
-    async fn interrupt(mut self) -> String {
+    /// Ends the application with a signal, and returns its last output.
+    async fn stop(mut self, signal: Signal) -> String {
         let id = i32::try_from(self.process.id().unwrap()).unwrap();
-        kill_process(Pid::from_raw(id).unwrap(), Signal::INT).unwrap();
+        kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
         let said = timeout(TIME_LIMIT, self.said.next_line()).await.unwrap().unwrap().unwrap();
         assert!(timeout(TIME_LIMIT, self.process.wait()).await.unwrap().unwrap().success());
         said
@@ -142,7 +142,15 @@ fn a_web_service_loses_no_request_while_nodes_restart_and_it_is_killed() {
         let (service, requests) =
             while_all_restart(&cluster, binary, directory.path(), request, "hello\n").await;
         check_stored(&client, &requests).await;
-        assert_eq!(service.interrupt().await, "0 points wait in requests.spool");
+        let report = wait_for("a report", TIME_LIMIT, async || {
+            let page =
+                ask(&service.address, "GET /report?minutes=90 HTTP/1.1\r\n\r\n").await.unwrap();
+            if page.starts_with("HTTP/1.1 200") { Ok(page) } else { Err(page) }
+        })
+        .await;
+        let count = |line: &str| line.split_once(" / ")?.1.split(' ').next()?.parse::<usize>().ok();
+        assert!(requests.contains(&report.lines().filter_map(count).sum()), "{report}");
+        assert_eq!(service.stop(Signal::INT).await, "0 points wait in requests.spool");
         client.close().await;
     });
 }
@@ -158,6 +166,10 @@ fn a_gateway_loses_no_reading_while_nodes_restart_and_it_is_killed() {
         check_stored(&client, &readings).await;
         let answer = ask(&gateway.address, "cellar cold\n").await.unwrap();
         assert_eq!(answer, "error: invalid float literal\n");
+        // A device that stays connected does not keep the gateway from stopping.
+        let _idle = TcpStream::connect(&gateway.address).await.unwrap();
+        let said = gateway.stop(Signal::TERM).await;
+        assert!(said.ends_with(" readings wait in readings.spool"), "{said}");
         client.close().await;
     });
 }

@@ -85,7 +85,8 @@ fn a_writer_takes_structs_with_and_without_a_time() {
         let error = writer.write(&Load { one: f64::NAN }).await.unwrap_err();
         assert_eq!((error.code, error.retryable()), (Code::Invalid, false));
         assert!(error.to_string().contains("not a finite number"), "{error}");
-        assert_eq!(writer.stats().pushed, 5, "an invalid value is not accepted");
+        assert!(error.to_string().contains("field \"one\""), "{error}");
+        assert_eq!((writer.stats().pushed, writer.stats().invalid), (5, 1));
     });
 }
 

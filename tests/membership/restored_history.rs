@@ -1,9 +1,9 @@
 //! A client that keeps running while all nodes are restored from copies of their directories continues with the restored
-//! map, whether that has a lower index than its own, the same, or a higher one.
+//! map, whether that has a lower index than its own, the same, or a higher one. Its subscriptions report a gap.
 
 use std::time::Duration;
 
-use quorate_client::{Client, Point, WriteOptions, admin::Definitions};
+use quorate_client::{Client, Point, WriteOptions, admin::Definitions, subscribe::Event};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,
@@ -31,6 +31,7 @@ async fn restore(nodes: u32, ahead: i64) {
     create_database(&old, "db", nodes).await;
     put(&old, "kept").await;
     assert!(old.settle(SOON).await);
+    let mut subscription = old.subscribe("db", None).await.unwrap();
     let images = Vec::from_iter(ids.iter().map(|id| cluster.image(*id)));
     for number in 0..LOST {
         put(&old, &format!("lost{number}")).await;
@@ -64,6 +65,17 @@ async fn restore(nodes: u32, ahead: i64) {
     put(&new, "later").await;
     assert_eq!(read(&old).await.unwrap(), read(&new).await.unwrap());
     assert_eq!(old.map(), new.map());
+
+    subscription.catch_up(SOON).await.unwrap();
+    let mut lines = Vec::new();
+    while let Some(event) = subscription.try_next() {
+        if let Event::Batch(batch) = event.unwrap() {
+            lines.extend(batch.lines().unwrap());
+        }
+    }
+    let missing = subscription.take_missing_times();
+    assert!(missing.iter().any(|times| times.contains(&EPOCH)), "{nodes} nodes, {ahead} ahead");
+    assert!(String::from_utf8(lines).unwrap().contains("later"), "{nodes} nodes, {ahead} ahead");
     cluster.finish().await;
 }
 

@@ -562,6 +562,10 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         }
         assert!(told > 2 && bytes <= 20_000, "{told} batches of {bytes} bytes");
         assert_eq!(told + missed, 200);
+        let (first, last) = (large(2_000 + told, 8).time(), large(2_199, 8).time());
+        let missing = stopped.take_missing_times();
+        assert_eq!((missing.len(), missing.first()), (1, Some(&(first..last + 1))));
+        assert!(stopped.take_missing_times().is_empty());
         // The subscription continues after the gap.
         time_of(&client, 3_000, 3).await;
         for _ in 0..3 {

@@ -37,6 +37,8 @@ pub(crate) struct Member<'a> {
     pub(crate) name_span: Span,
     /// Whether the type is an `Option`.
     pub(crate) optional: bool,
+    /// Whether an unsigned integer is written as a signed one.
+    pub(crate) signed: bool,
 }
 
 const KINDS: [(&str, Kind); 4] =
@@ -91,15 +93,19 @@ impl Container {
 
 impl<'a> Member<'a> {
     pub(crate) fn read(field: &'a Field, ident: &'a Ident) -> Result<Self> {
-        let (mut kind, mut rename) = (None, None);
+        let (mut kind, mut rename, mut signed) = (None, None, None);
         each(&field.attrs, |meta| {
             if meta.path.is_ident("rename") {
                 return read_name(&meta, "rename", &mut rename);
             }
+            if meta.path.is_ident("signed") {
+                signed = Some(meta.path.span());
+                return Ok(());
+            }
             let known = KINDS.iter().find(|(word, _)| meta.path.is_ident(word));
             let Some((_, new)) = known else {
                 return Err(meta.error(
-                    "unknown attribute; a member takes one of `tag`, `field`, `time` and `skip`, and `rename = \"...\"`",
+                    "unknown attribute; a member takes one of `tag`, `field`, `time` and `skip`, and `signed` and `rename = \"...\"`",
                 ));
             };
             match kind.replace(*new) {
@@ -113,6 +119,9 @@ impl<'a> Member<'a> {
         if let (Kind::Time | Kind::Skip, Some(rename)) = (kind, &rename) {
             return Err(Error::new(rename.span(), "only tags and fields have names in a point"));
         }
+        if let Some(span) = signed.filter(|_| kind != Kind::Field) {
+            return Err(Error::new(span, "only a field can be `signed`"));
+        }
         let optional = is_option(&field.ty);
         if optional && kind == Kind::Time {
             return Err(Error::new(
@@ -124,7 +133,7 @@ impl<'a> Member<'a> {
             Some(rename) => (rename.value(), rename.span()),
             None => (ident.unraw().to_string(), ident.span()),
         };
-        Ok(Self { ident, ty: &field.ty, kind, name, name_span, optional })
+        Ok(Self { ident, ty: &field.ty, kind, name, name_span, optional, signed: signed.is_some() })
     }
 }
 

@@ -55,16 +55,17 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 
 /// The statement that adds a tag or field.
 fn part(member: &Member<'_>, client: &Path) -> Option<TokenStream> {
-    let Member { ident, ty, kind, name, optional, .. } = member;
+    let Member { ident, ty, kind, name, optional, signed, .. } = member;
     // Errors point at the type, and names resolve at the call site even if a macro has made the struct.
     let span = Span::call_site().located_at(ty.span());
     let value = if *optional { quote!(value) } else { quote!(&self.#ident) };
+    let signed = signed.then(|| quote!(.signed()));
     let add = match kind {
         Kind::Tag => quote_spanned! {span=>
             builder.tag(#name, ::std::string::ToString::to_string(#value))
         },
         Kind::Field => quote_spanned! {span=>
-            builder.field(#name, <#client::Value as ::core::convert::From<_>>::from(::core::clone::Clone::clone(#value)))
+            builder.field(#name, <#client::Value as ::core::convert::From<_>>::from(::core::clone::Clone::clone(#value)) #signed)
         },
         Kind::Time | Kind::Skip => return None,
     };

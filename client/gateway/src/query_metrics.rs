@@ -41,7 +41,7 @@ impl Meter {
                     .increment(1);
                 "limited"
             }
-            Some(Err(error)) if error.retryable() => "unavailable",
+            Some(Err(error)) if error.may_pass() => "unavailable",
             Some(Err(_)) => "invalid",
         };
     }

@@ -100,7 +100,7 @@ impl Refusal {
     pub(crate) fn of_query(error: &QueryError) -> Self {
         let text = error.to_string();
         match error {
-            _ if error.retryable() => Self::passing(text),
+            _ if error.may_pass() => Self::passing(text),
             QueryError::DatabaseNotFound(_) | QueryError::PolicyNotFound(_) => Self::missing(text),
             _ => Self::invalid(text),
         }

@@ -55,7 +55,7 @@ pub(crate) async fn lacking_rights(
 /// Whether the cluster has refused with this code. Any other final answer is a no.
 fn is_refused<T>(answer: Result<T, quorate_client::Error>, code: Code) -> Result<bool, Error> {
     match answer {
-        Err(error) if error.retryable() => Err(error.into()),
+        Err(error) if error.retryable() || error.blocked().is_some() => Err(error.into()),
         other => Ok(other.is_err_and(|error| error.code() == code)),
     }
 }

@@ -143,7 +143,9 @@ pub(crate) async fn create(
     for (Query(query), start) in queries.iter().zip(starts) {
         let attempt = || async {
             match engine.create_continuous_query(query, sides.options.now(), *start).await {
-                Err(quorate_influxql::Error::Cluster(error)) if error.retryable() => {
+                Err(quorate_influxql::Error::Cluster(error))
+                    if error.retryable() || error.blocked().is_some() =>
+                {
                     Err(error.into())
                 }
                 outcome => Ok(outcome),

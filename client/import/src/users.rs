@@ -74,7 +74,9 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
         let attempt = || async {
             for edit in &edits {
                 match admin.define(edit.clone()).await {
-                    Err(error) if !error.retryable() => return Ok(Some(error)),
+                    Err(error) if !error.retryable() && error.blocked().is_none() => {
+                        return Ok(Some(error));
+                    }
                     outcome => outcome?,
                 }
             }

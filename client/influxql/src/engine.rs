@@ -35,6 +35,9 @@ const TOO_LARGE: &str =
     "error parsing query: it is too large; split it, or use fewer or shorter regular expressions";
 
 /// What a request adds to its statements.
+///
+/// A context has a fixed [`now`](Self::now), so make a new one for each request. With one that is kept, `now()` stays at
+/// the moment when it was made, and queries miss all later windows. A [`Query`](crate::Query) makes its own.
 #[derive(Clone)]
 pub struct Context {
     /// The database of sources that name none.
@@ -43,7 +46,7 @@ pub struct Context {
     pub policy: Option<String>,
     /// The consistency level of reads, and of the writes of `INTO`. The default is quorum.
     pub level: Level,
-    /// The value of `now()`, in nanoseconds since the Unix epoch. The default is the time of the system.
+    /// The value of `now()`, in nanoseconds since the Unix epoch. The default is the time at which it was made.
     pub now: i64,
     /// Whether the caller may know that a database exists. The default allows all. The engine checks no roles, so a
     /// server checks [`Statement::needs`] first.
@@ -380,6 +383,12 @@ impl Engine {
     pub(crate) fn cluster(&self) -> Result<&Client, Error> {
         let no_cluster = || Error::statement("only an engine for a cluster can change databases");
         self.client.as_ref().ok_or_else(no_cluster)
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Engine").field("limits", self.governor.limits()).finish_non_exhaustive()
     }
 }
 

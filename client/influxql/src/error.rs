@@ -3,9 +3,12 @@
 //! Invariant: the text of an error is fit to be shown to the author of the statement. Where clients of InfluxDB match
 //! on a text, such as `database not found`, the text begins with the same words.
 
-use quorate_client::error::{Code, WriteError};
+use quorate_client::error::{Blocked, Code, RowError, WriteError};
 
-/// Why a statement has failed. Rows that came before the error are right, but they are not all.
+use crate::syntax::ParseError;
+
+/// Why a statement has failed. Rows that came before the error are right, but they are not all. `?` converts this into the
+/// client's [`Error`](quorate_client::Error).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -43,6 +46,41 @@ pub enum Error {
     /// The task that ran the statement has ended before the statement did.
     #[error("the query was interrupted, so its answer is incomplete; send it again")]
     Interrupted,
+    /// A row of the answer does not fit the type that it is read as.
+    #[error(transparent)]
+    Row(#[from] RowError),
+}
+
+impl From<ParseError> for Error {
+    fn from(error: ParseError) -> Self {
+        Self::Statement(format!("error parsing query: {error}"))
+    }
+}
+
+impl From<ParseError> for quorate_client::Error {
+    fn from(error: ParseError) -> Self {
+        Error::from(error).into()
+    }
+}
+
+impl From<Error> for quorate_client::Error {
+    /// Keeps whether the error is retryable.
+    fn from(error: Error) -> Self {
+        let (code, detail) = match error {
+            Error::Cluster(error) => return error,
+            Error::Write(error) => return error.into(),
+            Error::Row(error) => return error.into(),
+            Error::DatabaseNotFound(name) => (Code::DatabaseNotFound, name),
+            Error::PolicyNotFound(name) => (Code::PolicyNotFound, name),
+            Error::Limit { .. } if error.retryable() => (Code::Busy, error.to_string()),
+            Error::Limit { .. } => (Code::LimitExceeded, error.to_string()),
+            Error::Interrupted => (Code::Cancelled, error.to_string()),
+            Error::Statement(_) | Error::NoDatabase | Error::BeyondRetention(_) => {
+                (Code::Invalid, error.to_string())
+            }
+        };
+        Self::Refused { code, detail }
+    }
 }
 
 impl Error {
@@ -61,7 +99,7 @@ impl Error {
     pub fn retryable(&self) -> bool {
         match self {
             Self::Statement(_) | Self::NoDatabase | Self::BeyondRetention(_) => false,
-            Self::DatabaseNotFound(_) | Self::PolicyNotFound(_) => false,
+            Self::DatabaseNotFound(_) | Self::PolicyNotFound(_) | Self::Row(_) => false,
             Self::Limit { limit, .. } => {
                 matches!(limit, Limit::TotalMemory | Limit::Running | Limit::Waiting)
             }
@@ -69,6 +107,23 @@ impl Error {
             Self::Write(error) => error.retryable(),
             Self::Interrupted => true,
         }
+    }
+
+    /// Why the client can make no call at all, if that is the cause.
+    #[must_use]
+    pub fn blocked(&self) -> Option<Blocked> {
+        match self {
+            Self::Cluster(error) => error.blocked(),
+            Self::Write(error) => error.blocked(),
+            _ => None,
+        }
+    }
+
+    /// Whether the statement may succeed later or through another client, so that a server must not blame its author.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        self.retryable() || self.blocked().is_some()
     }
 }
 

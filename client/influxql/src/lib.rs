@@ -1,4 +1,30 @@
-//! InfluxQL for a Quorate cluster: a parser, a planner, and operators that stream columns.
+//! InfluxQL for a Quorate cluster. [`InfluxQl`] adds a method to the client that runs a query and returns your own structs:
+//!
+//! ```no_run
+//! use std::time::SystemTime;
+//!
+//! use quorate_client::{Client, Error, FromRow};
+//! use quorate_influxql::InfluxQl;
+//!
+//! #[derive(FromRow)]
+//! struct Room {
+//!     #[point(tag)]
+//!     name: String,
+//!     mean: Option<f64>, // `None` in an empty window
+//!     #[point(time)]
+//!     window: SystemTime,
+//! }
+//!
+//! # async fn example(client: Client) -> Result<(), Error> {
+//! let text = "SELECT mean(temperature) FROM room WHERE floor = $floor AND time > now() - 1h GROUP BY time(5m), name";
+//! let rooms: Vec<Room> = client.influxql("metrics", text).bind("floor", "2").fetch_all().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Query::fetch`] streams a large answer. The feature `blocking` adds the same method to the blocking client.
+//!
+//! # For servers
 //!
 //! [`parse`] reads a query into statements, and an [`Engine`] runs each of them. The answer is a stream of [`Chunk`]s,
 //! which [`format`](mod@format) writes as InfluxDB's JSON or CSV. Dropping the stream ends the work, on the nodes too.
@@ -11,7 +37,7 @@
 //! let engine = Engine::new(client, Limits::default());
 //! let context = Context { database: Some("metrics".into()), ..Context::default() };
 //! let text = "SELECT mean(usage) FROM cpu WHERE host = $host AND time > now() - 1h GROUP BY time(1m)";
-//! for statement in parse(text, &Bound::read(r#"{"host": "web1"}"#)?)? {
+//! for statement in parse(text, &Bound::default().bind("host", "web1"))? {
 //!     let mut answer = engine.run(&statement, &context);
 //!     while let Some(chunk) = answer.try_next().await? {
 //!         println!("{:?}: {} rows", chunk.series.name, chunk.len());
@@ -44,6 +70,7 @@ mod manage;
 mod memory;
 mod operator;
 mod plan;
+mod query;
 mod result;
 mod rights;
 mod running;
@@ -55,6 +82,8 @@ mod syntax;
 
 #[doc(hidden)]
 pub use self::memory::Memory;
+#[cfg(feature = "blocking")]
+pub use self::query::blocking;
 pub use self::{
     administer::Statistic,
     column::Column,
@@ -62,13 +91,14 @@ pub use self::{
     error::{Error, Limit},
     limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Scheduler, Turns},
     loss::Loss,
+    query::{InfluxQl, Query, RowStream},
     result::{Chunk, Chunks, LaterSeries, Series},
     rights::{Need, Role},
     running::RunningQuery,
     schedule::{Run, Schedule},
     series_filter::SeriesFilter,
     syntax::{
-        Bound, Name, ParseError, Pattern,
+        Bound, Name, Parameter, ParseError, Pattern,
         admin::{self, Command},
         ast::{self, Statement},
         keywords, parse, parse_commands, parse_measured,

@@ -25,7 +25,7 @@ mod size;
 mod token;
 
 pub use self::{
-    bound::Bound,
+    bound::{Bound, Parameter},
     parser::{ParseError, parse, parse_commands, parse_measured},
     pattern::Pattern,
     print::Name,

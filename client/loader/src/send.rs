@@ -9,7 +9,7 @@ mod retry;
 
 use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
-use quorate_client::{Client, WriteOptions, transport::rate_limit::RateLimiter};
+use quorate_client::{Client, WriteError, WriteOptions, transport::rate_limit::RateLimiter};
 use quorate_protocol::line::Options;
 use tokio::{
     task::{JoinError, JoinSet},
@@ -261,8 +261,8 @@ impl Sender {
     /// A load that can resume ends at the first batch that may succeed later, because skipping the batch would lose it.
     fn stop_at(&self, answered: &mut Answered) -> Option<Error> {
         let can_resume = self.checkpointer.is_some() && !self.retry.limit.is_zero();
-        let source =
-            answered.sent.as_mut()?.error.take_if(|error| can_resume && error.retryable())?;
+        let may_succeed = |error: &WriteError| error.retryable() || error.blocked().is_some();
+        let source = answered.sent.as_mut()?.error.take_if(|it| can_resume && may_succeed(it))?;
         Some(Error::Stopped { line: self.next_line(), source })
     }
 

@@ -33,7 +33,8 @@ const FIRST_POLICY: &str = "autogen";
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyOptions {
-    /// How long points are kept, at least a minute. The default, [`Duration::ZERO`], keeps them for ever.
+    /// How long points are kept, at least a minute. The default, [`Duration::ZERO`], keeps them for ever, and so
+    /// does [`Duration::MAX`].
     pub retention: Option<Duration>,
     /// The span of time of one shard group. The default depends on the retention, and is 7 days if points are kept for
     /// ever. Shorter groups free their space sooner, but each costs files and metadata.
@@ -69,7 +70,7 @@ impl PolicyOptions {
 
     fn change(&self) -> PolicyChange {
         PolicyChange {
-            duration: self.retention.map(ns),
+            duration: self.retention.map(|kept| if kept == Duration::MAX { 0 } else { ns(kept) }),
             group_duration: self.shard_duration.map(ns),
             replication: self.replication,
         }

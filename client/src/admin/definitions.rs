@@ -15,10 +15,9 @@ use quorate_protocol::{
     id::MetaIndex,
     message::{CheckPassword, ListDefinitions},
 };
-use tokio::time::Instant;
 
 use super::{Admin, tokens::explain_old_node};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The longest password, in bytes.
 const MAX_PASSWORD: usize = 1 << 10;
@@ -159,7 +158,7 @@ impl Admin<'_> {
             return Ok(None);
         }
         let request = |meta_index, _| CheckPassword { meta_index, name: name.to_owned() };
-        let (password, deadline) = (Bytes::from(password.to_owned()), Instant::now() + timeout);
+        let (password, deadline) = (Bytes::from(password.to_owned()), deadline_in(timeout));
         let (_, (checked, _)) =
             self.core.ask_until(ListDefinitions::MINOR, request, password, deadline).await?;
         Ok(checked.stamp)

@@ -21,11 +21,10 @@ use quorate_protocol::{
     },
 };
 use quorate_transport::connection::{ReplyStream, RequestError};
-use tokio::time::Instant;
 use tokio_util::sync::ReusableBoxFuture;
 
 use super::{Admin, node_error};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The largest piece of a list, in bytes. The files of a hint queue hold no larger record.
 const MAX_ENTRY: usize = 1 << 30;
@@ -43,7 +42,7 @@ impl Admin<'_> {
         request: Hints,
         timeout: Duration,
     ) -> Result<HintStream, Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         let connection = self.core.dialled_connection(node, deadline).await?;
         let reply = connection.open_stream(&request, Bytes::new(), deadline).await;
         let node = self.core.name_of(node);
@@ -103,7 +102,7 @@ impl Admin<'_> {
     /// [`Error::Unreachable`] if the node is down.
     pub async fn transfer_hints(self, node: NodeId, timeout: Duration) -> Result<HandedOn, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        self.request(node, &HandOn { deadline_ms }, timeout + GRACE).await
+        self.request(node, &HandOn { deadline_ms }, timeout.saturating_add(GRACE)).await
     }
 
     /// Lists the repair marks of one node.

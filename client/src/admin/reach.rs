@@ -16,10 +16,9 @@ use quorate_transport::{
     connection::{Connection, RequestError},
     pool::{PeerHandle, probe},
 };
-use tokio::time::Instant;
 
 use super::{Admin, MAX_ANSWER};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// Extra time for the node that is asked, beyond the time that it gives the others.
 const GRACE: Duration = Duration::from_secs(1);
@@ -66,7 +65,7 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> Vec<Direction> {
         let own = |reason| Direction { from: Dialler::Client, to: node, reason };
-        let missed = probe(node, |node| self.peer(node), Instant::now() + timeout).await;
+        let missed = probe(node, |node| self.peer(node), deadline_in(timeout)).await;
         let mut failing = Vec::from_iter(missed.map(|it| own(it.reason)));
         let mut ways: Vec<Arc<Connection>> = self.core.pool.up();
         // A node that this client does not reach is asked through the others.
@@ -74,7 +73,7 @@ impl Admin<'_> {
         ways.retain(|it| it.welcome().minor >= Relay::MINOR);
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = Probe { from: node, forwarded: false, deadline_ms, to: all.to_vec() };
-        let deadline = Instant::now() + timeout + GRACE;
+        let deadline = deadline_in(timeout) + GRACE;
         for way in ways {
             match way.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await {
                 Ok((probed, _)) => {

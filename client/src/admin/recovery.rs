@@ -12,10 +12,9 @@ use quorate_protocol::{
     message::{Recover, RecoverStep, Recovery, Standing},
 };
 use quorate_transport::connection::Connection;
-use tokio::time::Instant;
 
 use super::{Admin, node_error};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The first minor version of the protocol that supports recovery.
 const SINCE: u16 = 1;
@@ -34,7 +33,7 @@ impl Admin<'_> {
         self,
         timeout: Duration,
     ) -> Result<(Recovery, Vec<Standing>), Error> {
-        self.core.reached(Instant::now() + timeout).await?;
+        self.core.reached(deadline_in(timeout)).await?;
         let mut failed = None;
         for connection in self.core.pool.up() {
             match ask(self, &connection, RecoverStep::Look, timeout).await {
@@ -52,7 +51,7 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::recovery_status`].
     pub async fn recover(self, node: NodeId, timeout: Duration) -> Result<Recovery, Error> {
-        self.core.reached(Instant::now() + timeout).await?;
+        self.core.reached(deadline_in(timeout)).await?;
         let up = self.core.pool.up();
         let connection = up.iter().find(|connection| connection.node() == node);
         let connection =
@@ -74,7 +73,7 @@ async fn ask(
     }
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = Recover { deadline_ms, step };
-    let deadline = Instant::now() + timeout + GRACE;
+    let deadline = deadline_in(timeout) + GRACE;
     let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await;
     let (recovery, list) = answer.map_err(|error| node_error(&node, error))?;
     Ok((recovery, admin.decode(connection.node(), &list)?))

@@ -12,10 +12,9 @@ use quorate_protocol::{
     message::{Digest, Digested, ShardList, ShardState, Shards, Span, Spanned, Verified, Verify},
 };
 use quorate_transport::connection::Reply;
-use tokio::time::Instant;
 
 use super::{Admin, MAX_ANSWER, node_error};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The encoded size of one bucket, in bytes.
 const BUCKET_BYTES: usize = 32;
@@ -119,7 +118,7 @@ impl Admin<'_> {
         range: DigestRange,
         timeout: Duration,
     ) -> Result<Vec<BucketDigest>, Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         let connection = self.connection_for_backups(node).await?;
         let map = self.core.topology.map();
         let epoch = self.find_shard(&map, shard).map(|place| place.shard.epoch);

@@ -16,7 +16,7 @@ use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Admin, node_error};
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The largest answer, in bytes. It suffices for many nodes with many shards.
 const MAX_ANSWER: usize = 256 << 20;
@@ -42,7 +42,7 @@ impl Admin<'_> {
     /// [`Error::Unreachable`] if no node answers at all. [`Error::Refused`] if the last node that was asked refuses.
     pub async fn cluster_status(self, timeout: Duration) -> Result<ClusterReport, Error> {
         let begun = Instant::now();
-        self.core.reached(begun + timeout).await?;
+        self.core.reached(deadline_in(timeout)).await?;
         survey(self, timeout.saturating_sub(begun.elapsed())).await
     }
 
@@ -70,9 +70,9 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
     if core.pool.up().is_empty() {
         let up = async { while core.pool.up().is_empty() && changes.changed().await.is_ok() {} };
         // If no node connects in time, the error below reports that.
-        let _ = timeout_at(Instant::now() + timeout, up).await;
+        let _ = timeout_at(deadline_in(timeout), up).await;
     }
-    let (mut asked, mut failed, end) = (Vec::new(), None, Instant::now() + timeout);
+    let (mut asked, mut failed, end) = (Vec::new(), None, deadline_in(timeout));
     let mut known: Option<ClusterReport> = None;
     loop {
         let unasked = || core.pool.up().into_iter().filter(|it| !asked.contains(&it.node()));
@@ -87,7 +87,7 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
         }
         let Some(connection) = next else { break };
         asked.push(connection.node());
-        match ask(admin, &connection, request, Instant::now() + timeout + GRACE).await {
+        match ask(admin, &connection, request, deadline_in(timeout) + GRACE).await {
             Ok(report) => known = known.into_iter().chain([report]).reduce(ClusterReport::merge),
             Err(error) => failed = Some(error),
         }

@@ -14,9 +14,9 @@ use quorate_protocol::{
         TurnKept,
     },
 };
-use tokio::time::Instant;
 
 use super::{Admin, MAX_ANSWER};
+use crate::config::deadline_in;
 
 impl Admin<'_> {
     /// Renews the turn of `runner` on every node, or learns whether another gateway's has ended. The answers come as they
@@ -68,7 +68,7 @@ impl Admin<'_> {
     where
         R: Request<Reply: Send> + Send + Sync + 'static,
     {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         let nodes = self.core.pool.up().into_iter();
         let calls = nodes.filter(|it| it.welcome().minor >= KeepTurn::MINOR).map(|connection| {
             let (request, payload) = (request(connection.node()), payload.clone());

@@ -14,10 +14,10 @@ use crate::{
 /// [`Self::write`] waits for each point. A single thread is much faster if it pushes all points and checks once:
 ///
 /// ```no_run
-/// use quorate_client::{Point, blocking, writer::WriterConfig};
+/// use quorate_client::{Point, blocking};
 ///
 /// # fn example(client: blocking::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let writer = client.writer("metrics", WriterConfig::default());
+/// let writer = client.writer("metrics", client.writer_config());
 /// for second in 0..1_000 {
 ///     let point = Point::builder("cpu").field("usage", 12.5).at(second * 1_000_000_000)?;
 ///     writer.push(&point)?;

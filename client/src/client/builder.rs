@@ -214,14 +214,14 @@ impl ClientBuilder {
             Some(CredentialSource::Directory(directory)) => {
                 let time = Some(env.certificate_time());
                 let loaded = Folder::open(&directory, env.unix_time(), time)
-                    .map_err(SetupError::Certificates)?;
+                    .map_err(SetupError::of_directory)?;
                 (loaded.credentials().clone(), Some(loaded))
             }
         };
         if Handle::try_current().is_err() {
             return Err(SetupError::NoRuntime.into());
         }
-        let client = open(seeds, credentials, config, env)?;
+        let client = open(seeds, credentials, config.bounded(), env)?;
         if let Some(loaded) = loaded {
             client.core.tasks.spawn(reload_certificates(Arc::clone(&client.core), loaded));
         }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::follow;
-use crate::{concurrent::concurrently, core::Core, error::Error};
+use crate::{concurrent::concurrently, config::FOREVER, core::Core, error::Error};
 
 /// The longest time that a node gets to catch up.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -38,6 +38,7 @@ pub(crate) struct Unconfirmed {
 
 /// Returns a map that has every change of metadata which was complete before this call.
 pub(crate) async fn current_map(core: &Core, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
+    let timeout = timeout.min(FOREVER);
     core.reached(Instant::now() + timeout).await?;
     let confirmed = confirm(core, timeout, timeout, |_| false).await;
     confirmed.map_err(|unconfirmed| unconfirmed.error(""))?;

@@ -16,7 +16,7 @@ use quorate_transport::connection::{Connection, Reply, RequestError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Core;
-use crate::error::Error;
+use crate::{config::deadline_in, error::Error};
 
 /// The pause before the next node is asked.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ impl Core {
         request: impl Fn(MetaIndex) -> R,
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_in(timeout);
         self.reached(deadline).await?;
         let mut changes = self.pool.changes();
         let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
@@ -96,6 +96,10 @@ impl Core {
                     Ok(reply) => return Ok((connection, reply)),
                     Err(RequestError::Failure(failure)) => {
                         Error::refused(failure.code, failure.detail)
+                    }
+                    // No node could be sent this request.
+                    Err(error) if error.not_sent() && !error.retryable() => {
+                        Error::refused(error.code(), error.to_string())
                     }
                     Err(error) => Error::refused(Code::NoLeader, error.to_string()),
                 };

@@ -42,3 +42,15 @@ pub enum SetupError {
         wanted: &'static str,
     },
 }
+
+impl SetupError {
+    /// The error of a client's directory of certificates. The usual advice for a missing file is for a node.
+    pub(crate) fn of_directory(mut error: LoadError) -> Self {
+        if let LoadError::Missing { hint, .. } = &mut error
+            && hint.contains("certs node")
+        {
+            "give the directory that 'quorate certs client' makes".clone_into(hint);
+        }
+        Self::Certificates(error)
+    }
+}

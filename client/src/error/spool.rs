@@ -43,6 +43,7 @@ pub enum SpoolError {
         /// The directory.
         folder: PathBuf,
         /// The error of the operating system.
-        source: io::Error,
+        // The message includes it. The raw name keeps it from being the `source()` too, which reports would print again.
+        r#source: io::Error,
     },
 }

@@ -4,11 +4,9 @@
 
 use std::fmt;
 
-use quorate_protocol::{
-    code::{Class, Code},
-    id::ShardId,
-};
+use quorate_protocol::{code::Code, id::ShardId};
 
+use super::blocked::{Blocked, Reason, may_be_stored};
 use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
 
 /// Identifies a row of the batch that was given to `write`.
@@ -120,14 +118,24 @@ impl WriteError {
 
     /// The first failure's code.
     #[must_use]
-    pub fn code(&self) -> Code {
-        self.failed.first().map_or(Code::Internal, |rows| rows.code)
+    pub const fn code(&self) -> Code {
+        match self.failed.as_slice() {
+            [first, ..] => first.code,
+            [] => Code::Internal,
+        }
     }
 
     /// Whether sending the failed rows again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
-        self.failed.iter().any(|rows| rows.code.class() != Class::Never)
+        self.blocked().is_none()
+            && self.failed.iter().any(|rows| may_be_stored(rows.code, &rows.detail))
+    }
+
+    /// Why the client can write nothing at all, if rows have failed for that reason.
+    #[must_use]
+    pub fn blocked(&self) -> Option<Blocked> {
+        self.failed.iter().find_map(|rows| Blocked::of(rows.code, &rows.detail))
     }
 }
 
@@ -141,10 +149,7 @@ impl fmt::Display for WriteError {
         };
         write!(f, "{what}: {rows} rows failed")?;
         for failed in self.failed.iter().take(3) {
-            write!(f, "; {}", failed.code)?;
-            if !failed.detail.is_empty() {
-                write!(f, ": {}", failed.detail)?;
-            }
+            write!(f, "; {}", Reason(failed.code, &failed.detail))?;
         }
         if self.failed.len() > 3 {
             write!(f, "; and {} more reasons", self.failed.len() - 3)?;

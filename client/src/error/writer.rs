@@ -4,16 +4,14 @@
 
 use std::{fmt, sync::Arc};
 
-use quorate_protocol::{
-    code::{Class, Code},
-    id::Version,
-};
+use quorate_protocol::{code::Code, id::Version};
 
+use super::blocked::{Blocked, RUNTIME_STOPPED, Reason, WRITER_CLOSED, may_be_stored};
 use crate::certainty::Certainty;
 
 /// Why a point did not reach its level. `{:?}` prints the same line as `{}`; `{:#?}` prints everything.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{code}{}{detail}", if detail.is_empty() { "" } else { ": " })]
+#[error("{}", Reason(*code, detail))]
 pub struct PushError {
     /// The code of the failure.
     pub code: Code,
@@ -45,18 +43,24 @@ impl PushError {
     }
 
     pub(crate) fn closed() -> Self {
-        Self::definite(Code::ShuttingDown, "the writer is closed")
+        Self::definite(Code::ShuttingDown, WRITER_CLOSED)
     }
 
     pub(crate) fn runtime_stopped() -> Self {
-        let error = Self::definite(Code::ShuttingDown, "the runtime was stopped");
+        let error = Self::definite(Code::ShuttingDown, RUNTIME_STOPPED);
         Self { certainty: Certainty::Indefinite, ..error }
     }
 
     /// Whether pushing the point again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
-        self.code.class() != Class::Never
+        may_be_stored(self.code, &self.detail)
+    }
+
+    /// Why the writer can write nothing at all, if that is the cause.
+    #[must_use]
+    pub fn blocked(&self) -> Option<Blocked> {
+        Blocked::of(self.code, &self.detail)
     }
 }
 

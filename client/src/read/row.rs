@@ -23,6 +23,8 @@ struct SeriesRows {
     key: Bytes,
     tags: Tags,
     rows: Rows,
+    /// Whether a tag can be read as a field, and a string field as a tag.
+    is_mixed: bool,
 }
 
 /// The tags and fields of one series at one time. [`Client::query_as`](crate::Client::query_as) returns such rows.
@@ -67,8 +69,20 @@ impl Row {
     /// [`StoredBatch::series`](crate::subscribe::StoredBatch::series) return such keys and columns.
     #[must_use]
     pub fn split(key: Bytes, rows: Rows) -> RowIter {
+        Self::rows_of(key, rows, false)
+    }
+
+    /// Like [`Self::split`], for an answer of InfluxQL. That has a tag as a column unless it is grouped by it, so these
+    /// rows find a name in either place.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn split_answer(key: Bytes, rows: Rows) -> RowIter {
+        Self::rows_of(key, rows, true)
+    }
+
+    fn rows_of(key: Bytes, rows: Rows, is_mixed: bool) -> RowIter {
         let (tags, indexes) = (Tags::parse(&key), 0..rows.len());
-        RowIter { series: Arc::new(SeriesRows { key, tags, rows }), indexes }
+        RowIter { series: Arc::new(SeriesRows { key, tags, rows, is_mixed }), indexes }
     }
 
     /// The canonical key of the series, such as `cpu,host=a`.
@@ -115,7 +129,8 @@ impl Row {
     /// The value of a tag, if the series has that tag.
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<&str> {
-        self.series.tags.get(name)
+        let in_column = || self.series.is_mixed.then(|| self.column(name)?.as_str())?;
+        self.series.tags.get(name).or_else(in_column)
     }
 
     /// Parses the value of a tag.
@@ -144,6 +159,7 @@ impl Row {
         let Some(text) = self.tag(name) else { return Ok(None) };
         // `Tags` has replaced invalid bytes, which could make two different series look alike.
         let is_replaced = text.contains(char::REPLACEMENT_CHARACTER)
+            && !self.series.is_mixed
             && SeriesName::parse(&self.series.key).tag(name.as_bytes()) != Some(text.as_bytes());
         let reason = match text.parse() {
             _ if is_replaced => "is not UTF-8".to_owned(),
@@ -166,6 +182,11 @@ impl Row {
     /// The value of a field, if this row has that field.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<ValueRef<'_>> {
+        let in_tags = || self.series.is_mixed.then(|| self.series.tags.get(name))?;
+        self.column(name).or_else(|| Some(ValueRef::String(in_tags()?.as_bytes())))
+    }
+
+    fn column(&self, name: &str) -> Option<ValueRef<'_>> {
         let columns = self.series.rows.columns.iter();
         columns.filter(|column| column.name == name).find_map(|column| column.get(self.index))
     }

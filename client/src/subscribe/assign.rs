@@ -27,9 +27,17 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     let core = &shared.core;
     let (mut maps, mut peers) = (core.topology.watch(), core.pool.changes());
     let mut nodes: BTreeMap<NodeId, watch::Sender<Wanted>> = BTreeMap::new();
+    let mut reloads = core.topology.watch_reloads();
+    let mut history = *reloads.borrow();
     loop {
         maps.mark_unchanged();
         peers.mark_unchanged();
+        // The cluster may have been restored from copies whenever the client has fetched its whole map again.
+        let before = std::mem::replace(&mut history, *reloads.borrow_and_update());
+        let may_be_restored = before != history;
+        if may_be_restored {
+            shared.shards().restart();
+        }
         let map = core.topology.map();
         let planned = database_of(shared, &map).cloned();
         let (mut wanted, again) = match plan(shared, &map) {
@@ -39,7 +47,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         for (node, sender) in &nodes {
             let wanted = wanted.remove(node).unwrap_or_default();
             sender.send_if_modified(|last| {
-                let other = *last != wanted;
+                let other = *last != wanted || may_be_restored;
                 if other {
                     *last = wanted;
                 }
@@ -74,6 +82,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         tokio::select! {
             true = async { maps.wait_for(is_changed).await.is_ok() } => {}
             Ok(()) = peers.changed() => {}
+            Ok(()) = reloads.changed() => {}
             () = shared.changed.notified() => {}
             () = lag_check => {}
             () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
@@ -92,11 +101,13 @@ pub(super) fn shards_of<'m>(
     shared: &Shared,
     map: &'m ClusterMap,
 ) -> Result<impl Iterator<Item = &'m Shard> + use<'m>, Error> {
-    let database = map.database(shared.database);
+    // After a restore, the ids may stand for another database or policy.
+    let database = map.database(shared.database).filter(|it| it.name == shared.names.0);
     let database =
         database.ok_or_else(|| Error::refused(Code::DatabaseNotFound, "it was dropped"))?;
     let mut policies = database.policies.iter();
-    let policy = policies.find(|policy| policy.id == shared.policy);
+    let policy =
+        policies.find(|policy| policy.id == shared.policy && policy.name == shared.names.1);
     let policy = policy.ok_or_else(|| Error::refused(Code::PolicyNotFound, "it was dropped"))?;
     Ok(policy.groups.iter().flat_map(|group| &group.shards))
 }

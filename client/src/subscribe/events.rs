@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    ops::Range,
     task::Waker,
 };
 
@@ -28,7 +29,8 @@ pub enum Event {
     Gap(Gap),
 }
 
-/// Batches of a shard that were left out.
+/// Batches of a shard that were left out. [`Subscription::take_missing_times`](super::Subscription::take_missing_times)
+/// says which times they may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
     /// The shard.
@@ -59,14 +61,20 @@ impl fmt::Display for GapReason {
 }
 
 /// Missed batches of a shard that have not been reported yet.
-#[derive(Clone, Copy, Default)]
 struct Lost {
     slow: u64,
     unknown: bool,
+    /// Covers the times of all their rows.
+    times: Range<i64>,
+}
+
+/// Makes `times` cover `more` too.
+fn widen(times: &mut Range<i64>, more: &Range<i64>) {
+    *times = times.start.min(more.start)..times.end.max(more.end);
 }
 
 impl Lost {
-    fn gaps(self, shard: ShardId) -> impl Iterator<Item = Gap> {
+    fn gaps(&self, shard: ShardId) -> impl Iterator<Item = Gap> {
         let unknown = Gap { shard, reason: GapReason::Unknown, missed: None };
         let slow = Gap { shard, reason: GapReason::Slow, missed: Some(self.slow) };
         let unknown = self.unknown.then_some(unknown);
@@ -77,6 +85,10 @@ impl Lost {
 /// The queue.
 pub(super) struct Events {
     waiting: VecDeque<Event>,
+    /// The times of each gap in `waiting`.
+    gap_times: VecDeque<Range<i64>>,
+    /// The times of the gaps that the consumer has got, until it takes them.
+    missing: BTreeMap<ShardId, Range<i64>>,
     bytes: usize,
     limit: usize,
     lost: BTreeMap<ShardId, Lost>,
@@ -90,6 +102,8 @@ impl Events {
     pub(super) const fn new(limit: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
+            gap_times: VecDeque::new(),
+            missing: BTreeMap::new(),
             bytes: 0,
             limit,
             lost: BTreeMap::new(),
@@ -102,7 +116,8 @@ impl Events {
         let shard = batch.shard();
         let cost = cost(&batch);
         if self.bytes > 0 && self.bytes + cost > self.limit {
-            self.lost.entry(shard).or_default().slow += 1;
+            let header = batch.header();
+            self.lose(shard, header.min_time..header.max_time.saturating_add(1)).slow += 1;
             return;
         }
         self.queue_gaps(shard);
@@ -111,12 +126,37 @@ impl Events {
     }
 
     fn queue_gaps(&mut self, shard: ShardId) {
-        let lost = self.lost.remove(&shard).unwrap_or_default();
-        self.waiting.extend(lost.gaps(shard).map(Event::Gap));
+        let Some(lost) = self.lost.remove(&shard) else { return };
+        for gap in lost.gaps(shard) {
+            self.waiting.push_back(Event::Gap(gap));
+            self.gap_times.push_back(lost.times.clone());
+        }
     }
 
-    pub(super) fn gap(&mut self, gap: Gap) {
-        let lost = self.lost.entry(gap.shard).or_default();
+    fn lose(&mut self, shard: ShardId, times: Range<i64>) -> &mut Lost {
+        let new = Lost { slow: 0, unknown: false, times: times.clone() };
+        let lost = self.lost.entry(shard).or_insert(new);
+        widen(&mut lost.times, &times);
+        lost
+    }
+
+    /// Takes the times of the gaps that the consumer has got, as ranges that ascend and do not touch.
+    pub(super) fn take_missing(&mut self) -> Vec<Range<i64>> {
+        let mut all = Vec::from_iter(std::mem::take(&mut self.missing).into_values());
+        all.sort_by_key(|times| times.start);
+        all.dedup_by(|next, kept| {
+            let touches = next.start <= kept.end;
+            if touches {
+                widen(kept, next);
+            }
+            touches
+        });
+        all
+    }
+
+    /// Records a gap whose rows lie within `times`.
+    pub(super) fn gap(&mut self, gap: Gap, times: Range<i64>) {
+        let lost = self.lose(gap.shard, times);
         match gap.missed {
             Some(missed) => lost.slow = lost.slow.saturating_add(missed),
             None => lost.unknown = true,
@@ -144,6 +184,11 @@ impl Events {
         };
         if let Event::Batch(batch) = &event {
             self.bytes -= cost(batch);
+        }
+        if let Event::Gap(gap) = &event
+            && let Some(times) = self.gap_times.pop_front()
+        {
+            widen(self.missing.entry(gap.shard).or_insert_with(|| times.clone()), &times);
         }
         Some(Some(Ok(event)))
     }

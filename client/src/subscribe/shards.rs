@@ -331,6 +331,14 @@ impl Shards {
         ends.iter().any(is_reached) && ends.iter().all(|end| is_reached(end) || is_left(&end.0))
     }
 
+    /// Forgets the positions in the owners' journals, which mean nothing after a restore. The owners then send all batches
+    /// that they still keep, and each shard gets a gap.
+    pub(super) fn restart(&mut self) {
+        for owner in self.shards.values_mut().flat_map(|shard| shard.owners.values_mut()) {
+            *owner = Owner { floor: Some(Sequence(0)), unproven: true, ..Owner::default() };
+        }
+    }
+
     /// Records that the start is complete.
     pub(super) fn begun(&mut self) {
         self.starting = false;

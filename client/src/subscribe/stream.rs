@@ -4,7 +4,7 @@
 //! verified before it is accepted. Nothing here waits for the consumer.
 
 use std::{
-    ops::ControlFlow,
+    ops::{ControlFlow, Range},
     sync::{Arc, OnceLock},
 };
 
@@ -13,7 +13,7 @@ use futures_util::future::select_all;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
-    id::NodeId,
+    id::{NodeId, ShardId},
     message::{Follow, Followed, MAX_FOLLOWED},
 };
 use tokio::{
@@ -150,7 +150,7 @@ fn take(
     // Queue the events under the lock of `shards`, so that batches from two nodes keep the order of their acceptance.
     let mut events = shared.events();
     if let Some(gap) = taken.gap {
-        events.gap(gap);
+        events.gap(gap, times_of(shared, gap.shard));
     }
     if let Some(batch) = batch.filter(|batch| taken.deliver && batch.is_wanted()) {
         events.batch(batch);
@@ -166,6 +166,12 @@ fn take(
         shared.progress.notify_one();
     }
     Ok(taken.again)
+}
+
+/// The times that a shard can have. A node may know a shard before the client's map does.
+fn times_of(shared: &Shared, shard: ShardId) -> Range<i64> {
+    let map = shared.core.topology.map();
+    map.shard(shard).map_or(i64::MIN..i64::MAX, |place| place.group.start..place.group.end)
 }
 
 fn parse(

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     admin::{Admin, DigestRange},
     concurrent::concurrently,
+    config::deadline_in,
     core::Core,
     error::{Lacking, NotConverged},
     receipt::{PartReceipt, Receipt},
@@ -47,7 +48,7 @@ pub(crate) async fn converged(
     receipt: &Receipt,
     timeout: Duration,
 ) -> Result<(), NotConverged> {
-    let deadline = Instant::now() + timeout;
+    let deadline = deadline_in(timeout);
     let mut backoff = Backoff::new(FIRST_PAUSE, LAST_PAUSE);
     let mut left: Vec<(&PartReceipt, NodeId)> =
         receipt.parts.iter().flat_map(|part| owners(core, part)).collect();

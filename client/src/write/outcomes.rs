@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::{covered::Covered, part::PartResult, route::Selection, rows::row_ids};
 use crate::{
     core::versions::Ticket,
-    error::{Certainty, FailedRows, RowId, WriteError},
+    error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -74,7 +74,7 @@ impl Outcomes {
                     shard: Some(shard),
                     code: Code::ShuttingDown,
                     certainty: Certainty::Indefinite,
-                    detail: "the client was closed".to_owned(),
+                    detail: CLIENT_CLOSED.to_owned(),
                 });
                 continue;
             };

@@ -40,7 +40,13 @@ impl Retries {
         let until =
             (!options.retry_for.is_zero()).then(|| started + options.retry_for.min(FOREVER));
         let backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        Self { timeout: options.timeout, until, backoff, resumed, doubtful: HashSet::new() }
+        Self {
+            timeout: options.timeout.min(FOREVER),
+            until,
+            backoff,
+            resumed,
+            doubtful: HashSet::new(),
+        }
     }
 
     /// The deadline of an attempt that starts at `now`.

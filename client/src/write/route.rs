@@ -168,7 +168,7 @@ fn fates(
     fates
 }
 
-/// Describes a type conflict, and names the command that ends it.
+/// Describes a type conflict, and says how to end it.
 fn conflict(
     (database, policy, is_shared): (&Database, &Policy, bool),
     measurement: &MeasurementBuilder,
@@ -189,7 +189,11 @@ fn conflict(
         (&*name, "FIELD"),
     ];
     let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
-    let advice = if is_shared {
+    let advice = if (field.kind, given) == (FieldType::Integer, FieldType::Unsigned) {
+        "write it as signed: with the suffix i in line protocol, and as an i64 or with #[point(signed)] in Rust".to_owned()
+    } else if (field.kind, given) == (FieldType::Unsigned, FieldType::Integer) {
+        "write it as unsigned: with the suffix u in line protocol, and as a u64 in Rust".to_owned()
+    } else if is_shared {
         "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
     } else {
         format!(

@@ -68,7 +68,7 @@ impl Call<'_> {
             Err(error) if error.code() == Code::AlreadyExists => {
                 cluster::refresh(self.core, self.goal.deadline).await;
             }
-            Err(error) if error.retryable() => return Err(error),
+            Err(error) if error.retryable() || error.blocked().is_some() => return Err(error),
             // With this code a spool keeps its points until an operator has created the database.
             Err(error) => {
                 let detail = format!(

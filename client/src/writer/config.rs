@@ -3,21 +3,25 @@
 use std::time::Duration;
 
 use quorate_protocol::consistency::Level;
+use tokio::sync::Semaphore;
 
-use crate::config::{FOREVER, WriteOptions, setters};
+use crate::config::{FOREVER, WriteOptions, bound, setters};
 
 /// The default time for retries. It is long enough for a node to restart or be replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
 
 /// How a writer batches and retries. `Default` suits many tasks that push single points.
 ///
+/// Begin with [`Client::writer_config`](crate::Client::writer_config). `Default` does not know the client's
+/// [write options](crate::ClientBuilder::write_options), so it writes to the default policy at quorum.
+///
 /// ```
 /// use std::time::Duration;
 ///
-/// use quorate_client::{Level, writer::WriterConfig};
-///
-/// let config = WriterConfig::default().consistency(Level::One).linger(Duration::from_millis(20));
-/// assert_eq!(config.options.retry_for, Duration::from_secs(120));
+/// # fn example(client: quorate_client::Client) {
+/// let config = client.writer_config().linger(Duration::from_millis(20));
+/// let writer = client.writer("metrics", config);
+/// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct WriterConfig {
@@ -74,11 +78,27 @@ impl Default for WriterConfig {
     }
 }
 
+impl From<&WriteOptions> for WriterConfig {
+    /// The default settings with these write options. A `retry_for` of 0 becomes the writer's default.
+    fn from(options: &WriteOptions) -> Self {
+        let retry_for = if options.retry_for.is_zero() { RETRY_FOR } else { options.retry_for };
+        Self { options: WriteOptions { retry_for, ..options.clone() }, ..Self::default() }
+    }
+}
+
 impl WriterConfig {
     /// Sets the field `options.retention_policy`.
     #[must_use]
     pub fn retention_policy(self, name: impl Into<String>) -> Self {
         Self { options: self.options.retention_policy(name), ..self }
+    }
+
+    /// The same settings, with values that the writer can compute with.
+    pub(super) fn bounded(mut self) -> Self {
+        bound([&mut self.options.timeout, &mut self.backoff]);
+        self.budget_bytes = self.budget_bytes.min(Semaphore::MAX_PERMITS);
+        self.in_flight = self.in_flight.min(usize::MAX / 2);
+        self
     }
 
     /// How long a point may take from its push on, all attempts included.

@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use quorate_protocol::{batch::Batch, id::Version};
+use quorate_protocol::{batch::Batch, code::Class, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::{Instant, sleep_until},
@@ -192,7 +192,9 @@ pub(super) fn resolve(
                 if push.is_doubtful {
                     error.certainty = Certainty::Indefinite;
                 }
-                let list = if error.retryable() { &mut left } else { &mut refused };
+                // Unlike `retryable`, this keeps the points of a client that is closed or locked out.
+                let list =
+                    if error.code.class() == Class::Never { &mut refused } else { &mut left };
                 list.push((push, error));
                 continue;
             }

@@ -18,6 +18,8 @@ pub struct WriterStats {
     pub failed: u64,
     /// Points without an outcome when the runtime stopped.
     pub given_up: u64,
+    /// Values that were not accepted because they are not valid points. `pushed` does not count them.
+    pub invalid: u64,
     /// Batches that were sent.
     pub batches: u64,
     /// Retries of points. A point counts once for each attempt after its first.
@@ -40,6 +42,7 @@ pub(super) struct Counters {
     pub(super) dropped: AtomicU64,
     pub(super) failed: AtomicU64,
     pub(super) given_up: AtomicU64,
+    pub(super) invalid: AtomicU64,
     pub(super) batches: AtomicU64,
     pub(super) retries: AtomicU64,
 }
@@ -64,6 +67,7 @@ impl Counters {
             dropped,
             failed,
             given_up,
+            invalid: read(&self.invalid),
             batches: read(&self.batches),
             retries: read(&self.retries),
         }

@@ -47,6 +47,7 @@ impl From<Error> for Fail {
         let advice = match &error {
             // The text of this error includes its own advice.
             Error::Unreachable { .. } => None,
+            _ if error.blocked().is_some() => None,
             Error::ReadLevel { code: Code::Busy, .. } => Some("try again in a moment"),
             Error::ReadLevel { required: 2.., .. } => Some(
                 "see 'quorate status'; --consistency one reads a single copy, which may lack points",

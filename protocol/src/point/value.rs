@@ -95,6 +95,13 @@ impl Value {
         self.as_ref().as_str()
     }
 
+    /// Turns an unsigned integer into a signed one, for a field that has signed integers. An integer above `i64::MAX`
+    /// stays unsigned, so such a field refuses it. Other values stay as they are.
+    #[must_use]
+    pub fn signed(self) -> Self {
+        self.as_i64().map_or(self, Self::Integer)
+    }
+
     /// See [`ValueRef::canonical_cmp`].
     #[must_use]
     pub fn canonical_cmp(&self, other: &Self) -> Ordering {

@@ -153,7 +153,7 @@ impl Job {
     ) -> bool {
         let mut backlog = lock(&self.backlog);
         let was_failing = backlog.error().is_some();
-        backlog.passing = outcome.as_ref().err().filter(|it| it.retryable()).map(brief);
+        backlog.passing = outcome.as_ref().err().filter(|it| it.may_pass()).map(brief);
         let is_final = backlog.passing.is_none();
         if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
             failed.remove(windows);

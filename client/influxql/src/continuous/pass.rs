@@ -435,7 +435,7 @@ impl Running {
         if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
             return Err(Error::Interrupted);
         }
-        if error.retryable() {
+        if error.retryable() || error.blocked().is_some() {
             return Err(error.into());
         }
         for failed in &error.failed {

@@ -2,17 +2,92 @@
 //!
 //! Invariant: a value becomes one token, whatever it contains, so it cannot change what a query does.
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    fmt,
+    time::{Duration, SystemTime},
+};
 
+use quorate_protocol::point::time::unix_ns;
 use serde_json::{Map, Number, Value};
 
 use super::token::{Keyword, Kind};
 
 /// The values of the parameters that a query writes as `$name`. The default has none.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Bound(HashMap<String, (Kind, String)>);
 
+/// The value of a parameter. Whatever it contains, it cannot change what its query does.
+///
+/// | from | becomes |
+/// |---|---|
+/// | `&str`, `String` | a string, such as the value of a tag |
+/// | integers, floats, `bool` | a number or a boolean |
+/// | `Duration` | a duration, as in `GROUP BY time($every)` or `now() - $age` |
+/// | `SystemTime` | a time, as in `time >= $from` |
+/// | [`Self::identifier`] | the name of a measurement, a field or a tag |
+/// | [`Self::regex`] | a regular expression |
+#[derive(Clone)]
+pub struct Parameter(Kind, String);
+
+impl Parameter {
+    /// The name of a measurement, a field or a tag, without quotes.
+    pub fn identifier(name: impl Into<String>) -> Self {
+        Self(Kind::Name, name.into())
+    }
+
+    /// A regular expression in Go's syntax, without slashes around it.
+    pub fn regex(pattern: impl Into<String>) -> Self {
+        Self(Kind::Regex, pattern.into())
+    }
+}
+
+macro_rules! parameters {
+    ($($($type:ty),+ => |$value:ident| $token:expr;)*) => {$($(
+        impl From<$type> for Parameter {
+            fn from($value: $type) -> Self {
+                let (kind, text) = $token;
+                Self(kind, text)
+            }
+        }
+    )+)*};
+}
+
+parameters! {
+    String => |text| (Kind::Text, text);
+    &str, &String => |text| (Kind::Text, text.to_owned());
+    i8, i16, i32, i64, u8, u16, u32, u64, usize => |value| (Kind::Integer, value.to_string());
+    f64 => |value| (Kind::Number, value.to_string());
+    // This is the value that a point stores for the same `f32`.
+    f32 => |value| (Kind::Number, f64::from(value).to_string());
+    bool => |value| token(Value::Bool(value));
+    Duration => |length| (Kind::Duration, format!("{}ns", i64::try_from(length.as_nanos()).unwrap_or(i64::MAX)));
+    SystemTime => |time| (Kind::Integer, unix_ns(time).to_string());
+}
+
+/// Shows no value, because one may be a password.
+impl fmt::Debug for Parameter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Parameter").finish_non_exhaustive()
+    }
+}
+
+/// Shows only the names, because a value may be a password.
+impl fmt::Debug for Bound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
 impl Bound {
+    /// Gives the parameter `$name` a value, in place of any that it had.
+    #[must_use]
+    pub fn bind(mut self, name: &str, value: impl Into<Parameter>) -> Self {
+        let Parameter(kind, text) = value.into();
+        self.0.insert(name.strip_prefix('$').unwrap_or(name).to_owned(), (kind, text));
+        self
+    }
+
     /// Reads an object in JSON, such as `{"host": "a", "every": {"duration": "1h"}}`. A value is a text, a number or a
     /// boolean, or it names its type: `identifier`, `regex`, `string`, `float`, `integer` or `duration`.
     ///

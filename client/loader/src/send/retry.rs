@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Env, Receipt, WriteError, WriteOptions, backoff::Backoff};
+use quorate_client::{
+    Client, Env, Receipt, WriteError, WriteOptions, backoff::Backoff, error::Blocked,
+};
 use quorate_protocol::{batch::Batch, code::Class};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -94,7 +96,8 @@ impl RetryPolicy {
                 continue;
             }
             let next = Instant::now() + backoff.failed(&*self.env.entropy);
-            if !error.retryable()
+            // The certificate of a client that is locked out may be renewed meanwhile.
+            if !(error.retryable() || error.blocked() == Some(Blocked::LockedOut))
                 || until.is_some_and(|until| next > until)
                 || self.stop.is_cancelled()
             {

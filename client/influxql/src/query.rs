@@ -1,0 +1,149 @@
+//! A query in one call: a text with typed parameters, whose rows become values of the application's type.
+//!
+//! Invariants: nothing runs unless the whole text is valid. Each run takes its own `now()`. Statements run in order, and
+//! none runs after one has failed.
+
+#[cfg(feature = "blocking")]
+pub mod blocking;
+mod rows;
+
+use std::fmt;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use quorate_client::{Client, FromRow, Level};
+
+pub use self::rows::RowStream;
+use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_commands};
+
+/// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an [`Engine`].
+///
+/// A client runs each query within the default [`Limits`], so a query has two minutes, including the time that its reader
+/// takes. To choose other limits, or to have all queries share them, keep an [`Engine`] and call the method on that.
+pub trait InfluxQl {
+    /// [`Query`], or its blocking form.
+    type Query;
+
+    /// Prepares a query. `database` is the database of the sources that name none. The query may do whatever the client
+    /// may, so pass values from outside with [`Query::bind`], and never as a part of `text`.
+    fn influxql(&self, database: impl Into<String>, text: impl Into<String>) -> Self::Query;
+}
+
+impl InfluxQl for Client {
+    type Query = Query;
+
+    fn influxql(&self, database: impl Into<String>, text: impl Into<String>) -> Query {
+        Engine::new(self.clone(), Limits::default()).influxql(database, text)
+    }
+}
+
+impl InfluxQl for Engine {
+    type Query = Query;
+
+    fn influxql(&self, database: impl Into<String>, text: impl Into<String>) -> Query {
+        let context = Context { database: Some(database.into()), ..Context::default() };
+        Query { engine: self.clone(), text: text.into(), bound: Bound::default(), context }
+    }
+}
+
+/// A query that has not run yet. [`InfluxQl::influxql`] returns it, and the [crate's front page](crate) has an example. To
+/// run it more than once, clone it; `now()` is the time at which each run is asked for.
+///
+/// # Rows
+///
+/// Rows become any type that implements [`FromRow`](trait@FromRow), such as [`Row`](quorate_client::read::Row) or a struct
+/// with `#[derive(FromRow)]`:
+///
+/// - A member gets the column or the tag of `GROUP BY` that has its name. The column of `mean(usage)` is `mean`, unless
+///   `AS` names it.
+/// - The member with `#[point(time)]` gets the time of the row, which is the start of a window. In a list, such as that of
+///   `SHOW TAG VALUES`, that time is 0.
+/// - A null needs an `Option`. An empty window has nulls, unless the query says `fill(none)`.
+/// - The measurement of the type plays no part.
+///
+/// If the text has several statements, their rows follow each other.
+#[derive(Clone)]
+#[must_use = "a query runs only when it is fetched or executed"]
+pub struct Query {
+    engine: Engine,
+    text: String,
+    bound: Bound,
+    context: Context,
+}
+
+impl Query {
+    /// Gives the parameter `$name` a value. [`Parameter`] lists the types.
+    pub fn bind(mut self, name: &str, value: impl Into<Parameter>) -> Self {
+        self.bound = self.bound.bind(name, value);
+        self
+    }
+
+    /// Sets the retention policy of the sources that name none. Default: the database's default policy.
+    pub fn policy(mut self, name: impl Into<String>) -> Self {
+        self.context.policy = Some(name.into());
+        self
+    }
+
+    /// Sets the consistency level of reads, and of the writes of `INTO`. Default quorum.
+    pub const fn level(mut self, level: Level) -> Self {
+        self.context.level = level;
+        self
+    }
+
+    /// Returns the rows as a stream, which holds only a part of a large answer at a time. All errors come through the
+    /// stream. The query runs while the stream is polled, and dropping the stream ends it.
+    pub fn fetch<T: FromRow>(self) -> RowStream<T> {
+        RowStream::new(self.chunks())
+    }
+
+    /// Returns all rows.
+    ///
+    /// # Errors
+    /// [`Error::Statement`] if the text is invalid or a parameter has no value, [`Error::Row`] if a row does not fit `T`,
+    /// and any other [`Error`] of a statement.
+    pub async fn fetch_all<T: FromRow>(self) -> Result<Vec<T>, Error> {
+        self.fetch().try_collect().await
+    }
+
+    /// Returns the first row, and ends the query there. Even an aggregate has no row if no point matches.
+    ///
+    /// # Errors
+    /// As [`Self::fetch_all`].
+    pub async fn fetch_optional<T: FromRow>(self) -> Result<Option<T>, Error> {
+        self.fetch().next().await.transpose()
+    }
+
+    /// Runs the statements to their end and discards their rows. This suits `SELECT INTO`, `CREATE` and `DELETE`.
+    ///
+    /// # Errors
+    /// As [`Self::fetch_all`].
+    pub async fn execute(self) -> Result<(), Error> {
+        let mut chunks = self.chunks();
+        while chunks.try_next().await?.is_some() {}
+        Ok(())
+    }
+
+    /// The answers of all statements. The caller must stop at the first error.
+    fn chunks(self) -> Chunks {
+        let Self { engine, text, bound, mut context } = self;
+        context.now = match engine.cluster() {
+            Ok(client) => i64::try_from(client.env().clock.wall_ns()).unwrap_or(i64::MAX),
+            Err(_) => Context::default().now,
+        };
+        match parse_commands(&text, &bound) {
+            Ok(commands) => {
+                stream::iter(commands).flat_map(move |it| engine.execute(&it, &context)).boxed()
+            }
+            Err(error) => stream::iter([Err(error.into())]).boxed(),
+        }
+    }
+}
+
+/// Does not show the text, because it may hold a password.
+impl fmt::Debug for Query {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query")
+            .field("database", &self.context.database)
+            .field("parameters", &self.bound)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides whether the cluster has locked this client out, so that its calls fail with an error that is not retryable.
+//!
+//! Invariant: a lockout needs refusals from at least half of the nodes and no connection to any, so one misconfigured
+//! node does not cause it. The client keeps dialling meanwhile.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::code::Close;
+use quorate_transport::{
+    connection::{ConnectError, Dialer, Lost},
+    pool::{DownReason, PeerHandle, PeerState},
+};
+use rustls_pki_types::CertificateDer;
+use tokio::time::Instant;
+
+use super::Core;
+use crate::error::locked_out;
+
+/// How long the refusals that the client has heard do not count after it has got another certificate.
+const RENEWAL: Duration = Duration::from_secs(5);
+/// The TLS alert for a certificate that has expired or is not valid yet.
+const OUT_OF_DATE: u8 = 45;
+
+/// The client's certificate when it was last refused, and until when that certificate counts as new.
+pub(super) struct Lockout(Mutex<(Option<CertificateDer<'static>>, Instant)>);
+
+impl Lockout {
+    pub(super) fn new(dialer: &Dialer) -> Self {
+        Self(Mutex::new((certificate(dialer), Instant::now())))
+    }
+}
+
+fn certificate(dialer: &Dialer) -> Option<CertificateDer<'static>> {
+    dialer.credentials().chain().first().cloned()
+}
+
+impl Core {
+    /// The detail for the error of a call, if the client is locked out.
+    pub(super) fn lockout(&self) -> Option<String> {
+        let peers = if self.topology.is_known() { self.pool.peers() } else { self.pool.seeds() };
+        if peers.iter().any(|peer| peer.connection().is_some()) {
+            return None;
+        }
+        let reasons = Vec::from_iter(peers.iter().filter_map(lasting_refusal));
+        let reason = reasons.first().filter(|_| 2 * reasons.len() >= peers.len())?;
+        (!self.is_renewed()).then(|| locked_out(reason))
+    }
+
+    /// Whether the refusals may be those of an earlier certificate. The nodes are then dialled again at once.
+    fn is_renewed(&self) -> bool {
+        let (own, now) = (certificate(self.pool.dialer()), Instant::now());
+        let mut last = self.lockout.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.0 != own {
+            *last = (own, now + RENEWAL);
+            self.pool.nudge_all();
+        }
+        now < last.1
+    }
+}
+
+/// Why a node and this client refuse each other until an operator acts.
+fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
+    let PeerState::Down { reason, .. } = peer.state() else { return None };
+    match reason {
+        DownReason::Connect(error) => {
+            let lasts = match *error {
+                // This machine's clock may be wrong, and may be set at any moment.
+                ConnectError::Untrusted { alert, .. } => alert != OUT_OF_DATE,
+                ConnectError::CertificateRefused { .. }
+                | ConnectError::Unauthorised { .. }
+                | ConnectError::Protocol { .. }
+                | ConnectError::Version { .. } => true,
+                _ => false,
+            };
+            lasts.then(|| error.to_string())
+        }
+        DownReason::Lost(lost @ Lost::Closed { code: Close::Unauthorised, .. }) => {
+            Some(lost.to_string())
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,66 @@
+//! Tells the failures of a client that can make no call at all from the failures of one call.
+//!
+//! The released errors have only public fields, so they cannot get another one, and programs rely on their codes. The
+//! client therefore marks these failures by the first words of their detail. Invariant: only this file knows those words.
+
+use std::fmt;
+
+use quorate_protocol::code::{Class, Code};
+
+pub(crate) const CLIENT_CLOSED: &str = "the client is closed";
+pub(crate) const WRITER_CLOSED: &str = "the writer is closed";
+pub(crate) const RUNTIME_STOPPED: &str = "the runtime was stopped";
+const LOCKED_OUT: &str = "the client is locked out: ";
+
+/// Why a client or a writer can make no call at all. Such an error is not retryable, but nothing is wrong with the call
+/// or its data, so keep the data if you can.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Blocked {
+    /// The client or the writer was closed, or its runtime has stopped. It never works again.
+    Closed,
+    /// The client and the nodes refuse each other: a certificate is revoked, has expired or is of another CA, or they
+    /// have no version of the protocol in common. The client keeps dialling, and works again when that is mended.
+    LockedOut,
+}
+
+impl Blocked {
+    /// Recognises a failure that this client has marked.
+    pub(crate) fn of(code: Code, detail: &str) -> Option<Self> {
+        let closed = [CLIENT_CLOSED, WRITER_CLOSED, RUNTIME_STOPPED];
+        match code {
+            Code::ShuttingDown if closed.iter().any(|words| detail.starts_with(words)) => {
+                Some(Self::Closed)
+            }
+            Code::Unavailable | Code::DeadlineExceeded if detail.starts_with(LOCKED_OUT) => {
+                Some(Self::LockedOut)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The detail of a failure that [`Blocked::of`] recognises as a lockout.
+pub(crate) fn locked_out(reason: &str) -> String {
+    format!("{LOCKED_OUT}{reason}")
+}
+
+/// Whether rows that have failed in this way may be stored if they are sent again.
+pub(super) fn may_be_stored(code: Code, detail: &str) -> bool {
+    // Another attempt routes the rows by a newer map.
+    let has_moved = matches!(code, Code::ShardGone | Code::OutOfGroup);
+    (has_moved || code.class() != Class::Never) && Blocked::of(code, detail).is_none()
+}
+
+/// Prints a code and its detail. The code of a blocked client is left out, because its text would blame the nodes.
+pub(super) struct Reason<'a>(pub(super) Code, pub(super) &'a str);
+
+impl fmt::Display for Reason<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self(code, "") => write!(f, "{code}"),
+            Self(code, detail) if Blocked::of(code, detail).is_some() => f.write_str(detail),
+            Self(code, detail) => write!(f, "{code}: {detail}"),
+        }
+    }
+}
