@@ -50,8 +50,9 @@
 //! - the shard is new, and its first batches were folded before the subscription followed it;
 //! - the journal of the new owner was damaged.
 //!
-//! Every shard also gets a gap if the cluster may have been restored from copies of its directories. The client cannot
-//! tell that from a restart during which it has lost the majority of the nodes.
+//! A subscription also reports a gap if the cluster was restored from copies of its directories. It concludes that after a
+//! restart of the cluster if its database has changed, or if the map or an owner's journal has gone back. It cannot notice a
+//! restore whose journals have passed their old ends before the client is back, if the database is still the same.
 //!
 //! To read the missed rows, query the times that [`Subscription::take_missing_times`] returns.
 //!

@@ -126,9 +126,10 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
         // This client takes the node's certificate for one of the future, until its clock is set.
         let (env, host) = (cluster.client_env(), client_host(2));
         cluster.set_client_clock(host, -1_000 * 86_400 * 400);
-        let early = Client::builder().seeds(cluster.seeds()).env(env);
-        let error = early.credentials(cluster.client_credentials("early")).connect().await.err();
-        assert!(error.as_ref().is_none_or(Error::retryable), "{error:?}");
+        let credentials = cluster.client_credentials("early").with_time(env.certificate_time());
+        let early = Client::builder().seeds(cluster.seeds()).env(env).credentials(credentials);
+        let error = early.connect().await.unwrap_err();
+        assert!(error.retryable() && error.to_string().contains("not valid yet"), "{error}");
 
         cluster.stop(NodeId(1)).await;
         for (call, error) in failures(&client).await.iter().enumerate() {

@@ -72,7 +72,7 @@ fn windows_tags_and_aggregates_become_structs() {
         let client = cluster.client().await;
         let start = system_time(rooms(&client).await);
         let text = "SELECT mean(temperature) FROM room WHERE floor = $floor AND time >= $from AND time < $to \
-                    GROUP BY time($every), name";
+                    GROUP BY time($every), \"name\"";
         let query = client.influxql("db", text).bind("floor", "2").bind("every", MINUTE);
         let query = query.bind("from", start).bind("$to", start + 3 * MINUTE).level(Level::All);
         let means = [("hall", [Some(21.0), None, Some(25.0)]), (ODD, [None, Some(5.0), None])];
@@ -86,7 +86,7 @@ fn windows_tags_and_aggregates_become_structs() {
         // A tag is found as a column and in GROUP BY, whether or not its member says that it is one.
         for group in ["", "GROUP BY *"] {
             let text =
-                format!("SELECT * FROM $m WHERE temperature < $most AND name =~ $name {group}");
+                format!("SELECT * FROM $m WHERE temperature < $most AND \"name\" =~ $name {group}");
             let query = client.influxql("db", text).bind("m", Parameter::identifier("room"));
             let query = query.bind("name", Parameter::regex("^(it|shed)"));
             let mut found: Vec<Reading> =
@@ -98,11 +98,12 @@ fn windows_tags_and_aggregates_become_structs() {
             assert_eq!(query.bind("most", -3).fetch_optional::<Reading>().await.unwrap(), None);
         }
 
-        let count = client.influxql("db", "SELECT count(temperature) FROM room WHERE name = $name");
+        let count =
+            client.influxql("db", "SELECT count(temperature) FROM room WHERE \"name\" = $name");
         let of =
             async |name: &str| count.clone().bind("name", name).fetch_optional::<Count>().await;
         assert_eq!(of(ODD).await.unwrap(), Some(Count { count: 1 }));
-        assert_eq!(of("x' OR name != 'x").await.unwrap(), None);
+        assert_eq!(of("x' OR floor != 'x").await.unwrap(), None);
 
         let lists = "SHOW TAG VALUES WITH KEY = floor; SHOW SERIES LIMIT 1";
         let rows: Vec<Row> = client.influxql("db", lists).fetch_all().await.unwrap();

@@ -101,3 +101,26 @@ fn a_rolling_restart_costs_no_whole_map() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_subscription_notices_a_restore_that_has_lost_only_points() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6_412).await;
+        let (id, client) = (cluster.ids()[0], cluster.client().await);
+        create_database(&client, "db", 1).await;
+        put(&client, "v").await;
+        let mut subscription = client.subscribe("db", None).await.unwrap();
+        let image = cluster.image(id);
+        for _ in 0..LOST {
+            put(&client, "v").await;
+            assert!(matches!(subscription.next().await, Some(Ok(Event::Batch(_)))));
+        }
+        cluster.stop(id).await;
+        cluster.put_back(id, &image).await;
+        cluster.restart(id).await;
+        let event = tokio::time::timeout(SOON, subscription.next()).await.unwrap();
+        assert!(matches!(event, Some(Ok(Event::Gap(_)))), "{event:?}");
+        assert!(subscription.take_missing_times()[0].contains(&EPOCH));
+        cluster.finish().await;
+    });
+}

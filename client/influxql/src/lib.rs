@@ -9,14 +9,14 @@
 //! #[derive(FromRow)]
 //! struct Room {
 //!     #[point(tag)]
-//!     name: String,
+//!     sensor: String,
 //!     mean: Option<f64>, // `None` in an empty window
 //!     #[point(time)]
 //!     window: SystemTime,
 //! }
 //!
 //! # async fn example(client: Client) -> Result<(), Error> {
-//! let text = "SELECT mean(temperature) FROM room WHERE floor = $floor AND time > now() - 1h GROUP BY time(5m), name";
+//! let text = "SELECT mean(temperature) FROM room WHERE floor = $floor AND time > now() - 1h GROUP BY time(5m), sensor";
 //! let rooms: Vec<Room> = client.influxql("metrics", text).bind("floor", "2").fetch_all().await?;
 //! # Ok(())
 //! # }

@@ -28,18 +28,21 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     let (mut maps, mut peers) = (core.topology.watch(), core.pool.changes());
     let mut nodes: BTreeMap<NodeId, watch::Sender<Wanted>> = BTreeMap::new();
     let mut reloads = core.topology.watch_reloads();
-    let mut history = *reloads.borrow();
+    let mut last = None;
     loop {
-        maps.mark_unchanged();
         peers.mark_unchanged();
-        // The cluster may have been restored from copies whenever the client has fetched its whole map again.
-        let before = std::mem::replace(&mut history, *reloads.borrow_and_update());
-        let may_be_restored = before != history;
-        if may_be_restored {
+        let (map, history) = {
+            // The number of reloads changes under the lock of the map.
+            let map = maps.borrow_and_update();
+            (Arc::clone(&map), *reloads.borrow_and_update())
+        };
+        let planned = database_of(shared, &map).cloned();
+        // The client fetches its whole map again after a restart of the cluster, which may be a restore from copies.
+        let before = last.replace((history, map.index, planned.clone()));
+        let reloaded = before.filter(|(known, ..)| *known != history);
+        if reloaded.as_ref().is_some_and(|(_, index, old)| map.index < *index || *old != planned) {
             shared.shards().restart();
         }
-        let map = core.topology.map();
-        let planned = database_of(shared, &map).cloned();
         let (mut wanted, again) = match plan(shared, &map) {
             Ok(plan) => plan,
             Err(gone) => return shared.end(Some(gone)),
@@ -47,7 +50,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         for (node, sender) in &nodes {
             let wanted = wanted.remove(node).unwrap_or_default();
             sender.send_if_modified(|last| {
-                let other = *last != wanted || may_be_restored;
+                let other = *last != wanted || reloaded.is_some();
                 if other {
                     *last = wanted;
                 }

@@ -62,7 +62,7 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
 }
 
 /// The last record of each shard on one node, as far as the node tells them.
-async fn positions(
+pub(super) async fn positions(
     shared: &Shared,
     node: NodeId,
     meta_index: MetaIndex,

@@ -106,6 +106,10 @@ impl Owner {
         self.unproven || (self.floor.is_none() && !from_start)
     }
 
+    fn restart(&mut self) {
+        *self = Self { floor: Some(Sequence(0)), unproven: true, ..Self::default() };
+    }
+
     fn drop_seen(&mut self, seen: &Seen) {
         while let Some((sequence, name, _)) = self.pending.front()
             && seen.contains(name)
@@ -335,7 +339,15 @@ impl Shards {
     /// that they still keep, and each shard gets a gap.
     pub(super) fn restart(&mut self) {
         for owner in self.shards.values_mut().flat_map(|shard| shard.owners.values_mut()) {
-            *owner = Owner { floor: Some(Sequence(0)), unproven: true, ..Owner::default() };
+            owner.restart();
+        }
+    }
+
+    /// Like [`Self::restart`], for one owner whose last record of a shard lies before what it has told earlier.
+    pub(super) fn check_end(&mut self, shard: ShardId, (node, end): (NodeId, Sequence)) {
+        let owner = self.shards.get_mut(&shard).and_then(|shard| shard.owners.get_mut(&node));
+        if let Some(owner) = owner.filter(|owner| owner.floor > Some(end)) {
+            owner.restart();
         }
     }
 

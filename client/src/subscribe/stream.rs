@@ -14,23 +14,28 @@ use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
     id::{NodeId, ShardId},
-    message::{Follow, Followed, MAX_FOLLOWED},
+    message::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
 };
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
 };
 
-use super::{Shared, StoredBatch, shards::Wanted};
+use super::{Shared, StoredBatch, catch_up::positions, shards::Wanted};
 use crate::connection::{Connection, NotSent, RequestError};
 
 /// Follows a node until the subscription ends.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
+    let mut checked = shared.core.topology.reloads();
     loop {
         let now = wanted.borrow_and_update().clone();
         let following = async {
             if now.is_empty() {
                 return std::future::pending().await;
+            }
+            let reloads = shared.core.topology.reloads();
+            if reloads != checked && Box::pin(check_journal(&shared, node, &now)).await {
+                checked = reloads;
             }
             let Err(why) = follow_node(&shared, node, &now).await else { return };
             tracing::debug!(node = shared.core.name_of(node), %why, "its shards are followed elsewhere");
@@ -47,6 +52,25 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             () = following => {}
         }
     }
+}
+
+/// Finds the shards whose records have gone back on a node, as they do in a restore. Returns whether the node has answered.
+async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
+    let (core, mut has_answered) = (&shared.core, false);
+    let deadline = Instant::now() + core.config.connect_timeout;
+    for shards in wanted.chunks(MAX_FOLLOWED) {
+        let names = |&(shard, _): &(ShardId, bool)| FollowShard {
+            shard,
+            after: None,
+            bodies: Bodies::None,
+        };
+        let (shards, index) = (Vec::from_iter(shards.iter().map(names)), core.topology.map().index);
+        for (shard, end) in positions(shared, node, index, &shards, deadline).await {
+            shared.shards().check_end(shard, end);
+            has_answered = true;
+        }
+    }
+    has_answered
 }
 
 /// Why a node is not followed any more.
