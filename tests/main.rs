@@ -71,8 +71,10 @@ mod library {
     mod closing;
     mod early_start;
     mod embedded_cluster;
+    mod errors;
     mod example_servers;
     mod examples;
+    mod extreme_settings;
     mod field_devices;
     mod first_use;
     mod first_write;
@@ -82,6 +84,7 @@ mod library {
     mod metrics;
     mod slow_links;
     mod spool;
+    mod typed_influxql;
     mod typed_reads;
     mod typed_writes;
     mod write_history;

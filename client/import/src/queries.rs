@@ -119,6 +119,9 @@ pub(crate) fn sort_out<T>(
     outcome: Result<T, quorate_influxql::Error>,
 ) -> Result<Result<T, quorate_influxql::Error>, Error> {
     match outcome {
+        Err(quorate_influxql::Error::Cluster(error)) if error.blocked().is_some() => {
+            Err(error.into())
+        }
         Err(error) if error.retryable() => {
             let (code, detail) = (Code::Unavailable, error.to_string());
             Err(quorate_client::Error::Refused { code, detail }.into())

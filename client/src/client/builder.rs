@@ -227,14 +227,14 @@ impl ClientBuilder {
             Some(CredentialSource::Directory(directory)) => {
                 let load = |now| Folder::open(&directory, now, Some(env.certificate_time()));
                 let loaded = early_clock::load(env.unix_time(), may_wait, load)
-                    .map_err(SetupError::Certificates)?;
+                    .map_err(SetupError::of_directory)?;
                 (loaded.0.credentials().clone(), Some(loaded))
             }
         };
         if Handle::try_current().is_err() {
             return Err(SetupError::NoRuntime.into());
         }
-        let client = open(seeds, credentials, config, env)?;
+        let client = open(seeds, credentials, config.bounded(), env)?;
         if let Some(loaded) = loaded {
             client.core.tasks.spawn(reload_certificates(Arc::clone(&client.core), loaded));
         }

@@ -27,11 +27,22 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     let core = &shared.core;
     let (mut maps, mut peers) = (core.topology.watch(), core.pool.changes());
     let mut nodes: BTreeMap<NodeId, watch::Sender<Wanted>> = BTreeMap::new();
+    let mut reloads = core.topology.watch_reloads();
+    let mut last = None;
     loop {
-        maps.mark_unchanged();
         peers.mark_unchanged();
-        let map = core.topology.map();
+        let (map, history) = {
+            // The number of reloads changes under the lock of the map.
+            let map = maps.borrow_and_update();
+            (Arc::clone(&map), *reloads.borrow_and_update())
+        };
         let planned = database_of(shared, &map).cloned();
+        // The client fetches its whole map again after a restart of the cluster, which may be a restore from copies.
+        let before = last.replace((history, map.index, planned.clone()));
+        let reloaded = before.filter(|(known, ..)| *known != history);
+        if reloaded.as_ref().is_some_and(|(_, index, old)| map.index < *index || *old != planned) {
+            shared.shards().restart();
+        }
         let (mut wanted, again) = match plan(shared, &map) {
             Ok(plan) => plan,
             Err(gone) => return shared.end(Some(gone)),
@@ -39,7 +50,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         for (node, sender) in &nodes {
             let wanted = wanted.remove(node).unwrap_or_default();
             sender.send_if_modified(|last| {
-                let other = *last != wanted;
+                let other = *last != wanted || reloaded.is_some();
                 if other {
                     *last = wanted;
                 }
@@ -74,6 +85,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         tokio::select! {
             true = async { maps.wait_for(is_changed).await.is_ok() } => {}
             Ok(()) = peers.changed() => {}
+            Ok(()) = reloads.changed() => {}
             () = shared.changed.notified() => {}
             () = lag_check => {}
             () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
@@ -92,11 +104,13 @@ pub(super) fn shards_of<'m>(
     shared: &Shared,
     map: &'m ClusterMap,
 ) -> Result<impl Iterator<Item = &'m Shard> + use<'m>, Error> {
-    let database = map.database(shared.database);
+    // After a restore, the ids may stand for another database or policy.
+    let database = map.database(shared.database).filter(|it| it.name == shared.names.0);
     let database =
         database.ok_or_else(|| Error::refused(Code::DatabaseNotFound, "it was dropped"))?;
     let mut policies = database.policies.iter();
-    let policy = policies.find(|policy| policy.id == shared.policy);
+    let policy =
+        policies.find(|policy| policy.id == shared.policy && policy.name == shared.names.1);
     let policy = policy.ok_or_else(|| Error::refused(Code::PolicyNotFound, "it was dropped"))?;
     Ok(policy.groups.iter().flat_map(|group| &group.shards))
 }

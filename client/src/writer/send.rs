@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use quorate_protocol::{batch::Batch, id::Version};
+use quorate_protocol::{batch::Batch, code::Class, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::{Instant, sleep_until},
@@ -111,7 +111,9 @@ async fn write(slot: &mut Slot, points: Points) {
         let options = attempt_options(&shared, version, left);
         let result = attempt(&shared, &batch, only.as_ref(), &options, &ticket).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
-        let mut failed = resolve(&shared, pushes, &result, version, PushError::retryable);
+        // Unlike `retryable`, this keeps the points of a client that is closed or locked out.
+        let goes_on = |error: &PushError| error.code.class() != Class::Never;
+        let mut failed = resolve(&shared, pushes, &result, version, goes_on);
         if failed.is_empty() {
             return;
         }
