@@ -61,7 +61,7 @@ pub trait ToPoint {
     /// The point, if the type has a time.
     ///
     /// # Errors
-    /// As [`PointBuilder::at`].
+    /// As [`PointBuilder::at`]. A writer's errors, and those of [`PointBuilder::finish`], also name the field or the tag.
     fn to_point(&self) -> Result<Point, PointError>
     where
         Self: PointTime,

@@ -30,9 +30,7 @@ pub const FIELD_SEPARATOR_LEN: usize = 4;
 pub const MAX_STRING_LEN: usize = 1 << 20;
 
 /// Why something cannot be a point. Nothing of the point is kept. `{:?}` is the line that `{}` is.
-///
-/// `==` ignores the names in [`Self::NotFiniteField`] and [`Self::EmptyTag`], so these equal their forms without a name.
-#[derive(Clone, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PointError {
     /// A point needs at least one field.
@@ -85,42 +83,13 @@ pub enum PointError {
         /// The type of the value.
         given: FieldType,
     },
-    /// [`Self::NotFinite`], where the name of the field is known.
+    /// [`Self::NotFinite`] with the name of the field, from [`PointBuilder::finish`].
     #[error("the value of field \"{}\" is not a finite number; leave the field out", .0.escape_ascii())]
     NotFiniteField(Bytes),
-    /// [`Self::Empty`] for the value of the tag with this key.
+    /// [`Self::Empty`] for the value of the tag with this key, from [`PointBuilder::finish`].
     #[error("empty tag value of \"{}\"; leave the tag out", .0.escape_ascii())]
     EmptyTag(Bytes),
 }
-
-impl PointError {
-    /// Adds the name of the field or tag whose value was refused.
-    #[cold]
-    pub(crate) fn of(self, name: &[u8]) -> Self {
-        match self {
-            Self::NotFinite => Self::NotFiniteField(Bytes::copy_from_slice(name)),
-            Self::Empty(Part::TagValue) => Self::EmptyTag(Bytes::copy_from_slice(name)),
-            other => other,
-        }
-    }
-
-    fn unnamed(&self) -> Self {
-        match self {
-            Self::NotFiniteField(_) => Self::NotFinite,
-            Self::EmptyTag(_) => Self::Empty(Part::TagValue),
-            other => other.clone(),
-        }
-    }
-}
-
-impl PartialEq for PointError {
-    fn eq(&self, other: &Self) -> bool {
-        // Each variant has a message of its own, which shows all of its data.
-        self.unnamed().to_string() == other.unnamed().to_string()
-    }
-}
-
-impl Eq for PointError {}
 
 impl std::fmt::Debug for PointError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -258,10 +227,27 @@ impl PointBuilder {
         self.at(time::unix_ns(time))
     }
 
-    /// Finishes the point at a time in nanoseconds since the Unix epoch.
+    /// Like [`Self::at`], but the error for a NaN, an infinity or an empty tag names the field or the tag.
     ///
     /// # Errors
     /// The first broken rule.
+    pub fn finish(self, time: i64) -> Result<Point, PointError> {
+        let name =
+            |names: &[u8], range: &Range<usize>| Bytes::copy_from_slice(&names[range.clone()]);
+        if let Some((key, _)) = self.tags.iter().find(|(_, value)| value.is_empty()) {
+            return Err(PointError::EmptyTag(name(&self.tag_names, key)));
+        }
+        let is_wrong = |value: &Value| matches!(value, Value::Float(it) if !it.is_finite());
+        if let Some((field, _)) = self.fields.iter().find(|(_, value)| is_wrong(value)) {
+            return Err(PointError::NotFiniteField(name(&self.field_names, field)));
+        }
+        self.at(time)
+    }
+
+    /// Finishes the point at a time in nanoseconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// The first broken rule. [`Self::finish`] also names the field or the tag whose value breaks it.
     pub fn at(self, time: i64) -> Result<Point, PointError> {
         check_time(time)?;
         let name = |range: &Range<usize>| &self.tag_names[range.clone()];
@@ -282,7 +268,7 @@ impl PointBuilder {
         for (name, value) in &fields {
             key::check_field_name(name)?;
             check_key_len(key.len(), name.len())?;
-            check_value(value.as_ref()).map_err(|error| error.of(name))?;
+            check_value(value.as_ref())?;
         }
         Ok(Point { key: key.into(), fields, time })
     }

@@ -3,12 +3,12 @@
 use std::{error::Error as _, sync::Arc, time::Duration};
 
 use quorate_client::{
-    Batch, Client, ClientConfig, Error, Level, Point, Query, ToPoint, WriteOptions,
+    Client, ClientConfig, Error, Level, Point, Query, ToPoint, WriteOptions,
     admin::PolicyOptions,
-    error::{Blocked, Code, SpoolError},
+    error::{Blocked, Code, PointError, SpoolError},
     read::Row,
     spool::Spool,
-    write::{Layout, LineOptions},
+    write::LineOptions,
     writer::{Pushed, WriterConfig},
 };
 use quorate_influxql::InfluxQl;
@@ -142,21 +142,14 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
 #[test]
 fn an_invalid_value_is_named() {
     let point = || Point::builder("room").field("open", true);
-    let layout = Layout::builder("room").float("fine").float("celsius").build().unwrap();
-    let (series, mut batch) = (layout.series(&[("name", "hall")]).unwrap(), Batch::new());
-    let errors: [(Error, &str); 5] = [
-        (point().field("celsius", f64::NAN).at(0).unwrap_err().into(), "field \"celsius\""),
-        (point().tag("floor", "").at(0).unwrap_err().into(), "\"floor\""),
-        (layout.series(&[("floor", "")]).unwrap_err().into(), "\"floor\""),
-        (batch.fill(&layout).push(&series, 0, (1.0, f64::NAN)).unwrap_err().into(), "\"celsius\""),
-        (
-            batch
-                .fill(&layout)
-                .push_series(&series, &[0], &[&[1.0], &[f64::NAN]])
-                .unwrap_err()
-                .into(),
-            "\"celsius\"",
-        ),
+    let (nan, empty) = (point().field("celsius", f64::NAN), point().tag("floor", ""));
+    assert!(
+        matches!(nan.clone().at(0), Err(PointError::NotFinite)),
+        "released programs match this"
+    );
+    let errors: [(Error, &str); 2] = [
+        (nan.finish(0).unwrap_err().into(), "field \"celsius\""),
+        (empty.finish(0).unwrap_err().into(), "\"floor\""),
     ];
     for (error, name) in errors {
         assert!(error.to_string().contains(name) && !error.retryable(), "{error}");

@@ -200,15 +200,12 @@ impl<'b> Filler<'b> {
         }
         let rows = times.len();
         let mut full = false;
-        for (at, (column, (name, kind))) in columns.iter().zip(own).enumerate() {
+        for (at, (column, (_, kind))) in columns.iter().zip(own).enumerate() {
             let given = column.rows();
             if given != rows {
                 return Err(FillError::RowCount { column: Some(at), rows, given });
             }
-            full |= column.check_all(*kind).map_err(|error| match error {
-                FillError::Row { row, reason } => FillError::Row { row, reason: reason.of(name) },
-                other => other,
-            })?;
+            full |= column.check_all(*kind)?;
         }
         for (row, time) in times.iter().enumerate() {
             check_time(*time).map_err(|reason| FillError::Row { row, reason })?;

@@ -98,7 +98,7 @@ where
     let mut pairs: Vec<(Range<usize>, usize)> = Vec::with_capacity(tags.len());
     for (key, value) in tags {
         check_tag(key.as_ref(), Part::TagKey)?;
-        check_tag(value.as_ref(), Part::TagValue).map_err(|error| error.of(key.as_ref()))?;
+        check_tag(value.as_ref(), Part::TagValue)?;
         let from = out.len();
         out.push(b',');
         escape_tag(out, key.as_ref());

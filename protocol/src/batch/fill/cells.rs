@@ -45,8 +45,8 @@ pub(super) mod sealed {
 
 fn check<T: Cell>(cells: &[T], columns: &[(Bytes, FieldType)]) -> Result<bool, PointError> {
     let mut any = false;
-    for (cell, (name, kind)) in cells.iter().zip(columns) {
-        any |= cell.check(*kind).map_err(|error| error.of(name))?;
+    for (cell, (_, kind)) in cells.iter().zip(columns) {
+        any |= cell.check(*kind)?;
     }
     Ok(any)
 }
@@ -95,8 +95,8 @@ macro_rules! tuples {
             #[inline]
             fn check(&self, columns: &[(Bytes, FieldType)]) -> Result<bool, PointError> {
                 let any = [
-                    $(self.$at.check(columns[$at].1).map_err(|it| it.of(&columns[$at].0))?,)*
-                    self.$next_at.check(columns[$next_at].1).map_err(|it| it.of(&columns[$next_at].0))?,
+                    $(self.$at.check(columns[$at].1)?,)*
+                    self.$next_at.check(columns[$next_at].1)?,
                 ];
                 Ok(any.contains(&true))
             }
