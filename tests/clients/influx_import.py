@@ -6,6 +6,7 @@ Invariant: a copy counts as right only if its export has the same bytes as the l
 import itertools
 import json
 import os
+import re
 import ssl
 import subprocess
 import tempfile
@@ -60,7 +61,10 @@ def values_and_policies_are_exact(server: Influxd) -> None:
     server.write("precise", EXACT, "autogen")
     server.write("precise", many + b"many n=0i %d" % (now - 3 * WEEK))
     server.run("ALTER RETENTION POLICY month ON precise DURATION 14d")
-    report = json.loads(quorate("import", "influx", server.url, "--json").stdout)
+    server.run("CREATE USER idle WITH PASSWORD 'x'")
+    done = quorate("import", "influx", server.url, "--json")
+    assert b'"idle": the SHOW ... CARDINALITY statements' in done.stderr, done
+    report = json.loads(done.stdout)
     assert (report["influxdb"], report["quorate"], report["missing"], report["expired"]) == (2521, 2521, 0, 1), report
     assert_has("precise", EXACT)
     assert_has("precise", many, "month")
@@ -169,6 +173,112 @@ def an_old_switch_is_computed_through_a_chain(server: Influxd) -> None:
         assert sorted(it for it in found if not it.startswith(b"top")) == sorted(expected.splitlines()), (found, said)
         assert b'"refused" of database "old" is not copied' in said, said
         assert not is_first or b"cq backfill old top --overwrite" in said, said
+
+
+class Hourly:
+    """A database with an hourly query. Its source gets a 1 every ten minutes, in hours that are older than any late point."""
+
+    HOUR = 3_600 * SECOND
+
+    def __init__(self, server: Influxd, name: str, column: str = "sum(v)") -> None:
+        self.server, self.name = server, name
+        self.start = time.time_ns() // (24 * self.HOUR) * (24 * self.HOUR) - 72 * self.HOUR
+        self.select = f"SELECT {column} INTO o FROM m %s GROUP BY time(1h), *"
+        server.run(f"CREATE DATABASE {name}; CREATE CONTINUOUS QUERY c ON {name} BEGIN {self.select % ''} END")
+
+    def at(self, hours: float) -> int:
+        """The time so many hours after the start."""
+        return self.start + round(hours * 6) * self.HOUR // 6
+
+    def points(self, first: float, end: float) -> bytes:
+        """The points of these hours."""
+        return b"".join(b"m,h=a v=1 %d\n" % at for at in range(self.at(first), self.at(end), self.HOUR // 6))
+
+    def feed(self, first: float, end: float) -> None:
+        """Writes points into InfluxDB, and computes their windows there."""
+        self.server.write(self.name, self.points(first, end))
+        self.server.run(self.select % f"WHERE time >= {self.start} AND time < {self.at(end)}", self.name)
+
+    def run(self, code: int = 0) -> bytes:
+        """Imports, and returns what the import has said."""
+        return quorate("import", "influx", self.server.url, "--database", self.name, code=code).stderr
+
+    def results(self, measurement: bytes = b"o") -> dict[tuple[bytes, int], bytes]:
+        """The fields that Quorate has for each series and hour."""
+        rows = map(bytes.split, quorate("export", self.name).stdout.splitlines())
+        return {(key, (int(at) - self.start) // self.HOUR): it for key, it, at in rows if key.split(b",")[0] == measurement}
+
+    def has(self, *sums: int) -> bool:
+        """Whether Quorate has exactly these sums."""
+        return self.results() == {(b"o,h=a", hour): b"sum=%d" % it for hour, it in enumerate(sums)}
+
+
+def a_query_without_points_in_influxdb_goes_on(server: Influxd) -> None:
+    """If it were created anew, it would lose the window that is open."""
+    db = Hourly(server, "gap")
+    server.run("CREATE CONTINUOUS QUERY new ON gap BEGIN SELECT sum(v) INTO p FROM new GROUP BY time(1s) END")
+    db.feed(0, 1.5)
+    db.run()
+    db.feed(1.5, 3.5)
+    # These points are not late, and one of them lies in each window that the second import may meet.
+    now = time.time_ns() // SECOND
+    quorate("write", "gap", lines=b"".join(b"new v=1 %d\n" % (at * SECOND) for at in range(now + 1, now + 300)))
+    db.run()
+    deadline, expected = time.monotonic() + 60, {at * SECOND for at in range(now + 1, min(time.time_ns() // SECOND, now + 300))}
+    while gaps := expected - {int(it.split()[-1]) for it in quorate("export", "gap").stdout.splitlines() if it.startswith(b"p ")}:
+        assert time.monotonic() < deadline, gaps
+        time.sleep(0.5)
+
+
+def deletions_at_the_switch_have_a_way_out(server: Influxd) -> None:
+    """Deleted results come back. After a deleted point, the import names the command that mends its window."""
+    db = Hourly(server, "undone")
+    db.feed(0, 3.5)
+    db.run()
+    quorate("write", "undone", lines=db.points(3.5, 5))
+    for statement in ("DROP MEASUREMENT o", "DELETE FROM o"):
+        quorate("ql", "undone", statement)
+        assert b"keeps" not in db.run() and db.has(6, 6, 6, 6, 6), db.results()
+    quorate("ql", "undone", f"DELETE FROM m WHERE time = {db.at(3.5)}")
+    (command,) = re.findall(r"'quorate (cq backfill .*?)'", db.run(code=1).decode())
+    quorate(*command.split(), "--yes")
+    db.run()
+    assert db.has(6, 6, 6, 5, 6), db.results()
+
+
+def other_writers_at_the_switch_are_copied(server: Influxd) -> None:
+    """Their series and fields pass for results, and a query that reads them gets them too."""
+    db = Hourly(server, "others", "sum(*)")
+    server.run("CREATE CONTINUOUS QUERY next ON others BEGIN SELECT sum(sum_v) INTO p FROM o GROUP BY time(1h) END")
+    db.feed(0, 3.5)
+    server.write("others", b"o,h=script sum_v=7 %d\no,h=a sum_cost=5 %d" % (db.at(3), db.at(3)))
+    quorate("write", "others", "--create", lines=db.points(3.5, 4))
+    assert b"keeps" not in db.run()
+    found = db.results()
+    assert (found[b"o,h=a", 3], found[b"o,h=script", 3]) == (b"sum_cost=5,sum_v=6", b"sum_v=7"), found
+    assert db.results(b"p")[b"p", 3] == b"sum=13", db.results(b"p")
+
+
+def results_outlive_their_points_in_influxdb(server: Influxd) -> None:
+    """The last point that is left is not that of a switch."""
+    db = Hourly(server, "outlived")
+    db.feed(0, 5)
+    server.run(f"DELETE FROM m WHERE time >= {db.at(1.5)}", "outlived")
+    for _ in range(2):
+        assert b"keeps" not in db.run() and db.has(6, 6, 6, 6, 6), db.results()
+
+
+def the_warning_for_top_keeps_its_range(server: Influxd) -> None:
+    """The query has run in Quorate on a part of the second hour."""
+    db = Hourly(server, "tops", "top(v, 1)")
+    db.feed(0, 1)
+    server.write("tops", db.points(1, 1.5))
+    db.run()
+    server.write("tops", b"m,h=a v=2 %d" % db.at(1.5))
+    db.feed(2, 3.5)
+    for _ in range(2):
+        said = db.run()
+        assert time.strftime("--from %FT01:00:00Z", time.gmtime(db.start // SECOND)).encode() in said, said
 
 
 def it_continues_and_catches_up(server: Influxd) -> None:
@@ -326,6 +436,11 @@ def main() -> None:
         queries_and_users_come_along(server)
         what_was_written_into_quorate_wins(server)
         an_old_switch_is_computed_through_a_chain(server)
+        a_query_without_points_in_influxdb_goes_on(server)
+        deletions_at_the_switch_have_a_way_out(server)
+        other_writers_at_the_switch_are_copied(server)
+        results_outlive_their_points_in_influxdb(server)
+        the_warning_for_top_keeps_its_range(server)
         it_continues_and_catches_up(server)
         a_lacking_value_is_a_failure(server)
         a_dry_run_finds_what_the_import_refuses(server)

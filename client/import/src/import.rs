@@ -24,7 +24,7 @@ use crate::{
     portions::{self, Portion},
     queries,
     reader::CURSORS,
-    recompute,
+    recompute::{Findings, Recomputation},
     report::{Counts, MeasurementReport, Report},
     span::Span,
     state::State,
@@ -147,7 +147,7 @@ impl Import {
     /// the users, or warns that the client may not.
     ///
     /// A value that was written into Quorate stays. From the window of InfluxDB's last point on, the results of a continuous
-    /// query are not copied, but computed from the points of both sides.
+    /// query are computed from the points of both sides.
     ///
     /// Success does not mean that every value was copied: see [`Counts::missing`] and [`Report::obstacles`].
     ///
@@ -165,30 +165,39 @@ impl Import {
         let earlier = queries::prepare(sides, queries, &switches).await?;
         let mut partials = self.transfer(&tables, &state).await?;
         let created = queries::create(sides, queries, &switches).await?;
-        let failures = recompute::run(sides, (queries, &switches), &earlier, &created).await?;
-        let rest = self.rest_of(tails, &created);
+        let work =
+            Recomputation { sides, queries, switches: &switches, earlier, created: &created };
+        let Findings { failed, mut obstacles } = work.run().await?;
+        let rest = self.rest_of(tails, &created, &failed);
         if !rest.is_empty() {
-            partials.extend(self.transfer(&rest, &state).await?);
+            let later = self.transfer(&rest, &state).await?;
+            if later.iter().any(|(_, counts)| counts.copied > 0) {
+                obstacles.extend(work.follow(&failed).await?);
+            }
+            partials.extend(later);
         }
         users::create(sides, &self.users).await?;
         let mut report = self.report(partials);
-        report.obstacles.extend(failures);
+        report.obstacles.extend(obstacles);
         Ok(report)
     }
 
-    /// The tails that are copied after all, because no query in the cluster computes all their values.
-    fn rest_of(&self, tails: Vec<Tail>, created: &[bool]) -> Vec<Arc<Table>> {
+    /// The tails whose values are copied wherever the cluster has none by now.
+    fn rest_of(&self, tails: Vec<Tail>, created: &[bool], failed: &[usize]) -> Vec<Arc<Table>> {
         let (mut rest, mut left_out) = (Vec::new(), 0);
         for Tail { table, writers, results } in tails {
             match results.filter(|_| writers.iter().all(|at| created[*at])) {
                 Some(results) => left_out += results,
+                // A partial result would pass for a correction, and stay when the query is computed after all.
+                None if writers.iter().any(|at| failed.contains(at)) => {}
                 None => rest.push(table),
             }
         }
         if left_out > 0 {
             self.sides.options.emit(Event::Note(&format!(
                 "InfluxDB's results from the window of its last point on ({left_out}) are not \
-                 copied, because Quorate computes those windows from all points"
+                 copied where a query chooses its own rows, because Quorate computes those windows \
+                 from all points"
             )));
         }
         rest

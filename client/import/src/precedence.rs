@@ -57,6 +57,7 @@ pub(crate) struct Precedence {
 }
 
 /// A value of InfluxDB, by series, time and field. It has `Some` if the cluster's value stays, with whether the two are equal.
+/// A result that a copied query has computed counts as equal.
 type Cells = HashMap<(Bytes, i64, Bytes), (Value, Option<bool>)>;
 
 impl Precedence {
@@ -69,7 +70,8 @@ impl Precedence {
         Portion { table, span, .. }: &Portion,
         is_current: bool,
     ) -> Result<Self, Error> {
-        let age = if is_current || !table.superseded.is_empty() { 0 } else { MAX_CLOCK_SKEW_NS };
+        let supersedes = table.superseded.iter().any(|it| span.first < it.before);
+        let age = if is_current || supersedes { 0 } else { MAX_CLOCK_SKEW_NS };
         let mut lowest = sides.cluster_time().saturating_sub(age);
         let mut guarded = HashMap::<u64, Span>::new();
         let targets = table.fields.iter().flat_map(|field| &field.targets);
@@ -145,12 +147,13 @@ impl Precedence {
                 if gives_way(&self.table, time, version) {
                     continue;
                 }
+                let is_result = self.table.superseded.iter().any(|it| it.query.is_own(version));
                 for column in &rows.columns {
                     if let Some(stored) = column.get(row)
                         && let Some((value, is_equal)) =
                             cells.get_mut(&(key.clone(), time, column.name.clone()))
                     {
-                        *is_equal = Some(value.as_ref() == stored);
+                        *is_equal = Some(is_result || value.as_ref() == stored);
                     }
                 }
             }
@@ -159,9 +162,33 @@ impl Precedence {
     }
 }
 
+/// Whether the cluster has a value of a table within these times that no import has brought.
+pub(crate) async fn has_written(
+    client: &Client,
+    table: &Table,
+    times: Span,
+) -> Result<bool, Error> {
+    let (map, target) = (client.map(), &table.target);
+    let database = map.database_named(&target.database);
+    if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
+        return Ok(false);
+    }
+    let mut answer = client.query_versions(scan(table, times)).await?;
+    while let Some((_, rows)) = answer.try_next().await? {
+        if rows.versions.iter().any(|version| !is_imported(*version)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+const fn is_imported(version: Version) -> bool {
+    version.0 % MARK_STEP == MARK
+}
+
 /// Whether a copy may replace a value of the cluster.
 fn gives_way(table: &Table, time: i64, version: Version) -> bool {
-    version.0 % MARK_STEP == MARK
+    is_imported(version)
         || table.superseded.iter().any(|it| time < it.before && it.query.is_own(version))
 }
 

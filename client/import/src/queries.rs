@@ -64,14 +64,18 @@ impl Query {
         })
     }
 
+    /// The measurement of its results, or none for `:MEASUREMENT`.
+    pub(crate) fn measurement(&self) -> Option<&String> {
+        self.statement.select.into.as_ref().and_then(|into| into.measurement.as_ref())
+    }
+
     /// Whether its results go into this field.
     pub(crate) fn writes(&self, Table { target, .. }: &Table, field: &Field) -> bool {
         let (select, (database, policy)) = (&self.statement.select, self.parsed.target());
         let name = &target.measurement;
         let is_read = || self.statement.sources().iter().any(|source| source.name.matches(name));
-        let own = select.into.as_ref().and_then(|into| into.measurement.as_ref());
         (database, policy) == (&target.database, &target.policy)
-            && own.map_or_else(is_read, |own| own == name)
+            && self.measurement().map_or_else(is_read, |own| own == name)
             && select.fields.iter().any(|column| gives_name(column, &field.source))
     }
 }
@@ -184,10 +188,11 @@ pub(crate) async fn prepare(
         && starts.iter().zip(switches).any(|(from, switch)| from.is_some() && switch.start > *from);
     if are_dropped {
         // They go together, so that they come back in their order.
-        for (query, from) in queries.iter().zip(&starts) {
+        for ((query, from), switch) in queries.iter().zip(&starts).zip(switches) {
             let ContinuousQuery { database, name, .. } = &query.statement;
             let edit = || Edit::DropQuery { database: database.clone(), name: name.clone() };
-            if from.is_some() {
+            // Without a start, a query would come back at the current window, and leave a gap. No points come for it anyway.
+            if from.is_some() && switch.start.is_some() {
                 sides.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
             }
         }

@@ -4,14 +4,14 @@
 //! a day. So the import does this work, and its exit code covers it.
 //!
 //! Invariants: a query is computed after those that feed it. It keeps to the rule for finished windows, so it replaces no
-//! correction, and no result whose points have begun to expire.
+//! correction, and no result whose source has lost points. But like the copy, it brings back what was deleted.
 
 use std::ops::Range;
 
 use chrono::{DateTime, SecondsFormat};
-use futures_util::StreamExt;
-use quorate_influxql::continuous::{Outcome, Overwrite};
-use quorate_protocol::name::shell_word;
+use futures_util::{StreamExt, TryStreamExt};
+use quorate_influxql::continuous::{Outcome, Overwrite, find};
+use quorate_protocol::{definition::Tally, name::shell_word};
 
 use crate::{
     error::Error,
@@ -21,55 +21,169 @@ use crate::{
     tasks::Sides,
 };
 
-/// Computes the windows of the queries that were created, and returns the failures.
-pub(crate) async fn run(
-    sides: &Sides,
-    (queries, switches): (&[Query], &[Switch]),
-    earlier: &Earlier,
-    created: &[bool],
-) -> Result<Vec<String>, Error> {
-    let (mut due, mut failures) = (Vec::new(), Vec::new());
-    for at in queries::in_order(queries) {
-        if let (true, Some(windows), Some(start)) =
-            (created[at], switches[at].windows.clone(), switches[at].start)
-        {
-            due.push((&queries[at], windows, start, earlier.starts[at]));
+/// The queries of an import, once its points are copied.
+pub(crate) struct Recomputation<'a> {
+    pub(crate) sides: &'a Sides,
+    pub(crate) queries: &'a [Query],
+    pub(crate) switches: &'a [Switch],
+    pub(crate) earlier: Earlier,
+    /// Which of the queries the cluster has.
+    pub(crate) created: &'a [bool],
+}
+
+/// What could not be computed.
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// The positions of the queries that have failed.
+    pub(crate) failed: Vec<usize>,
+    pub(crate) obstacles: Vec<String>,
+}
+
+/// A query that has a switch.
+struct Due {
+    at: usize,
+    /// See [`Switch`].
+    windows: Range<i64>,
+    start: i64,
+    /// The windows to compute.
+    times: Range<i64>,
+}
+
+impl Recomputation<'_> {
+    /// Computes the windows of the queries that were created.
+    pub(crate) async fn run(&self) -> Result<Findings, Error> {
+        let (sides, due, mut findings) = (self.sides, self.due(), Findings::default());
+        if !due.is_empty() {
+            sides.options.emit(Event::Began(Phase::Computing, due.len() as u64));
         }
+        for Due { at, windows, start, times } in due {
+            let (query, ran_from) = (&self.queries[at], self.earlier.starts[at]);
+            let (tally, mut failure) = self.compute(at, times.clone()).await?;
+            if failure.is_none() {
+                let deleted = sides.retry(|| deleted_from(sides, query, windows.end)).await?;
+                if let Some(deleted) = deleted {
+                    failure = self.compute(at, deleted).await?.1;
+                }
+            }
+            findings.failed.extend(failure.is_some().then_some(at));
+            findings.obstacles.extend(failure);
+            if tally.incomplete > 0 {
+                findings.obstacles.push(format!(
+                    "{query} keeps results at the switch that may come from a part of their points, \
+                     because points of its source were deleted in Quorate or have expired. To compute \
+                     them from the points that are left, run {}, and the import again",
+                    backfill(query, &times)
+                ));
+            }
+            if start > windows.start {
+                let from = date(windows.start);
+                sides.options.emit(Event::Warning(&format!(
+                    "{query} cannot compute the window of InfluxDB's last point again, because its \
+                     points have begun to expire; if senders went on, its results from {from} on may lack some"
+                )));
+            }
+            if let Some(why) = query.relations.unrepeatable {
+                // Each import may start the query anew, so only its results show since when it has run.
+                let own = sides.retry(|| first_result(sides, query, start)).await?;
+                let first = own.into_iter().chain(ran_from).fold(start, i64::min);
+                if first < start || tally.unrepeatable > 0 {
+                    let text = unrepeatable(query, why, &(first..windows.end));
+                    sides.options.emit(Event::Warning(&text));
+                }
+            }
+            sides.options.emit(Event::Advanced(1));
+        }
+        Ok(findings)
     }
-    if !due.is_empty() {
-        sides.options.emit(Event::Began(Phase::Computing, due.len() as u64));
+
+    /// Computes the queries that read results once more, after values were copied among those. It returns the new failures.
+    pub(crate) async fn follow(&self, failed: &[usize]) -> Result<Vec<String>, Error> {
+        let mut failures = Vec::new();
+        for Due { at, times, .. } in self.due() {
+            if !self.queries[at].relations.upstream.is_empty() && !failed.contains(&at) {
+                failures.extend(self.compute(at, times).await?.1);
+            }
+        }
+        Ok(failures)
     }
-    for (query, windows, start, ran_from) in due {
-        // Before the switch, only an earlier run can have left a wrong result. The gateway makes up for missing ones.
-        let first = if ran_from.is_some() { start } else { start.max(windows.start) };
-        let has_history = ran_from.is_some() && !earlier.are_dropped;
-        let outcome =
-            sides.retry(|| compute(sides, query, first..windows.end, has_history)).await?;
-        let (tally, failure) = match outcome {
-            Ok(Outcome { tally, failures }) => (tally, failures.into_values().next()),
-            Err(error) => (Default::default(), Some(error.to_string())),
+
+    fn due(&self) -> Vec<Due> {
+        let due = |at: usize| {
+            let (windows, start) = (self.switches[at].windows.clone()?, self.switches[at].start?);
+            // Before the switch, only an earlier run can have left a wrong result. The gateway makes up for missing ones.
+            let has_run = self.earlier.starts[at].is_some();
+            let first = if has_run { start } else { start.max(windows.start) };
+            Some(Due { at, times: first..windows.end, windows, start })
         };
-        failures.extend(failure.map(|why| {
+        let created = queries::in_order(self.queries).into_iter().filter(|at| self.created[*at]);
+        created.filter_map(due).collect()
+    }
+
+    /// Computes some windows of a query, and says why that has failed, if it has.
+    async fn compute(
+        &self,
+        at: usize,
+        times: Range<i64>,
+    ) -> Result<(Tally, Option<String>), Error> {
+        let (sides, query) = (self.sides, &self.queries[at]);
+        let has_history = self.earlier.starts[at].is_some() && !self.earlier.are_dropped;
+        let outcome = sides.retry(|| compute(sides, query, times.clone(), has_history)).await?;
+        let (tally, why) = match outcome {
+            Ok(Outcome { tally, failures }) => (tally, failures.into_values().next()),
+            Err(error) => (Tally::default(), Some(error.to_string())),
+        };
+        let failure = why.map(|why| {
             format!(
                 "{query} fails at the switch: {why}; remove the cause, or drop the query on both \
                  sides, and run the import again"
             )
-        }));
-        if tally.incomplete > 0 || start > windows.start {
-            let from = date(windows.start);
-            sides.options.emit(Event::Warning(&format!(
-                "{query} cannot compute the window of InfluxDB's last point again, because its \
-                 source has lost points; if senders went on, its results from {from} on may lack some"
-            )));
-        }
-        let has_run = ran_from.is_some_and(|from| from < start) || tally.unrepeatable > 0;
-        if let Some(why) = query.relations.unrepeatable.filter(|_| has_run) {
-            let times = ran_from.unwrap_or(start).min(start)..windows.end;
-            sides.options.emit(Event::Warning(&unrepeatable(query, why, times)));
-        }
-        sides.options.emit(Event::Advanced(1));
+        });
+        Ok((tally, failure))
     }
-    Ok(failures)
+}
+
+/// The times from `first` on at which results of a query may have been deleted.
+async fn deleted_from(
+    sides: &Sides,
+    query: &Query,
+    first: i64,
+) -> Result<Option<Range<i64>>, Error> {
+    let (map, mut all) = (sides.client.map(), None::<Range<i64>>);
+    let Some((database, policy)) = find(&map, query.parsed.target()) else { return Ok(None) };
+    let deletions = sides.client.admin().deletions(&database.name).await?;
+    for deletion in &deletions {
+        let predicate = deletion.predicate();
+        let names = predicate.measurement.as_deref().zip(query.measurement());
+        let times = predicate.from.max(first)..predicate.to.min(deletion.at_ns.cast_signed());
+        if !times.is_empty()
+            && predicate.overlaps(policy.id, times.start, times.end)
+            && names.is_none_or(|(deleted, own)| deleted == own.as_bytes())
+        {
+            let known = all.unwrap_or_else(|| times.clone());
+            all = Some(known.start.min(times.start)..known.end.max(times.end));
+        }
+    }
+    Ok(all)
+}
+
+/// The start of the first window before `end` in which the query has written a result in Quorate.
+async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i64>, Error> {
+    let (database, policy) = query.parsed.target();
+    let scan = quorate_client::Query {
+        policy: Some(policy.clone()),
+        measurement: query.measurement().map(|name| name.clone().into()),
+        to: end,
+        ..quorate_client::Query::all(database)
+    };
+    let (mut answer, mut first) = (sides.client.query_versions(scan).await?, end);
+    while let Some((_, rows)) = answer.try_next().await? {
+        for (&time, &version) in rows.times.iter().zip(&rows.versions) {
+            if query.parsed.is_own(version) {
+                first = first.min(time);
+            }
+        }
+    }
+    Ok((first < end).then(|| query.schedule().window(first).start))
 }
 
 /// The outer error may pass, and the inner one is final.
@@ -93,16 +207,21 @@ async fn compute(
     })
 }
 
-fn unrepeatable(query: &Query, why: &str, times: Range<i64>) -> String {
+fn unrepeatable(query: &Query, why: &str, times: &Range<i64>) -> String {
     let (from, to) = (date(times.start), date(times.end));
-    let (database, name) = (&query.statement.database, &query.statement.name);
     format!(
         "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may come \
-         from a part of their points. After the last import, delete them, and run 'quorate cq \
-         backfill {} {} --overwrite --from {from} --to {to}'",
-        shell_word(database),
-        shell_word(name)
+         from a part of their points. After the last import, delete them, and run {}",
+        backfill(query, times)
     )
+}
+
+/// The command that computes these windows from what their source has now.
+fn backfill(query: &Query, times: &Range<i64>) -> String {
+    let (from, to) = (date(times.start), date(times.end));
+    let (database, name) = (&query.statement.database, &query.statement.name);
+    let (database, name) = (shell_word(database), shell_word(name));
+    format!("'quorate cq backfill {database} {name} --overwrite --from {from} --to {to}'")
 }
 
 fn date(time: i64) -> String {

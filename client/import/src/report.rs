@@ -17,7 +17,7 @@ pub struct Counts {
     pub copied: u64,
     /// The values that this run has left out, because another value was written into Quorate in their place.
     pub kept: u64,
-    /// The values that this run has left out, because the same value was written into Quorate.
+    /// The values that this run has left out, because Quorate has the same value, or has computed that result itself.
     pub(crate) equal: u64,
     /// The values that InfluxDB still has although they are beyond the retention. They are not copied.
     pub expired: u64,
@@ -61,7 +61,7 @@ pub struct Report {
     pub measurements: Vec<MeasurementReport>,
     /// What keeps the import from being complete and concerns no single measurement, each with its way out. These are the
     /// databases that InfluxDB [may hide](crate::Import::hidden_databases), the rights that a dry run finds lacking, and
-    /// the continuous queries that fail in the window of the switch.
+    /// the continuous queries that cannot compute the window of the switch.
     pub obstacles: Vec<String>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Senders switch in the middle of a window, so InfluxDB computes that window and its neighbours from a part of their points.
 //!
-//! Invariants: a result is held back only if a query is to compute its window. The values of a field are all copied in the
-//! end if one of them is not shaped like a result, because somebody else writes that field too.
+//! Invariants: a result is held back only until a query has computed its window. Then the values are copied wherever the
+//! cluster has none, because somebody else may write that field too. Only rows that a query chooses itself are left out.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     influx::Token,
     plan::{Field, Plan, Table},
-    precedence::Superseded,
+    precedence::{self, Superseded},
     queries::{self, Query},
     span::Span,
     tasks::Sides,
@@ -44,7 +44,8 @@ pub(crate) struct Tail {
     pub(crate) table: Arc<Table>,
     /// The positions of the queries that write these fields.
     pub(crate) writers: Vec<usize>,
-    /// The number of the values, if all of them are results of those queries.
+    /// The number of the values, if they are left out. They then pass for the results of a query that cannot be computed
+    /// twice, whose rows in Quorate may have other places.
     pub(crate) results: Option<u64>,
 }
 
@@ -79,7 +80,8 @@ async fn last_windows(
         }
     }
     // A point with a time in the future says nothing about the switch.
-    let raw = last_window(sides, query.schedule(), sources, sides.options.now()).await?;
+    let now = sides.options.now();
+    let raw = last_window(sides, query.schedule(), sources, now).await?;
     let upstream = query.relations.upstream.iter().filter(|_| !query.relations.reads_itself);
     let fed = upstream.filter_map(|at| Some((&queries[*at], switches[*at].windows.clone()?)));
     let fed = Vec::from_iter(fed);
@@ -89,7 +91,45 @@ async fn last_windows(
     };
     // A result that this query reads has the time at which its window begins.
     let first = fed.iter().map(|(it, _)| it.schedule().window(last).start).fold(last, i64::min);
-    Ok(Some(query.schedule().window(first).start..query.schedule().affected(first..end).end))
+    let windows = query.schedule().window(first).start..query.schedule().affected(first..end).end;
+    if fed.is_empty() && has_gone_on(sides, plan, query, &windows, now).await? {
+        return Ok(None);
+    }
+    Ok(Some(windows))
+}
+
+/// Whether InfluxDB has finished results after these windows, and Quorate has got no point for any of them. Then senders have
+/// not switched there, and InfluxDB may have lost the last points from which it has computed the windows.
+async fn has_gone_on(
+    sides: &Sides,
+    plan: &Plan,
+    query: &Query,
+    windows: &Range<i64>,
+    now: i64,
+) -> Result<bool, Error> {
+    let until = query.schedule().window(now).start.saturating_sub(1);
+    if until < windows.end {
+        return Ok(false);
+    }
+    let last = last_window(sides, query.schedule(), targets(plan, query), until).await?;
+    let Some(last) = last.filter(|last| last.end > windows.end) else { return Ok(false) };
+    let times = Span { first: windows.start, last: last.end.saturating_sub(1) };
+    for table in &plan.tables {
+        if query.reads(table) && precedence::has_written(&sides.client, table, times).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Each table, with those of its fields that a query writes.
+fn targets<'p>(plan: &'p Plan, query: &Query) -> Vec<(&'p Table, Vec<&'p Field>)> {
+    let mut targets = Vec::new();
+    for table in &plan.tables {
+        let fields = Vec::from_iter(table.fields.iter().filter(|it| query.writes(table, it)));
+        targets.push((&**table, fields));
+    }
+    targets
 }
 
 /// Completes a switch with the end of the results that are copied.
@@ -100,18 +140,16 @@ async fn with_start(
     windows: Option<Range<i64>>,
 ) -> Result<Switch, Error> {
     let (schedule, first) = (query.schedule(), windows.as_ref().map(|it| it.start));
-    let (mut complete, mut targets) = (i64::MIN, Vec::new());
+    let mut complete = i64::MIN;
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
             complete = complete.max(schedule.window(sides.options.horizon(table.retention)).end);
         }
-        let fields = Vec::from_iter(table.fields.iter().filter(|it| query.writes(table, it)));
-        targets.push((&**table, fields));
     }
     // A window whose points have begun to expire cannot be computed any better than InfluxDB has done.
     let open = schedule.window(sides.options.now()).start;
     let end = first.map_or(open, |first| first.max(complete).min(open));
-    let last = last_window(sides, schedule, targets, end.saturating_sub(1)).await?;
+    let last = last_window(sides, schedule, targets(plan, query), end.saturating_sub(1)).await?;
     // The last point may have expired. It cannot lie further before the last result than a run reaches.
     let guess = last.clone().map(|last| schedule.affected(last).start);
     Ok(Switch { windows, start: last.map(|it| it.end).or(first), whole_before: first.or(guess) })
@@ -173,8 +211,12 @@ pub(crate) async fn divide(
             division.tables.push(within(&whole, i64::MIN, start.saturating_sub(1)));
             let table = within(&whole, start, i64::MAX);
             let own = Vec::from_iter(writers.iter().map(|at| (&queries[*at], &switches[*at])));
-            let results = sides.retry(|| count_results(sides, &table, &own)).await;
-            let results = results.map_err(|error| table.explain(error))?;
+            let results = if own.iter().any(|(query, _)| query.relations.unrepeatable.is_some()) {
+                let results = sides.retry(|| count_results(sides, &table, &own)).await;
+                results.map_err(|error| table.explain(error))?
+            } else {
+                None
+            };
             division.tails.push(Tail { table, writers, results });
         }
     }

@@ -58,13 +58,17 @@ fn warn_of_losses(sides: &Sides, users: &[User]) {
             losses += &format!("\n  {name:?}: the rights of an admin, because of --database");
             continue;
         }
+        // With `--database`, such a user is not copied.
+        if grants.is_empty() && sides.options.databases.is_empty() {
+            losses += &format!("\n  {name:?}: the SHOW ... CARDINALITY statements");
+        }
         for (database, access) in grants {
             let lost = match (access.read, access.write) {
                 (true, true) => continue,
                 (true, false) => "CREATE CONTINUOUS QUERY",
                 (false, _) => {
-                    "DELETE, DROP SERIES, DROP RETENTION POLICY, DROP CONTINUOUS QUERY and SHOW \
-                     SERIES EXACT CARDINALITY"
+                    "DELETE, DROP SERIES, DROP RETENTION POLICY, DROP CONTINUOUS QUERY and the \
+                     SHOW ... CARDINALITY statements"
                 }
             };
             losses += &format!("\n  {name:?} on {database:?}: {lost}");

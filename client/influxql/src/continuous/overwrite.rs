@@ -1,5 +1,6 @@
 //! Computes windows outside a gateway. This is mostly the only exception to the rule: a user has the results of some windows
-//! replaced by what their source gives now. An import computes the windows of the switch in the same way, but keeps to the rule.
+//! replaced by what their source gives now. An import computes the windows of the switch in the same way, but keeps to the rule,
+//! except that it brings deleted results back.
 //!
 //! Invariant: the same steps count the results and replace them. Replacing twice changes nothing more.
 
@@ -35,7 +36,8 @@ impl Overwrite {
         Self::of(client, known, query, times, (Purpose::Overwrite, None))
     }
 
-    /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays.
+    /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays, and
+    /// one that was deleted comes back.
     ///
     /// # Errors
     /// The query cannot be read.
@@ -65,7 +67,7 @@ impl Overwrite {
             move || Some(now.saturating_add(i64::try_from(began.elapsed().as_nanos()).ok()?));
         let mut computer =
             Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
-        computer.yields = purpose == Purpose::Again;
+        computer.is_import = purpose == Purpose::Again;
         let times = times.start.max(own.first_window(&client.map()))..times.end.min(now);
         let due = own.schedule.next_due(now);
         let executor = Executor::new(Arc::new(computer), (own, query), history, now);

@@ -58,8 +58,9 @@ pub struct Computer {
     clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
     /// The deletions of each database, as of a map.
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
-    /// Whether a run leaves the results that were written after it began, because a gateway runs the same query.
-    pub(super) yields: bool,
+    /// Whether it works for an import. A run then brings deleted results back, and leaves the results that were written after
+    /// it began, because a gateway runs the same query.
+    pub(super) is_import: bool,
 }
 
 impl Computer {
@@ -69,7 +70,13 @@ impl Computer {
         engine: Engine,
         clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
     ) -> Self {
-        Self { client, engine, clock: Box::new(clock), deletions: Mutex::default(), yields: false }
+        Self {
+            client,
+            engine,
+            clock: Box::new(clock),
+            deletions: Mutex::default(),
+            is_import: false,
+        }
     }
 
     fn now(&self) -> Result<i64, Error> {
@@ -391,6 +398,7 @@ impl Running {
             latest: Version(now.max(0).unsigned_abs().saturating_add(MAX_CLOCK_SKEW_NS)),
             is_repeatable: unrepeatable.is_none(),
             reads_itself,
+            restores: computer.is_import,
         };
         let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
         let is_read = comparison.read_together(&map, &mut all).await?;
@@ -402,7 +410,7 @@ impl Running {
             }
         }
         let version = match selected.replaced {
-            replaced if replaced >= self.version && !computer.yields => {
+            replaced if replaced >= self.version && !computer.is_import => {
                 executor.version_above(replaced)?
             }
             _ => self.version,

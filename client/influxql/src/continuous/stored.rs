@@ -84,6 +84,8 @@ pub(super) struct Comparison<'a> {
     pub(super) latest: Version,
     pub(super) is_repeatable: bool,
     pub(super) reads_itself: bool,
+    /// Whether results are written where some were deleted.
+    pub(super) restores: bool,
 }
 
 type Series = (Bytes, SeriesName, Cells);
@@ -196,7 +198,7 @@ impl Comparison<'_> {
             let facts = Facts {
                 stored: cell.stored,
                 is_incomplete: losses.is_incomplete(&window, field),
-                is_deleted: losses.is_deleted(&window, *time, field),
+                is_deleted: !self.restores && losses.is_deleted(&window, *time, field),
                 window: windows.get(&window.start).copied(),
             };
             (*time, field, cell, judge(self.purpose, self.due, facts))
