@@ -65,8 +65,9 @@ pub struct Computer {
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
     /// The users, once a query with an owner has run.
     users: tokio::sync::Mutex<Definitions>,
-    /// Whether a run leaves the results that were written after it began, because a gateway runs the same query.
-    pub(super) yields: bool,
+    /// Whether it works for an import. A run then brings deleted results back, and leaves the results that were written after
+    /// it began, because a gateway runs the same query.
+    pub(super) is_import: bool,
 }
 
 impl Computer {
@@ -77,7 +78,7 @@ impl Computer {
         clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
     ) -> Self {
         let (deletions, users) = Default::default();
-        Self { client, engine, clock: Box::new(clock), deletions, users, yields: false }
+        Self { client, engine, clock: Box::new(clock), deletions, users, is_import: false }
     }
 
     fn now(&self) -> Result<i64, Error> {
@@ -414,6 +415,7 @@ impl Running {
             latest: Version(now.max(0).unsigned_abs().saturating_add(MAX_CLOCK_SKEW_NS)),
             is_repeatable: unrepeatable.is_none(),
             reads_itself,
+            restores: computer.is_import,
         };
         let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
         let is_read = comparison.read_together(&map, &mut all).await?;
@@ -425,7 +427,7 @@ impl Running {
             }
         }
         let version = match selected.replaced {
-            replaced if replaced >= self.version && !computer.yields => {
+            replaced if replaced >= self.version && !computer.is_import => {
                 executor.version_above(replaced)?
             }
             _ => self.version,
