@@ -143,8 +143,8 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
         let source = [database("db", [first].into_iter().chain(others).collect())];
         plan(&source, &cluster(Float, 30 * DAY), &ImportOptions::default())
     };
-    assert_eq!(check(1_023, 9_999, 99).problems, []);
-    let over = check(1_024, 10_000, 100);
+    assert_eq!(check(16_383, 9_999, 99).problems, []);
+    let over = check(16_384, 10_000, 100);
     assert_eq!(remedies(&over), [limits::EXCLUDE, limits::EXCLUDE, limits::POLICIES]);
     for (problem, name) in over.problems.iter().zip(["\"m\"", "\"n09999\"", "\"p99\""]) {
         assert!(problem.text.contains(name), "{}", problem.text);

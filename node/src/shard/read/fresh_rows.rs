@@ -159,8 +159,8 @@ pub(super) struct Collector {
     most: Option<usize>,
     /// Whether the read is folding, because the rows did not fit or each round would decode them again.
     is_folding: bool,
-    /// Whether the round has already tried to fold what it would decode again.
-    has_asked: bool,
+    /// Whether an earlier round has decoded the batches outside the index, and no fold was tried since.
+    comes_back: bool,
     attempt: Option<Attempt>,
 }
 
@@ -173,9 +173,14 @@ impl Collector {
             ceiling: None,
             most,
             is_folding: false,
-            has_asked: false,
+            comes_back: false,
             attempt: None,
         }
+    }
+
+    /// Collects a further round of the same read.
+    pub(super) fn again(access: &Access, round: Round, last: Sequence) -> Self {
+        Self { comes_back: true, ..Self::new(access, round, last) }
     }
 
     /// Collects the wanted rows. Returns `None` if the time slice is over first.
@@ -199,8 +204,8 @@ impl Collector {
                 Some(attempt) => attempt,
                 None => self.begin(access, slot, scope)?,
             };
-            if attempt.decodes_much_again && !std::mem::replace(&mut self.has_asked, true) {
-                self.is_folding = true;
+            if attempt.decodes_much_again {
+                (self.is_folding, self.comes_back) = (true, false);
                 continue;
             }
             if !attempt.add_batch(access, scope) {
@@ -249,8 +254,7 @@ impl Collector {
         if scope.after.is_some() || !scope.series.is_empty() {
             want_fold(access, &attempt.others);
         }
-        attempt.decodes_much_again =
-            self.round.after > scope.after && is_much(&access.store, &attempt.others);
+        attempt.decodes_much_again = self.comes_back && is_much(&access.store, &attempt.others);
         attempt.others.extend(searched.into_iter().flatten().rev());
         Ok(attempt)
     }
