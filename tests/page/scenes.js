@@ -415,7 +415,7 @@ module.exports = {
     await run(page, "CREATE USER nobody WITH PASSWORD 'hidden'");
     await sees(page, "#change", "CREATE USER");
     await press(page, "Enter");
-    assert.doesNotMatch(await page.evaluate(() => JSON.stringify(localStorage)), /hidden/);
+    assert.doesNotMatch(await page.evaluate(() => JSON.stringify(localStorage) + location.href), /hidden/);
     await page.goto(`${url}#db=names&q=SHOW+DATABASES`);
     await page.reload();
     await sees(page, "#tables", "home");

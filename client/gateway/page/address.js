@@ -1,7 +1,8 @@
 // The state of the page, which lives in the fragment of its address. A browser sends the fragment to no server.
 //
 // Invariants: an address is a stranger's input, so every word that is not quoted later comes from a fixed list. The
-// page writes only the keys of `State` into the address, and a login is not among them.
+// page writes only the keys of `State` into the address, and a login is not among them. A statement that may hold a
+// password stays in memory, and the address has only its number.
 
 import { FUNCTIONS } from "./influxql.js";
 import { DEFAULT_RANGE, WINDOWS, isRange } from "./range.js";
@@ -25,6 +26,13 @@ import { DEFAULT_RANGE, WINDOWS, isRange } from "./range.js";
 
 export const REFRESHES = ["5s", "30s", "1m", "5m"];
 const TAG = "tag.";
+/** Finds a statement that may hold a password. The destination of a subscription may have one too. */
+export const SECRET = /\b(PASSWORD|DESTINATIONS)\b/i;
+/** @type {string[]} */
+const secrets = [];
+
+/** Forgets the statements that may hold a password, so that Back does not show them to the next user. */
+export const forgetSecrets = () => void secrets.fill("");
 
 /** @returns {State} */
 export function readAddress() {
@@ -42,7 +50,7 @@ export function readAddress() {
     every: oneOf("every", WINDOWS),
     by: given.getAll("by"),
     tags: [...given].filter(([key]) => key.startsWith(TAG)).map(([key, value]) => [key.slice(TAG.length), value]),
-    q: text("q"),
+    q: given.has("secret") ? (secrets[Number(text("secret"))] ?? "") : text("q"),
     range: isRange(text("range")) ? text("range") : DEFAULT_RANGE,
     show: oneOf("show", ["table"]),
     refresh: oneOf("refresh", REFRESHES),
@@ -54,7 +62,10 @@ export function readAddress() {
  * @param {State} state
  */
 function addressOf({ tags, ...rest }) {
-  const pairs = Object.entries(rest).flatMap(([key, value]) =>
+  const isSecret = SECRET.test(rest.q);
+  if (isSecret && !secrets.includes(rest.q)) secrets.push(rest.q);
+  const shown = isSecret ? { ...rest, q: "", secret: String(secrets.indexOf(rest.q)) } : rest;
+  const pairs = Object.entries(shown).flatMap(([key, value]) =>
     [value]
       .flat()
       .filter(Boolean)

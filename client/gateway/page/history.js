@@ -3,7 +3,7 @@
 // Invariants: a statement that may hold a password is never stored. Each user name has a history of its own, and tokens
 // share one. A statement from the list runs as an address does, so it only reads.
 
-import { go } from "./address.js";
+import { SECRET, go } from "./address.js";
 import { byId } from "./dom.js";
 import { localTime } from "./format.js";
 import { userName } from "./login.js";
@@ -14,8 +14,6 @@ import { recall, remember } from "./storage.js";
 
 const MAX_ENTRIES = 100;
 const MAX_LENGTH = 10_000;
-/** The destination of a subscription may have a password too. */
-const SECRET = /\b(PASSWORD|DESTINATIONS)\b/i;
 const text = byId("statement", HTMLTextAreaElement);
 const button = byId("history");
 

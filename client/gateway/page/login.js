@@ -3,6 +3,7 @@
 // Invariants: a secret leaves the tab only in the Authorization header of requests to the gateway. A secret that the
 // gateway has refused is forgotten, so that a refresh does not repeat a wrong password.
 
+import { forgetSecrets } from "./address.js";
 import { ask, byId, fill } from "./dom.js";
 import { recall, remember } from "./storage.js";
 
@@ -75,4 +76,7 @@ export function loginWasRefused() {
 
 keep({ ...NOBODY, ...recall("sessionStorage", "login") });
 dialog.addEventListener("input", validate);
-byId("log-out").addEventListener("click", () => change(NOBODY));
+byId("log-out").addEventListener("click", () => {
+  forgetSecrets();
+  change(NOBODY);
+});

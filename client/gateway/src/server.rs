@@ -328,7 +328,8 @@ impl Service {
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
         // A connection is idle until its first byte.
         let (limit, begun) = (self.shared.config.head_timeout(), Instant::now());
-        if stop.run_until_cancelled(Box::pin(timeout(limit, stream.readable()))).await.is_none() {
+        let first_byte = Box::pin(async { timeout(limit, stream.peek(&mut [0])).await });
+        if stop.run_until_cancelled(first_byte).await.is_none() {
             return;
         }
         let Ok(share) = self.shared.connections.handshake(&self.shared.memory_budget) else {

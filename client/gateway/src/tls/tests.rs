@@ -144,6 +144,23 @@ fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
 }
 
 #[tokio::test]
+async fn a_silent_connection_gives_its_place_to_a_new_one() {
+    let fixture = Fixture::new();
+    let (client, _silent) = fixture.client();
+    let config = GatewayConfig {
+        tls_cert: Some(fixture.file("")),
+        max_connections: 1,
+        head_timeout_ms: 600_000,
+        ..GatewayConfig::default()
+    };
+    let gateway = Gateway::start(client, "127.0.0.1:0".parse().unwrap(), config).await.unwrap();
+    let mut first = TcpStream::connect(gateway.addr()).await.unwrap();
+    let _second = TcpStream::connect(gateway.addr()).await.unwrap();
+    let closed = tokio::time::timeout(Duration::from_secs(60), first.read(&mut [0])).await;
+    assert_eq!(closed.unwrap().unwrap(), 0);
+}
+
+#[tokio::test]
 async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
     let fixture = Fixture::new();
     let (client, _silent) = fixture.client();

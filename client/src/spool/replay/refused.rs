@@ -91,7 +91,10 @@ impl Refusals {
     pub(super) fn lines(&self) -> Vec<u8> {
         let mut by_reason: BTreeMap<&str, Vec<&[u8]>> = BTreeMap::new();
         let mut room = BLOCK;
-        for refused in self.records.iter().map(|sent| &sent.refused) {
+        // Answers come in any order, but the later of two equal points must stay the later one.
+        let mut records = Vec::from_iter(&self.records);
+        records.sort_by_key(|sent| sent.sequence);
+        for refused in records.into_iter().map(|sent| &sent.refused) {
             room += refused.record;
             for (reason, lines) in &refused.lines {
                 room = room.saturating_sub(lines.len());
@@ -150,6 +153,17 @@ mod tests {
         let mut refusals = Refusals::default();
         refusals.add(refused(&["field \"a=\" of \"b,=\\", "two\nlines=\"", "x=1,y=\"\\"]));
         assert_eq!(points(&refusals.lines()), 6);
+    }
+
+    #[test]
+    fn lines_keep_the_order_of_their_records() {
+        let mut refusals = Refusals::default();
+        for sequence in [2, 3, 1] {
+            let lines = vec![("why".to_owned(), format!("m v={sequence} 1\n").into_bytes())];
+            let refused = Refused { lines, ..Refused::default() };
+            refusals.add(Delivery { sequence, points: 1, bytes: 0, has_ended: true, refused });
+        }
+        assert_eq!(refusals.lines(), b"# why\nm v=1 1\nm v=2 1\nm v=3 1\n");
     }
 
     #[test]
