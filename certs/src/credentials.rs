@@ -94,6 +94,11 @@ impl Credentials {
         self.with_time(Arc::clone(&last.time)).revoking(&last.revoked)
     }
 
+    /// Whether both trust a common CA, as they do in successive steps of a rollover.
+    pub(crate) fn shares_authority(&self, other: &Self) -> bool {
+        self.roots.roots.iter().any(|root| other.roots.roots.contains(root))
+    }
+
     /// The revoked certificates.
     #[must_use]
     pub fn revocations(&self) -> &Revocations {

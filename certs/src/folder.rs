@@ -177,6 +177,9 @@ impl Folder {
                 is: Box::new(is.clone()),
             });
         }
+        if self.is_invitation && !new.shares_authority(&self.current) {
+            return Err(LoadError::OtherInviter { file });
+        }
         Ok(new.succeeding(&self.current))
     }
 }

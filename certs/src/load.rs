@@ -364,7 +364,7 @@ pub enum LoadError {
         file: PathBuf,
     },
     /// The certificate has expired.
-    #[error("{} expired on {not_after}: {hint}", file.display())]
+    #[error("{} expired on {not_after}: check this machine's clock, or {hint}", file.display())]
     Expired {
         /// The path of the file.
         file: PathBuf,
@@ -398,6 +398,12 @@ pub enum LoadError {
         was: Box<Identity>,
         /// Who it is for now.
         is: Box<Identity>,
+    },
+    /// The invitation in use was replaced by one that trusts none of its CAs.
+    #[error("{} is from another CA than the invitation in use, and may be for another cluster: restart this process to use it", file.display())]
+    OtherInviter {
+        /// The path of the file.
+        file: PathBuf,
     },
     /// The certificate is not valid yet, which more likely means a wrong clock than a wrong certificate.
     #[error("{} is valid only from {not_before}, and here it is {now}: set this machine's clock", file.display())]

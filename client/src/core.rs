@@ -98,6 +98,7 @@ impl Core {
         let dialer = dialer.with_greeter(Arc::new(greeter)).redialling_after_pauses();
         let pool = Pool::new(Arc::new(dialer));
         pool.seed(seeds.iter().cloned());
+        pool.wake();
         Self {
             budget: Arc::new(Semaphore::new(config.budget_bytes)),
             backlog: Arc::new(Backlog::new(&config)),
@@ -128,10 +129,17 @@ impl Core {
     /// # Errors
     /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`]; [`Error::Refused`] if
     /// the cluster has locked the client out since.
-    pub(crate) async fn reached(&self, deadline: Instant) -> Result<(), Error> {
+    pub(crate) fn reached(&self, deadline: Instant) -> impl Future<Output = Result<(), Error>> {
+        self.pool.wake();
+        self.reached_idly(deadline)
+    }
+
+    /// Like [`Self::reached`], but the client still counts as idle.
+    async fn reached_idly(&self, deadline: Instant) -> Result<(), Error> {
         if self.cancel.is_cancelled() {
             return Err(Error::Closed);
         }
+        self.pool.awake().await;
         if self.topology.is_known() {
             self.redialled(deadline).await;
             return self

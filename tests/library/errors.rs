@@ -130,6 +130,7 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
         let early = Client::builder().seeds(cluster.seeds()).env(env).credentials(credentials);
         let error = early.connect().await.unwrap_err();
         assert!(error.retryable() && error.to_string().contains("not valid yet"), "{error}");
+        assert!(error.to_string().contains("this machine's clock"), "{error}");
 
         cluster.stop(NodeId(1)).await;
         for (call, error) in failures(&client).await.iter().enumerate() {

@@ -2,7 +2,10 @@
 
 use std::{fs, time::Duration};
 
-use quorate_certs::{Bearer, Invitation, Revocations, Roles, Serial, UnixTime};
+use quorate_certs::{
+    Authority, Bearer, Config, Existing, Folder, Invitation, LoadError, Revocations, Roles, Serial,
+    UnixTime,
+};
 use quorate_client::{Client, ClientConfig};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -53,4 +56,32 @@ fn a_revoked_invitation_is_replaced_without_a_restart() {
         client.close().await;
         cluster.finish().await;
     });
+}
+
+#[test]
+fn an_invitation_must_share_a_ca_with_the_one_in_use() {
+    let (directory, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+    let [ours, theirs, file] = ["ours", "theirs", "invite"].map(|it| directory.path().join(it));
+    for dir in [&ours, &theirs] {
+        Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();
+    }
+    let invite = |dir: &std::path::Path| {
+        let bearer = (Bearer::Client(Roles::default()), &[][..]);
+        let authority = Authority::open(dir, Config::default()).unwrap();
+        let invitation = authority.invite(dir, "app", bearer, now).unwrap();
+        // A new inode shows the change even where times are coarse.
+        fs::write(dir.join("next"), invitation.reveal()).unwrap();
+        fs::rename(dir.join("next"), &file).unwrap();
+        invitation.credentials(now).unwrap()
+    };
+    let mut folder = Folder::of_invitation(&file, invite(&ours));
+    invite(&theirs);
+    assert!(folder.changed(now).unwrap().is_none());
+    assert!(matches!(folder.changed(now), Err(LoadError::OtherInviter { .. })));
+
+    // During a rollover, the new CA's directory trusts both.
+    let both = [&theirs, &ours].map(|dir| fs::read(dir.join("ca.crt")).unwrap()).concat();
+    fs::write(theirs.join("ca.crt"), both).unwrap();
+    invite(&theirs);
+    assert!(folder.changed(now).unwrap().is_some());
 }

@@ -116,6 +116,59 @@ fn an_idle_client_takes_less_than_ten_megabytes_a_day_and_stays_informed() {
     });
 }
 
+#[test]
+fn a_dial_that_waits_in_the_queue_of_a_slow_link_does_not_fail_a_write() {
+    simulated(async {
+        let (mut cluster, _) = start(Plan::of(3), 4).await;
+        let host = next_host(&cluster, Uplink::new(1_000_000, 1_200));
+        // Two nodes hear nothing of the first packets of their dials, as behind a full queue.
+        for node in [NodeId(2), NodeId(3)] {
+            cluster.net().partition(host, quorate_tests::harness::cluster::host(node));
+        }
+        let client = Client::builder()
+            .seeds(cluster.seeds().into_iter().take(1))
+            .credentials(cluster.client_credentials("device"))
+            .env(cluster.client_env());
+        let client = client.connect().await.unwrap();
+        tokio::join!(write(&client, 1, 10), async {
+            sleep(SECOND * 3 / 2).await;
+            cluster.net().heal_all();
+        });
+        client.close().await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn an_idle_client_dials_missing_nodes_seldom_and_at_once_for_a_call() {
+    simulated(async {
+        let (mut cluster, _) = start(Plan::of(3), 5).await;
+        let host = next_host(&cluster, Uplink::new(1_000_000, 60));
+        let client = cluster.client().await;
+        // A gateway polls like this.
+        let idle = async |length| {
+            let end = Instant::now() + length;
+            while Instant::now() < end {
+                let _ = client.admin().tokens_if_changed(0, SECOND).await;
+                sleep(SECOND).await;
+            }
+        };
+        for missing in [&[NodeId(3)][..], &cluster.ids()] {
+            for node in missing {
+                cluster.net().partition(host, quorate_tests::harness::cluster::host(*node));
+            }
+            idle(SECOND * 320).await;
+            cluster.net().heal_all();
+            let rested = client.up().len();
+            idle(SECOND * 15).await;
+            assert_eq!((rested, client.up().len()), (3 - missing.len(), rested));
+            let batch = batch_of(&[sample(0, 1)]);
+            client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
+        }
+        cluster.finish().await;
+    });
+}
+
 /// Compares small writes beside a bulk load of `batches` times 400 kB, from the loading client and from another one behind
 /// the same link. Returns the ratio of their medians.
 async fn beside_bulk(plan: Plan, config: ClientConfig, batches: u64, small: usize) -> f64 {

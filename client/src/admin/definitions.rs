@@ -86,6 +86,7 @@ impl Admin<'_> {
     pub async fn definitions(self) -> Result<Definitions, Error> {
         self.fresh_map().await?;
         let mut known = Definitions::default();
+        self.core.pool.wake();
         self.update_definitions(&mut known, self.core.config.meta_timeout).await?;
         Ok(known)
     }

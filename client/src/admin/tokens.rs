@@ -164,6 +164,7 @@ impl Admin<'_> {
         let timeout = self.core.config.meta_timeout;
         // The list of tokens is at least as new as the client's map.
         self.fresh_map().await?;
+        self.core.pool.wake();
         let news = self.tokens_if_changed(0, timeout).await?;
         if news.tokens.is_some_and(|tokens| !tokens.is_empty()) {
             let detail = "gateways require a token while there is one; revoke all tokens first";
@@ -184,11 +185,12 @@ impl Admin<'_> {
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
     /// `timeout`, [`Code::Unsupported`] if all run an earlier version.
     pub async fn tokens(self, timeout: Duration) -> Result<Vec<Token>, Error> {
+        self.core.pool.wake();
         self.tokens_if_changed(0, timeout).await.map(|news| news.tokens.unwrap_or_default())
     }
 
     /// Like [`Self::tokens`], for polling: the answer leaves the tokens out if they have not changed since the answer
-    /// that named `edition`.
+    /// that named `edition`. Polling does not make an idle client dial its missing nodes more often.
     ///
     /// # Errors
     /// As [`Self::tokens`].

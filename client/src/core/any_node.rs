@@ -9,8 +9,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     code::{Class, Code},
+    frame::Message,
     id::MetaIndex,
-    message::Request,
+    message::{ListDefinitions, Request, Tokens},
 };
 use quorate_transport::connection::{Connection, Reply, RequestError};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -37,7 +38,11 @@ impl Core {
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
         let deadline = deadline_in(timeout);
-        self.reached(deadline).await?;
+        // An idle gateway polls these two all the time.
+        if R::OP != Tokens::OP && R::OP != ListDefinitions::OP {
+            self.pool.wake();
+        }
+        self.reached_idly(deadline).await?;
         let mut changes = self.pool.changes();
         let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
         // If no node connects in time, the loop below reports that.
@@ -82,6 +87,7 @@ impl Core {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(Arc<Connection>, Reply<R>), Error> {
+        self.pool.wake();
         let mut last = Error::refused(Code::NoLeader, "no node answered in time");
         let most = self.config.transport.max_message as usize;
         for attempt in 0.. {

@@ -67,6 +67,8 @@ impl Core {
     }
 
     fn ping_all(&self) {
+        // A client with a subscription is not idle.
+        self.pool.wake();
         let deadline = Instant::now() + 2 * self.stretched(self.config.transport.mute_after);
         for connection in self.live().into_iter().filter_map(|node| self.connection(node)) {
             self.tasks.spawn(async move {

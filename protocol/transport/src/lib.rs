@@ -19,4 +19,5 @@ mod pauses;
 pub mod pool;
 pub mod quiet;
 pub mod rate_limit;
+mod rest;
 pub mod usage;

@@ -234,11 +234,30 @@ impl Pool {
         self.changes.subscribe()
     }
 
+    /// Records that a call needs the peers. Once this has been called, a client's pool dials a missing peer only about
+    /// once a minute after five minutes without a call. The next call has it dialled at once; see [`Self::awake`].
+    pub fn wake(&self) {
+        self.dialer.rest.wake();
+    }
+
+    /// After [`Self::wake`], waits until every peer that was dialled seldom counts as connecting.
+    pub async fn awake(&self) {
+        if !self.dialer.rest.has_rested() {
+            return;
+        }
+        for PeerHandle(peer) in self.peers().into_iter().chain(self.seeds()) {
+            let mut is_resting = peer.is_resting.subscribe();
+            // A worker ends its rest when it stops, too.
+            let _ = is_resting.wait_for(|rests| !rests || self.dialer.rest.is_idle()).await;
+        }
+    }
+
     /// After a pause of this process, waits until the pool has discarded all connections from before the pause, and
-    /// either a new connection is up or every dial has failed. See [`Dialer::redialling_after_pauses`].
+    /// either a new connection is up or every dial has failed. See [`Dialer::redialling_after_pauses`]. It waits
+    /// likewise for the dials that [`Self::wake`] has caused.
     pub async fn redialled(&self) {
         let resumed = self.dialer.resumed();
-        if resumed.is_none() {
+        if resumed.is_none() && !self.dialer.rest.has_rested() {
             return;
         }
         let peers = self.peers();

@@ -40,6 +40,7 @@ use crate::{
     patience::stretch,
     pauses::Pauses,
     quiet,
+    rest::Rest,
 };
 
 /// A hook that sees each new connection before any caller can use it.
@@ -110,6 +111,7 @@ pub struct Dialer {
     /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
     successor: watch::Sender<Option<ClusterId>>,
     quickest_answer: Mutex<Option<Duration>>,
+    pub(crate) rest: Rest,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -136,6 +138,7 @@ impl Dialer {
             pauses: None,
             successor: watch::Sender::new(None),
             quickest_answer: Mutex::default(),
+            rest: Rest::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -291,7 +294,7 @@ impl Dialer {
     /// for any node of our cluster.
     ///
     /// # Errors
-    /// See [`ConnectError`]. An address that does not answer takes `connect_timeout`.
+    /// See [`ConnectError`]. An address that does not answer takes `connect_timeout`, or longer for a client on a slow link.
     pub async fn dial(&self, addr: &str, expect: NodeId) -> Result<Arc<Connection>, ConnectError> {
         self.dial_named(addr, expect, None).await
     }

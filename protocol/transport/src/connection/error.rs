@@ -35,8 +35,7 @@ pub enum ConnectError {
     },
     /// The node's certificate is not valid for us.
     #[error(
-        "we do not accept the certificate of {addr}: {}; check that ca.crt here is the one of the \
-         node's cluster", alert_text(*.alert)
+        "we do not accept the certificate of {addr}: {}; {}", alert_text(*.alert), untrusted_advice(*.alert)
     )]
     Untrusted {
         /// The dialled address.
@@ -46,8 +45,8 @@ pub enum ConnectError {
     },
     /// The node does not accept our certificate.
     #[error(
-        "{addr} does not accept our certificate: {}; issue one with `quorate certs` from the CA of \
-         the node's cluster", alert_text(*.alert)
+        "{addr} does not accept our certificate: {}; {}issue one with `quorate certs` from the CA of \
+         the node's cluster", alert_text(*.alert), clock_advice(*.alert)
     )]
     CertificateRefused {
         /// The dialled address.
@@ -190,6 +189,21 @@ impl ConnectError {
     }
 }
 
+const fn untrusted_advice(alert: u8) -> &'static str {
+    match alert {
+        OUT_OF_DATE => "check this machine's clock, or renew the node's certificate",
+        _ => "check that ca.crt here is the one of the node's cluster",
+    }
+}
+
+const fn clock_advice(alert: u8) -> &'static str {
+    match alert {
+        OUT_OF_DATE => "check the clocks of this machine and of the node, or ",
+        _ => "",
+    }
+}
+
+const OUT_OF_DATE: u8 = 45;
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 const CONNECTION_REFUSED: u64 = 2;
 
@@ -205,7 +219,7 @@ pub const fn alert_text(alert: u8) -> &'static str {
     match alert {
         // A CA of the same name but with another key fails the signature instead of the lookup.
         48 | 51 => "it is of another CA, or of none",
-        45 => "it has expired or is not valid yet",
+        OUT_OF_DATE => "it has expired or is not valid yet",
         44 => "it was revoked",
         116 => "none was presented",
         // The extended key usage.

@@ -28,8 +28,8 @@ use crate::connection::{ConnectError, Connection, Lost};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum PeerState {
-    /// The first dial is in progress, or the first after a pause of this side; it ends within `connect_timeout`
-    /// unless the peer answers over a slow link.
+    /// The first dial is in progress, or the first after a pause or a rest of this side; it ends within
+    /// `connect_timeout` unless the link is slow.
     Connecting,
     /// The peer is connected.
     Up(Arc<Connection>),
@@ -100,6 +100,8 @@ pub(super) struct Peer {
     pub(super) state: watch::Sender<PeerState>,
     /// The end of the last pause of this side that `state` takes into account.
     pub(super) resumed: watch::Sender<Option<Instant>>,
+    /// Whether the worker rests, so that `state` may be out of date.
+    pub(super) is_resting: watch::Sender<bool>,
     pub(super) nudge: Notify,
     breaker: Mutex<Breaker>,
     /// Notified when the circuit breaker changes its state.
@@ -122,6 +124,7 @@ impl Peer {
             since: Instant::now(),
             state: watch::Sender::new(state),
             resumed: watch::Sender::new(None),
+            is_resting: watch::Sender::new(false),
             nudge: Notify::new(),
             breaker: Mutex::new(breaker),
             breaker_changed: Notify::new(),

@@ -4,6 +4,7 @@
 //!
 //! - One task dials a node, however many addresses the node has. [`super::Pool`] starts one task per peer.
 //! - The delay between dials grows with failures, and resets once a connection has lasted. A nudge skips the delay.
+//!   An idle client adds a rest to it.
 //! - While a node's circuit breaker is open, a new connection is published only after the node has answered a ping.
 //! - A connection is replaced when this side's certificate is renewed, the peer's CA is no longer trusted, or the map
 //!   gives the node another address. The new connection is up first, and the old one closes after its last use.
@@ -30,6 +31,7 @@ use crate::{
     backoff::Backoff,
     connection::{Connection, Dialer, Lost},
     patience::stretch,
+    rest,
 };
 
 /// The task that keeps one peer connected.
@@ -41,6 +43,8 @@ pub(super) struct Worker {
     backoff: Backoff,
     /// How many connections in a row did not live for `breaker_hold`.
     short_lived: u32,
+    /// When the peer went down, during the dial that follows a rest.
+    down_since: Option<Instant>,
     gauge: StateGauge,
 }
 
@@ -65,6 +69,7 @@ impl Worker {
             changes,
             dialer: Arc::clone(&dialer),
             short_lived: 0,
+            down_since: None,
             gauge,
         };
         dialer.tasks().spawn(worker.run(first));
@@ -167,26 +172,43 @@ impl Worker {
     /// Waits before the next dial: the backoff, a nudge or a new address.
     async fn pause(&mut self) {
         let wait = self.backoff.failed(&*self.dialer.env().entropy);
+        let rests_since = self.rests_since();
+        let wait = if rests_since.is_some() { wait + rest::LENGTH } else { wait };
+        self.shared.is_resting.send_replace(rests_since.is_some());
         tokio::select! {
             biased;
             () = self.shared.nudge.notified() => {}
             // The sender is in `shared`, so it cannot be gone.
             _ = self.addresses.changed() => {}
+            () = self.dialer.rest.until_call(), if rests_since.is_some() => {}
             () = sleep(wait) => {}
         }
+        if rests_since.is_some() {
+            self.set(PeerState::Connecting);
+            self.down_since = rests_since;
+        }
+    }
+
+    /// When the peer went down, if the worker shall rest before the next dial.
+    fn rests_since(&self) -> Option<Instant> {
+        let PeerState::Down { since, .. } = *self.shared.state.borrow() else { return None };
+        let is_due = since.elapsed() >= rest::AFTER && self.dialer.rest.is_idle();
+        (is_due && !self.dialer.identity().is_node()).then_some(since)
     }
 
     fn down(&mut self, reason: DownReason) {
         let since = match &*self.shared.state.borrow() {
             PeerState::Down { since, .. } => *since,
-            _ => Instant::now(),
+            _ => self.down_since.unwrap_or_else(Instant::now),
         };
         self.set(PeerState::Down { reason, since });
     }
 
     fn set(&mut self, state: PeerState) {
         self.gauge.change(&state);
+        self.down_since = None;
         self.shared.state.send_replace(state);
+        self.shared.is_resting.send_replace(false);
         self.changes.send_modify(|count| *count += 1);
     }
 }

@@ -1,7 +1,8 @@
 //! Tries the addresses of a name, and limits the time of a dial.
 //!
-//! Invariants: an address that does not answer is given up after `connect_timeout`. A dial that is answered goes on for as
-//! long as a link with that delay may need, and its error does not blame the firewall. A later address ends no earlier attempt.
+//! Invariants: an address that does not answer is given up after `connect_timeout`, unless this side is a client that knows
+//! its link to be slow. A dial that is answered goes on for as long as a link with that delay may need, and its error does not
+//! blame the firewall. A later address ends no earlier attempt.
 
 use std::{
     net::SocketAddr,
@@ -14,7 +15,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Dialer;
+use super::{Dialer, is_quiet};
 use crate::{
     connection::{ConnectError, Connection},
     patience::stretch,
@@ -59,6 +60,16 @@ impl Dialer {
         }))
     }
 
+    /// How long a dial waits for the first answer. On a slow link, a client's dials queue behind each other.
+    fn first_answer_limit(&self) -> Duration {
+        let limit = self.config.connect_timeout;
+        if !is_quiet(&self.identity()) {
+            return limit;
+        }
+        // QUIC itself ends a silent handshake after twice the idle timeout.
+        stretch(limit, self.quickest_answer()).min(self.config.idle_timeout * 3 / 2).max(limit)
+    }
+
     /// Tries one address, `delay` after the dial has `begun`.
     async fn attempt(
         &self,
@@ -75,8 +86,15 @@ impl Dialer {
         if let Ok(ended) = timeout_at(begun + limit, &mut handshake).await {
             return ended;
         }
+        let after = self.first_answer_limit();
+        if after > limit
+            && answered.get().is_none()
+            && let Ok(ended) = timeout_at(begun + after, &mut handshake).await
+        {
+            return ended;
+        }
         let Some(&first_answer) = answered.get() else {
-            return Err(ConnectError::Unreachable { addr: addr.into(), after: limit });
+            return Err(ConnectError::Unreachable { addr: addr.into(), after });
         };
         let limit = stretch(limit, first_answer);
         timeout_at(begun + limit, handshake).await.unwrap_or_else(|_| {
