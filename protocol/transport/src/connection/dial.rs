@@ -357,9 +357,9 @@ impl Dialer {
         let local = self.local();
         let broken = |error: &quinn::ConnectionError| ConnectError::from_quic(addr, expect, error);
         let mut connecting =
-            self.endpoint.connect_with(tls.quic.clone(), remote, SERVER_NAME).map_err(|error| {
-                ConnectError::Local { addr: addr.into(), detail: error.to_string() }
-            })?;
+            self.endpoint.connect_with(self.quic_for_link(&tls), remote, SERVER_NAME).map_err(
+                |error| ConnectError::Local { addr: addr.into(), detail: error.to_string() },
+            )?;
         let has_answered = connecting.handshake_data().await.is_ok();
         if has_answered {
             self.answered_within(*answered.get_or_init(|| begun.elapsed()));

@@ -15,14 +15,17 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Dialer, is_quiet};
+use super::{Dialer, Tls, is_quiet};
 use crate::{
+    config::TransportConfig,
     connection::{ConnectError, Connection},
     patience::stretch,
 };
 
 /// The longest head start of an address before the next one is tried too, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// The longest round trip that a dial assumes because of earlier answers. It is the default of RFC 9002.
+const SLOW_INITIAL_RTT: Duration = Duration::from_millis(333);
 
 impl Dialer {
     /// Returns the first connection to an address of `addr`. `node` is the id and the name that must answer.
@@ -58,6 +61,20 @@ impl Dialer {
             addr: addr.into(),
             detail: "the name has no address that this endpoint can reach".into(),
         }))
+    }
+
+    /// The QUIC settings of a dial. A client that knows its link to be slow repeats its first packets later, because the
+    /// copies would fill the link's queue and displace the rest of the handshake.
+    pub(super) fn quic_for_link(&self, tls: &Tls) -> quinn::ClientConfig {
+        let mut quic = tls.quic.clone();
+        if self.first_answer_limit() > self.config.connect_timeout {
+            let known = self.quickest_answer().min(SLOW_INITIAL_RTT);
+            let initial_rtt = self.config.initial_rtt.max(known);
+            quic.transport_config(
+                TransportConfig { initial_rtt, ..self.config.clone() }.quiet_quic(),
+            );
+        }
+        quic
     }
 
     /// How long a dial waits for the first answer. On a slow link, a client's dials queue behind each other.
