@@ -1,7 +1,8 @@
 //! Tries the addresses of a name, and limits the time of a dial.
 //!
-//! Invariants: an address that does not answer is given up after `connect_timeout`. A dial that is answered goes on for as
-//! long as a link with that delay may need, and its error does not blame the firewall. A later address ends no earlier attempt.
+//! Invariants: an address that does not answer is given up after `connect_timeout`, unless this side is a client that knows
+//! its link to be slow. A dial that is answered goes on for as long as a link with that delay may need, and its error does not
+//! blame the firewall. A later address ends no earlier attempt.
 
 use std::{
     net::SocketAddr,
@@ -14,14 +15,17 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Dialer;
+use super::{Dialer, Tls, is_quiet};
 use crate::{
+    config::TransportConfig,
     connection::{ConnectError, Connection},
     patience::stretch,
 };
 
 /// The longest head start of an address before the next one is tried too, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// The longest round trip that a dial assumes because of earlier answers. It is the default of RFC 9002.
+const SLOW_INITIAL_RTT: Duration = Duration::from_millis(333);
 
 impl Dialer {
     /// Returns the first connection to an address of `addr`. `node` is the id and the name that must answer.
@@ -59,6 +63,30 @@ impl Dialer {
         }))
     }
 
+    /// The QUIC settings of a dial. A client that knows its link to be slow repeats its first packets later, because the
+    /// copies would fill the link's queue and displace the rest of the handshake.
+    pub(super) fn quic_for_link(&self, tls: &Tls) -> quinn::ClientConfig {
+        let mut quic = tls.quic.clone();
+        if self.first_answer_limit() > self.config.connect_timeout {
+            let known = self.quickest_answer().min(SLOW_INITIAL_RTT);
+            let initial_rtt = self.config.initial_rtt.max(known);
+            quic.transport_config(
+                TransportConfig { initial_rtt, ..self.config.clone() }.quiet_quic(),
+            );
+        }
+        quic
+    }
+
+    /// How long a dial waits for the first answer. On a slow link, a client's dials queue behind each other.
+    fn first_answer_limit(&self) -> Duration {
+        let limit = self.config.connect_timeout;
+        if !is_quiet(&self.identity()) {
+            return limit;
+        }
+        // QUIC itself ends a silent handshake after twice the idle timeout.
+        stretch(limit, self.quickest_answer()).min(self.config.idle_timeout * 3 / 2).max(limit)
+    }
+
     /// Tries one address, `delay` after the dial has `begun`.
     async fn attempt(
         &self,
@@ -75,8 +103,15 @@ impl Dialer {
         if let Ok(ended) = timeout_at(begun + limit, &mut handshake).await {
             return ended;
         }
+        let after = self.first_answer_limit();
+        if after > limit
+            && answered.get().is_none()
+            && let Ok(ended) = timeout_at(begun + after, &mut handshake).await
+        {
+            return ended;
+        }
         let Some(&first_answer) = answered.get() else {
-            return Err(ConnectError::Unreachable { addr: addr.into(), after: limit });
+            return Err(ConnectError::Unreachable { addr: addr.into(), after });
         };
         let limit = stretch(limit, first_answer);
         timeout_at(begun + limit, handshake).await.unwrap_or_else(|_| {
