@@ -186,14 +186,12 @@ fn after_a_sync_that_failed_nothing_is_acknowledged_and_the_journal_is_poisoned(
         let trace = cluster.root().join("n1.trace");
         // With segments this small every record gets one of its own, behind the one of the start:
         // the first record's syncs succeed, no sync of the second's does, on whatever thread.
-        let settings = cluster.root().join("quorate.toml");
-        fs::write(&settings, "[journal]\nsegment_bytes = 1\n").unwrap();
+        let usual = fs::read_to_string(cluster.config()).unwrap();
+        fs::write(cluster.config(), format!("{usual}[journal]\nsegment_bytes = 1\n")).unwrap();
         let segment = next_segment(&cluster.data(ONE), 3);
         let mut wrapper = words(&["strace", "-f", "-y", "-e", "trace=fdatasync", "-e"]);
         wrapper.push("inject=fdatasync:error=EIO".into());
         wrapper.extend(["-P".into(), segment.into(), "-o".into(), trace.clone().into()]);
-        let exec = format!("exec \"$0\" \"$@\" --config '{}'", settings.display());
-        wrapper.extend(["sh".into(), "-c".into(), exec.into()]);
         cluster.restart_under(ONE, &wrapper).await;
         ready(&client, &cluster).await;
         write(&client, "db", &[sample(0, 1)], &options, &ledger).await.unwrap();
@@ -210,6 +208,7 @@ fn after_a_sync_that_failed_nothing_is_acknowledged_and_the_journal_is_poisoned(
         let text = fs::read_to_string(&trace).unwrap();
         assert_eq!(text.matches("(INJECTED)").count(), 1, "it was synced again: {text}");
 
+        fs::write(cluster.config(), usual).unwrap();
         cluster.restart(ONE).await;
         ready(&client, &cluster).await;
         write(&client, "db", &[sample(0, 7)], &options, &ledger).await.unwrap();
