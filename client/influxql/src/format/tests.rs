@@ -188,7 +188,10 @@ proptest! {
         prop_assert_eq!(written(|out| scalar::write_integer(out, digits)), digits.to_string());
         let value = digits as f64 / 10_f64.powi(decimals);
         for value in [value, value.next_up()].into_iter().filter(|it| it.abs() < 1e12) {
-            prop_assert_eq!(written(|out| write_decimal(out, value)), value.to_string());
+            // If two last digits are equally near, InfluxDB takes the even one, and the standard library the greater.
+            let (ours, standard) = (written(|out| write_decimal(out, value)), value.to_string());
+            prop_assert_eq!(&ours[..ours.len() - 1], &standard[..standard.len() - 1]);
+            prop_assert_eq!(ours.parse(), Ok(value));
         }
     }
 
