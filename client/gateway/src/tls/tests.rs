@@ -156,7 +156,7 @@ async fn a_silent_connection_gives_its_place_to_a_new_one() {
     let gateway = Gateway::start(client, "127.0.0.1:0".parse().unwrap(), config).await.unwrap();
     let mut first = TcpStream::connect(gateway.addr()).await.unwrap();
     let _second = TcpStream::connect(gateway.addr()).await.unwrap();
-    let closed = tokio::time::timeout(Duration::from_secs(60), first.read(&mut [0])).await;
+    let closed = timeout(Duration::from_secs(60), first.read(&mut [0])).await;
     assert_eq!(closed.unwrap().unwrap(), 0);
 }
 
