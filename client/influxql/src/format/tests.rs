@@ -190,8 +190,9 @@ proptest! {
         for value in [value, value.next_up()].into_iter().filter(|it| it.abs() < 1e12) {
             // If two last digits are equally near, InfluxDB takes the even one, and the standard library the greater.
             let (ours, standard) = (written(|out| write_decimal(out, value)), value.to_string());
-            prop_assert_eq!(&ours[..ours.len() - 1], &standard[..standard.len() - 1]);
-            prop_assert_eq!(ours.parse(), Ok(value));
+            let is_tie = format!("{value:.80}").trim_end_matches('0') == format!("{ours}5");
+            let is_even = ours.ends_with(['0', '2', '4', '6', '8']);
+            prop_assert!(ours == standard || is_tie && is_even && ours.len() == standard.len(), "{} {}", ours, standard);
         }
     }
 
