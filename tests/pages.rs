@@ -22,7 +22,7 @@ struct ClientErrors;
 #[doc = include_str!("../docs/using/client-influxql.md")]
 struct ClientInfluxql;
 
-#[doc = include_str!("../docs/using/client-metrics.md")]
+#[doc = include_str!("../docs/reference/client-metrics.md")]
 struct ClientMetrics;
 
 #[doc = include_str!("../docs/using/client-reading.md")]

@@ -95,7 +95,7 @@ pub(super) fn settings() -> Vec<Vec<u8>> {
         let (name, rest) = row.strip_prefix("| `")?.split_once("` | `")?;
         Some(format!("{name} = {}\n", rest.split_once('`')?.0))
     };
-    let spelt: String = include_str!("../../../docs/operating/settings.md")
+    let spelt: String = include_str!("../../../docs/reference/settings.md")
         .lines()
         .filter_map(setting)
         // The command takes these out before a node's settings are read.

@@ -140,7 +140,7 @@ Defaults that are derived from [`memory`](docs/operating/memory.md) are shown fo
 /// The manual's page of all settings.
 fn page() -> String {
     let (mut page, defaults) =
-        (PAGE_HEAD.replace("docs/operating/", ""), defaults().table().unwrap());
+        (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
     for section in sections() {
         page += &match section.table {
             "" => "
@@ -175,7 +175,7 @@ fn page() -> String {
 #[test]
 fn the_generated_files_are_up_to_date() {
     let sample = print(&defaults(), false).unwrap();
-    for (name, text) in [("node/node.toml", sample), ("docs/operating/settings.md", page())] {
+    for (name, text) in [("node/node.toml", sample), ("docs/reference/settings.md", page())] {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
         if std::env::var_os("QUORATE_UPDATE").is_some() {
             std::fs::write(&file, &text).unwrap();
