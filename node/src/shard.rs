@@ -274,15 +274,19 @@ impl ShardStore {
         let slot = inner.slot_or_new(shard);
         let pushed = slot.as_ref().and_then(|slot| {
             let mut fresh = slot.fresh();
-            fresh.push(sequence, batch).then(|| fresh.bytes())
+            let was_little = fresh.paused_since(&inner.config).is_none();
+            let is_pushed = fresh.push(sequence, batch);
+            // From then on, the scheduler watches for a pause of the writes.
+            let has_become_much = was_little && fresh.paused_since(&inner.config).is_some();
+            is_pushed.then(|| has_become_much || fresh.bytes() >= inner.config.fold_bytes)
         });
         // This must follow the push, because `applied_through` assumes that all records up to `accepted` were pushed.
         inner.accepted.fetch_max(sequence.0, Ordering::Release);
-        let Some(bytes) = pushed else {
+        let Some(may_fold) = pushed else {
             return Err(ShardGone(shard));
         };
         inner.highest_version.fetch_max(version.0, Ordering::Relaxed);
-        if bytes >= inner.config.fold_bytes || inner.budget.used() > inner.budget.limit() / 2 {
+        if may_fold || inner.budget.used() > inner.budget.limit() / 2 {
             inner.work_wanted.notify_one();
         }
         Ok(())

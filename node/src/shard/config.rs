@@ -59,7 +59,8 @@ pub struct Config {
     /// writes. Each takes up to 12 `block_bytes` of memory.
     pub fold_threads: usize,
     /// Age at which a part is due to be folded, in milliseconds; default 10,000. It may take twice as long. A shard
-    /// that keeps getting very little data waits up to six times as long, which spares the disk.
+    /// that keeps getting very little data waits up to six times as long, which spares the disk. One that holds
+    /// much is folded as soon as its writes pause for a twentieth of this time.
     pub fold_age_ms: u64,
     /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes whole columns
     /// of blocks. Series with fewer than 512 rows share blocks of up to 4,096 rows.

@@ -68,9 +68,6 @@ impl Core {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
         };
-        if after.is_some() {
-            self.shards.await_wanted_fold(shard).await;
-        }
         let seat = self.shards.seat(class_of(after.as_ref()), bytes, encoded.compiled_bytes);
         let begin = move |after| {
             let condition = Matcher::new(&encoded.decode()?).map_err(|why| why.to_string())?;

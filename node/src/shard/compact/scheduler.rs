@@ -38,6 +38,9 @@ use crate::{
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// The number of ticks after which a trickle is folded too.
 const TRICKLE_TICKS: usize = 6;
+/// A shard that holds much is folded once its writes have paused for this part of a tick. The node has time then, and the
+/// first read after a load would otherwise pay for the fold.
+const PAUSES_IN_A_TICK: u32 = 20;
 
 /// A job for one shard.
 enum Job {
@@ -85,9 +88,16 @@ struct Plan {
     resting: BTreeMap<ShardId, Instant>,
     /// The shards whose folds rest.
     resting_folds: BTreeMap<ShardId, Rest>,
+    /// When the writes of a shard that holds much will next have paused for long enough, unless more come.
+    next_pause: Option<Instant>,
 }
 
 impl Plan {
+    /// When a job may become due that nothing else announces.
+    fn next_look(&self) -> Option<Instant> {
+        self.resting_folds.values().map(|rest| rest.until).chain(self.next_pause).min()
+    }
+
     /// Whether fresh batches are old enough to be folded: a whole tick old, or more for a trickle.
     fn is_due(&self, records: RangeInclusive<Sequence>, bytes: u64) -> bool {
         let [_, old, .., oldest] = self.seen;
@@ -155,11 +165,11 @@ async fn work(pool: Arc<Pool>) {
 async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker) {
     let store = &pool.store;
     loop {
-        let rested = pool.plan().resting_folds.values().map(|rest| rest.until).min();
+        let look = pool.plan().next_look();
         tokio::select! {
             () = store.cancel.cancelled() => return,
             () = store.work_wanted.notified() => {}
-            () = sleep_until(rested.unwrap_or_else(Instant::now)), if rested.is_some() => {}
+            () = sleep_until(look.unwrap_or_else(Instant::now)), if look.is_some() => {}
         }
         while let Some(job) = pool.next() {
             // Wake another worker, because there may be more jobs.
@@ -236,7 +246,7 @@ impl Pool {
         plan.resting_folds.retain(|shard, rest| {
             rest.until > now && (!rest.is_for_claim || self.store.share.is_claimed(*shard))
         });
-        if let Some(slot) = self.next_fold(&slots, plan) {
+        if let Some(slot) = self.next_fold(&slots, plan, now) {
             plan.folding.insert(slot.id);
             return Some(Job::Fold(slot));
         }
@@ -281,14 +291,16 @@ impl Pool {
     }
 
     /// The shard that most needs a fold, if any does.
-    fn next_fold(&self, slots: &[Arc<Slot>], plan: &Plan) -> Option<Arc<Slot>> {
+    fn next_fold(&self, slots: &[Arc<Slot>], plan: &mut Plan, now: Instant) -> Option<Arc<Slot>> {
         // When memory is short, fold each shard that holds at least an average share. If a shard that cannot be folded
         // holds most of the memory, folding smaller ones would create many runs and free little.
         let (store, count) = (&self.store, slots.len() as u64);
         let held = || slots.iter().map(|slot| slot.fresh().bytes()).sum::<u64>();
         let share = if store.budget.is_short() { held() / count.max(1) } else { u64::MAX };
         let enough = share.min(store.config.fold_bytes);
+        let pause = Duration::from_millis(tick_ms(&store.config)) / PAUSES_IN_A_TICK;
         let mut best: Option<(u64, &Arc<Slot>)> = None;
+        plan.next_pause = None;
         for slot in slots {
             let taken = plan.folding.contains(&slot.id) || plan.failed.contains(&slot.id);
             if taken || plan.resting_folds.contains_key(&slot.id) || slot.poisoned().is_some() {
@@ -303,12 +315,16 @@ impl Pool {
             if waits && slot.mergeable() >= store.config.max_runs {
                 continue;
             }
-            let (first, last, bytes, is_wanted) = {
+            let (first, last, bytes, paused_since) = {
                 let fresh = slot.fresh();
-                (fresh.first(), fresh.last(), fresh.bytes(), fresh.is_fold_wanted())
+                (fresh.first(), fresh.last(), fresh.bytes(), fresh.paused_since(&store.config))
             };
             let Some(first) = first else { continue };
-            let worth = bytes >= enough || plan.is_due(first..=last, bytes) || is_wanted;
+            let pause_ends = paused_since.and_then(|since| since.checked_add(pause));
+            let has_paused = pause_ends.is_some_and(|end| end <= now);
+            plan.next_pause =
+                pause_ends.filter(|_| !has_paused).into_iter().chain(plan.next_pause).min();
+            let worth = bytes >= enough || plan.is_due(first..=last, bytes) || has_paused;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));
             }

@@ -1,5 +1,5 @@
-//! Lets repairs and long lists wait for a fold of fresh batches. Other reads fold only if their rows do not fit into
-//! memory or into the index; see [`super::fresh_rows`].
+//! Lets repairs wait for a fold of fresh batches. Other reads fold only if their rows do not fit into memory, or if reads
+//! keep decoding batches that the index has no room for; see [`super::fresh_rows`].
 //!
 //! A repair reads all measurements, which the index of fresh batches does not cover, and it comes back to the same batches
 //! for each range that it compares.
@@ -14,53 +14,26 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{
-    batch::EncodedBatch,
-    id::{Sequence, ShardId},
-};
-use tokio::time::{Instant, sleep};
+use quorate_protocol::id::{Sequence, ShardId};
+use tokio::time::sleep;
 
 use super::{access::Access, scanner::Start, scope::Scope};
 use crate::{
     executor::Executor,
     shard::{
-        Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
-        write::fresh::Entry,
+        Inner, ShardError, ShardStore,
+        compact::scheduler::log_failure,
+        store::slot::Slot,
+        write::fresh::{Entry, is_worth_a_fold},
     },
 };
 
-/// Fresh batches are worth a fold if they exceed `fold_bytes` divided by this. Folding less would make runs too small.
-const UNFOLDED: u64 = 8;
-/// A row counts as at least this many bytes, because a read has work for it however well it compresses.
-const ROW_BYTES: usize = 32;
 /// How long a repair pauses while merges are behind, and how many times. The total stays well below the minute that
 /// callers wait.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSES: u32 = 1_000;
 
-/// The lists of a shard wait for folds only at the beginning of each period, so that a flood of writes or a failing fold
-/// does not delay every page.
-const LIST_PATIENCE: Duration = Duration::from_secs(10);
-const LIST_PERIOD: Duration = Duration::from_secs(60);
-
 impl ShardStore {
-    /// Waits for a fold that an earlier page of a list has asked for.
-    ///
-    /// Every page decodes the batches again that the index has no room for, and so does each slice of a query over the
-    /// listed series. That work would take the processor from the fold which ends it.
-    pub(crate) async fn await_wanted_fold(&self, shard: ShardId) {
-        let is_wanted = |slot: &Arc<Slot>| slot.fresh().is_fold_wanted();
-        let Some(slot) = self.inner.slot(shard).filter(is_wanted) else { return };
-        let began = {
-            let awaited_at = &mut slot.fresh().awaited_at;
-            awaited_at.take_if(|at| at.elapsed() >= LIST_PERIOD);
-            *awaited_at.get_or_insert_with(Instant::now)
-        };
-        while began.elapsed() < LIST_PATIENCE && is_wanted(&slot) {
-            sleep(PAUSE).await;
-        }
-    }
-
     /// Begins a scan on the thread of a repair.
     pub(in crate::shard) async fn begin_folded(
         &self,
@@ -93,10 +66,16 @@ impl ShardStore {
 }
 
 /// Whether a read that comes back to these batches is better off with a fold.
-pub(super) fn is_much(store: &Inner, entries: &[Arc<Entry>]) -> bool {
-    let size = |it: &EncodedBatch| it.bytes().len().max(ROW_BYTES * it.header().rows as usize);
-    let bytes: usize = entries.iter().map(|entry| size(&entry.batch)).sum();
-    bytes as u64 > store.config.fold_bytes / UNFOLDED
+fn is_much(store: &Inner, entries: &[Arc<Entry>]) -> bool {
+    is_worth_a_fold(&store.config, entries.iter().map(|entry| entry.weight()).sum())
+}
+
+/// Whether reads have decoded as much of these batches outside the index as one read of all their rows would. The next read
+/// then folds them. Otherwise every page and every portion of a large query would decode them again, and its cost would
+/// grow with their square.
+pub(super) fn is_decoded_too_often(store: &Inner, others: &[Arc<Entry>]) -> bool {
+    let sum = |count: fn(&Entry) -> u64| others.iter().map(|entry| count(entry)).sum::<u64>();
+    sum(Entry::decoded) >= sum(Entry::rows) && is_much(store, others)
 }
 
 /// Whether a batch of some times up to the record `last` is still fresh.
@@ -158,11 +137,14 @@ fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) 
 mod tests {
     use std::{path::Path, pin::pin};
 
-    use tokio::time::timeout;
+    use quorate_protocol::select::{Listed, Matcher};
+    use tokio::time::{Instant, timeout};
 
     use super::*;
     use crate::shard::{
-        Config, Scan, ScanFilter, SeriesRows, fault::NoProbe, read::time_slice::TimeSlice,
+        Config, Scan, ScanFilter, SeriesRows,
+        fault::NoProbe,
+        read::{list::Listing, time_slice::TimeSlice},
         tests::support::*,
     };
 
@@ -184,32 +166,44 @@ mod tests {
         rows(now(store.scan_begin(SHARD, filter)).unwrap())
     }
 
-    fn is_fold_wanted(store: &ShardStore) -> bool {
-        store.inner.slot(SHARD).unwrap().fresh().is_fold_wanted()
-    }
-
     #[test]
-    fn a_later_page_asks_for_a_fold_of_much_that_the_index_does_not_hold() {
+    fn a_read_folds_much_that_the_index_does_not_hold_once_reads_have_decoded_all_of_it() {
         let cases = [
             (None, 1 << 30, 8, true),
             (None, 1 << 30, 1 << 20, false),
             (Some("cpu"), 0, 8, true),
             (Some("cpu"), 1 << 30, 8, false),
         ];
-        for (measurement, fresh_bytes, fold_bytes, is_wanted) in cases {
+        for (measurement, fresh_bytes, fold_bytes, folds) in cases {
             let dir = scratch();
             let (store, mut write) =
                 store(Config { fresh_bytes, fold_bytes, ..tiny() }, dir.path());
             write();
-            let first =
+            let filter =
                 ScanFilter { measurement: measurement.map(Into::into), ..ScanFilter::default() };
-            let next = ScanFilter { after: Some("a".into()), ..first.clone() };
-            let all = read(&store, first);
-            assert_eq!(read(&store, ScanFilter { from: 2, ..next.clone() }), 0);
-            assert!(all > 0 && !is_fold_wanted(&store), "a first page, and other times");
-            assert_eq!((read(&store, next), is_fold_wanted(&store)), (all, is_wanted));
-            assert_ne!(store.stats().fresh_bytes, 0);
+            let all = read(&store, filter.clone());
+            assert_eq!(read(&store, ScanFilter { from: 2, ..filter.clone() }), 0);
+            assert!(all > 0 && store.stats().fresh_bytes > 0, "a first read, and other times");
+            assert_eq!((read(&store, filter), store.stats().fresh_bytes == 0), (all, folds));
         }
+    }
+
+    #[test]
+    fn a_list_folds_what_an_earlier_one_has_decoded_and_has_the_same_names() {
+        let dir = scratch();
+        let (store, mut write) = store(Config { fold_bytes: 8, ..Config::default() }, dir.path());
+        write();
+        let list = || {
+            let (access, all) = (store.access(SHARD).unwrap(), Matcher::All(Vec::new()));
+            let mut listing =
+                Listing::begin(access, (None, all, None), Listed::Series, None, 1 << 20);
+            let mut names = 0;
+            while !listing.is_over() {
+                names += listing.page(TimeSlice::default()).into_iter().map(Result::unwrap).count();
+            }
+            (names, store.stats().fresh_bytes == 0)
+        };
+        assert_eq!([list(), list()], [(40, false), (40, true)]);
     }
 
     #[test]
@@ -298,27 +292,6 @@ mod tests {
         let first = scan.next().unwrap().unwrap().rows.len();
         while fold(&store, SHARD).is_ok() && store.stats().fresh_bytes > 0 {}
         assert_eq!(first + rows(scan), 800);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_list_waits_for_a_wanted_fold_but_only_once_in_a_period() {
-        let dir = scratch();
-        let (store, mut write) = store(Config { fold_bytes: 8, ..tiny() }, dir.path());
-        let waited = async || {
-            let begun = Instant::now();
-            store.await_wanted_fold(SHARD).await;
-            begun.elapsed()
-        };
-        write();
-        assert_eq!(waited().await, Duration::ZERO, "no read has asked for a fold");
-        read(&store, ScanFilter { after: Some("a".into()), ..ScanFilter::default() });
-        assert_eq!((waited().await, waited().await), (LIST_PATIENCE, Duration::ZERO));
-
-        sleep(LIST_PERIOD).await;
-        let mut waiting = pin!(waited());
-        assert!(timeout(PAUSE * 10, &mut waiting).await.is_err());
-        fold(&store, SHARD).unwrap();
-        assert!(waiting.await <= PAUSE * 11);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,8 @@
 //! Visits the keys of the series that have fresh rows, for a list of names.
 //!
-//! Invariant: the pass covers the batches that were fresh when it began, even if they are folded meanwhile. It can pause
-//! after every batch, and after every round of the index.
+//! Invariant: the pass covers the batches that were fresh when it began, even if they are folded meanwhile. It leaves out
+//! only those that it has had folded itself, so the caller must read the stored keys afterwards. It can pause after every
+//! batch, fold, and round of the index.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,8 +11,9 @@ use quorate_protocol::{batch::EncodedMeasurement, id::Sequence};
 
 use super::{
     access::Access,
+    fold_first::{fold_overdue, is_decoded_too_often},
     fresh_index::{FreshIndex, Round},
-    fresh_rows::{LISTS, entries, want_fold},
+    fresh_rows::{LISTS, entries},
     scope::Scope,
 };
 use crate::shard::{error::ShardError, write::fresh::Entry};
@@ -25,6 +27,7 @@ pub(super) struct FreshKeys {
     others: Vec<Arc<Entry>>,
     visited: Visited,
     only_measurements: bool,
+    may_fold: bool,
 }
 
 impl FreshKeys {
@@ -40,7 +43,8 @@ impl FreshKeys {
             true => (Some((entries, Round::first(scope))), Vec::new()),
             false => (None, entries),
         };
-        Ok(Self { index, indexed, others, visited: Visited::default(), only_measurements })
+        let (visited, may_fold) = (Visited::default(), !only_measurements);
+        Ok(Self { index, indexed, others, visited, only_measurements, may_fold })
     }
 
     /// Calls `each` with the key of every wanted series, perhaps several times, until the time slice is over. `each` returns
@@ -65,9 +69,10 @@ impl FreshKeys {
                 return false;
             }
         }
-        if self.visited.0.is_empty() && scope.after.as_ref().is_some_and(|after| !after.is_empty())
-        {
-            want_fold(access, &self.others);
+        while self.fold(access, scope) {
+            if access.time_slice.is_over_now() {
+                return false;
+            }
         }
         while let Some(entry) = self.others.pop() {
             self.visit(&entry, access, scope, &mut each);
@@ -76,6 +81,20 @@ impl FreshKeys {
             }
         }
         self.others.is_empty()
+    }
+
+    /// Folds some of the other batches, if the pass has not begun on them and reads have decoded them too often. Returns
+    /// whether it has folded.
+    fn fold(&mut self, access: &Access, scope: &Scope) -> bool {
+        let last = || self.others.iter().map(|entry| entry.sequence).max().unwrap_or_default();
+        self.may_fold = self.may_fold
+            && is_decoded_too_often(&access.store, &self.others)
+            && fold_overdue(access, &scope.times, last());
+        if let Some(slot) = access.slot.as_ref().filter(|_| self.may_fold) {
+            let applied = slot.fresh().applied();
+            self.others.retain(|entry| entry.sequence > applied);
+        }
+        self.may_fold
     }
 
     /// Visits a batch without the index. An invalid batch is skipped; the fold will put it into quarantine.
@@ -96,7 +115,9 @@ impl FreshKeys {
         }
         let large = Entry::large(&access.store.config);
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
-            self.visited.keys(&measurement).iter().for_each(|(key, _)| offer(key));
+            let keys = self.visited.keys(&measurement);
+            entry.count_decoded(keys.len() as u64);
+            keys.iter().for_each(|(key, _)| offer(key));
         }
     }
 }

@@ -7,7 +7,7 @@
 //! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
 //! memory. If the wanted rows are more, the read first performs the folds that are worthwhile. If they still are more, it gets
 //! only those of the smallest keys, and comes back for the others. A single series with that many rows is always folded.
-//! A read that comes back to many rows outside the index also performs those folds, or its cost would grow with their square.
+//! A read also performs those folds if reads have decoded the batches outside the index too often.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -19,13 +19,13 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::{EncodedMeasurement, Excerpt},
     hash::series_hash,
-    id::{Sequence, Version},
+    id::Sequence,
     rows::Rows,
 };
 
 use super::{
     access::Access,
-    fold_first::{fold_for_read, fold_overdue, is_much},
+    fold_first::{fold_for_read, fold_overdue, is_decoded_too_often},
     fresh_index::{Found, FreshIndex, Round, Series, rows_of},
     fresh_join::{Source, is_sparse, join},
     fresh_pieces::{Piece, Pieces, time_range, within},
@@ -37,6 +37,9 @@ use crate::shard::{ShardDeletions, error::ShardError, store::slot::Slot, write::
 
 /// The memory of a series that a read has taken from the index.
 const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();
+
+/// Passing over this many rows of a batch costs about as much as decoding one.
+const SKIPPED_ROWS: u64 = 16;
 
 /// The most lists of series that a read remembers, so that it tests those that batches repeat only once.
 pub(super) const LISTS: usize = 2048;
@@ -137,17 +140,6 @@ pub(super) fn entries(
     Ok((entries, fresh.index()))
 }
 
-/// Asks for a fold of batches that later pages and rounds would decode again, if they are much.
-pub(super) fn want_fold(access: &Access, others: &[Arc<Entry>]) {
-    let last = others.iter().map(|entry| entry.sequence).max();
-    if let Some((slot, last)) =
-        access.slot.as_ref().zip(last).filter(|_| is_much(&access.store, others))
-    {
-        slot.fresh().want_fold(last);
-        access.store.work_wanted.notify_one();
-    }
-}
-
 /// Collects the fresh rows of one round.
 pub(super) struct Collector {
     round: Round,
@@ -157,10 +149,10 @@ pub(super) struct Collector {
     ceiling: Option<Bytes>,
     /// The most bytes of rows outside the index; `None` once only a fold could have helped.
     most: Option<usize>,
-    /// Whether the read is folding, because the rows did not fit or each round would decode them again.
+    /// Whether the read is folding, because the rows did not fit or were decoded too often.
     is_folding: bool,
-    /// Whether an earlier round has decoded the batches outside the index, and no fold was tried since.
-    comes_back: bool,
+    /// Whether the read has tried that. It decodes the batches that are still fresh then.
+    has_folded: bool,
     attempt: Option<Attempt>,
 }
 
@@ -173,14 +165,9 @@ impl Collector {
             ceiling: None,
             most,
             is_folding: false,
-            comes_back: false,
+            has_folded: false,
             attempt: None,
         }
-    }
-
-    /// Collects a further round of the same read.
-    pub(super) fn again(access: &Access, round: Round, last: Sequence) -> Self {
-        Self { comes_back: true, ..Self::new(access, round, last) }
     }
 
     /// Collects the wanted rows. Returns `None` if the time slice is over first.
@@ -204,8 +191,8 @@ impl Collector {
                 Some(attempt) => attempt,
                 None => self.begin(access, slot, scope)?,
             };
-            if attempt.decodes_much_again {
-                (self.is_folding, self.comes_back) = (true, false);
+            if attempt.wants_fold {
+                (self.is_folding, self.has_folded) = (true, true);
                 continue;
             }
             if !attempt.add_batch(access, scope) {
@@ -251,10 +238,8 @@ impl Collector {
             found.next = Some(Round { after: Some(ceiling.clone()), ..round });
         }
         let mut attempt = Attempt::new(access, scope, (found, search), lease);
-        if scope.after.is_some() || !scope.series.is_empty() {
-            want_fold(access, &attempt.others);
-        }
-        attempt.decodes_much_again = self.comes_back && is_much(&access.store, &attempt.others);
+        attempt.wants_fold =
+            !self.has_folded && is_decoded_too_often(&access.store, &attempt.others);
         attempt.others.extend(searched.into_iter().flatten().rev());
         Ok(attempt)
     }
@@ -266,8 +251,8 @@ struct Attempt {
     next: Option<Round>,
     /// The batches outside the index that are still to be added, with the next one last.
     others: Vec<Arc<Entry>>,
-    /// Whether those batches are worth a fold, and an earlier round has decoded them already.
-    decodes_much_again: bool,
+    /// Whether those batches are to be folded instead.
+    wants_fold: bool,
     search: Option<Search>,
     /// The wanted series of some lists, each with its position in the list and in `series`.
     lists: HashMap<u128, Arc<[(usize, usize)]>>,
@@ -305,11 +290,11 @@ impl Attempt {
             }
         }
         others.reverse();
-        let (positions, own, lists, decodes_much_again, bytes) = Default::default();
+        let (positions, own, lists, wants_fold, bytes) = Default::default();
         Self {
             next,
             others,
-            decodes_much_again,
+            wants_fold,
             search,
             lists,
             lease,
@@ -324,10 +309,10 @@ impl Attempt {
     /// Adds the next batch outside the index, and returns whether there was one.
     fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
         let Some(entry) = self.others.pop() else { return false };
-        let (version, large) =
-            (entry.batch.header().part.version, Entry::large(&access.store.config));
+        let large = Entry::large(&access.store.config);
+        entry.count_decoded(entry.rows() / SKIPPED_ROWS);
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
-            self.add((access, scope), version, &measurement);
+            self.add((access, scope), &entry, &measurement);
         }
         true
     }
@@ -366,16 +351,18 @@ impl Attempt {
     fn add(
         &mut self,
         (access, scope): (&Access, &Scope),
-        version: Version,
+        entry: &Entry,
         measurement: &EncodedMeasurement,
     ) -> Option<()> {
         let wanted = match self.lists.get(&measurement.list()) {
             Some(known) => Arc::clone(known),
-            None => self.wanted((access, scope), measurement)?,
+            None => self.wanted((access, scope), entry, measurement)?,
         };
         let positions = Vec::from_iter(wanted.iter().map(|(position, _)| *position));
         let Excerpt { rows, times } = measurement.excerpt(&positions, &scope.times).ok()?;
         times.first()?;
+        entry.count_decoded(times.len() as u64);
+        let version = entry.batch.header().part.version;
         let columns = measurement.columns(|name| scope.has_field(name));
         let source =
             Source::new(version, times, columns.filter_map(|it| it.1.decode_rows(&rows).ok()));
@@ -395,6 +382,7 @@ impl Attempt {
     fn wanted(
         &mut self,
         (access, scope): (&Access, &Scope),
+        entry: &Entry,
         measurement: &EncodedMeasurement,
     ) -> Option<Arc<[(usize, usize)]>> {
         let among = self.search.as_ref().and_then(|search| search.positions(measurement));
@@ -407,6 +395,7 @@ impl Attempt {
             }
             None => measurement.series().decode().ok()?.keys(),
         };
+        entry.count_decoded(keys.len() as u64);
         let wanted = keys.iter().enumerate().filter_map(|(at, (key, hash))| {
             let is_wanted = is_before(self.next.as_ref(), key)
                 && !access.time_slice.is_abandoned()

@@ -195,7 +195,7 @@ impl<C: Consumer> Stepped for Scanner<C> {
             return Ok(true);
         };
         self.scope.after.clone_from(&round.after);
-        self.collector = Some(Box::new(Collector::again(access, round, self.last)));
+        self.collector = Some(Box::new(Collector::new(access, round, self.last)));
         self.walk = Walk::new(&self.scope, access.store.config.scan_series);
         Ok(false)
     }

@@ -25,6 +25,16 @@ use crate::shard::{Config, read::fresh_index::FreshIndex};
 /// The memory of an entry besides the bytes of its batch.
 pub(crate) const ENTRY_BYTES: u64 = 192;
 
+/// Fresh batches are worth a fold if their weight exceeds `fold_bytes` divided by this. Folding less would make runs too small.
+const WORTH_A_FOLD: u64 = 8;
+/// A row weighs at least this many bytes, because a read has work for it however well it compresses.
+const ROW_BYTES: u64 = 32;
+
+/// Whether batches of this total [weight](Entry::weight) may be folded before they are due.
+pub(crate) const fn is_worth_a_fold(config: &Config, weight: u64) -> bool {
+    weight > config.fold_bytes / WORTH_A_FOLD
+}
+
 /// The memory budget for the fresh batches of all shards.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -114,6 +124,8 @@ pub(crate) struct Entry {
     pub(crate) batch: EncodedBatch,
     /// The large measurements that reads have looked into. Each takes a few percent of its block at most.
     large: Mutex<Vec<Arc<EncodedMeasurement>>>,
+    /// The number of keys and rows that reads have decoded and not kept.
+    decoded: AtomicU64,
 }
 
 impl Entry {
@@ -157,6 +169,24 @@ impl Entry {
     fn bytes(&self) -> u64 {
         self.batch.bytes().len() as u64
     }
+
+    pub(crate) fn rows(&self) -> u64 {
+        u64::from(self.batch.header().rows)
+    }
+
+    /// The work that the batch is for a read, in bytes.
+    pub(crate) fn weight(&self) -> u64 {
+        self.bytes().max(ROW_BYTES * self.rows())
+    }
+
+    /// Counts keys and rows that a read has decoded only for itself.
+    pub(crate) fn count_decoded(&self, items: u64) {
+        self.decoded.fetch_add(items, Ordering::Relaxed);
+    }
+
+    pub(crate) fn decoded(&self) -> u64 {
+        self.decoded.load(Ordering::Relaxed)
+    }
 }
 
 /// The fresh data of one shard.
@@ -166,10 +196,10 @@ pub(crate) struct Fresh {
     bytes: u64,
     /// The last record that is folded.
     applied: Sequence,
-    /// The last record that a read would like to have folded.
-    wanted: Sequence,
-    /// When a list last began to wait for such a fold.
-    pub(crate) awaited_at: Option<Instant>,
+    /// The sum of the entries' weights.
+    weight: u64,
+    /// When the newest entry came.
+    pushed_at: Instant,
     /// Whether the shard was dropped, and so takes no more batches.
     gone: bool,
     budget: Arc<Budget>,
@@ -184,8 +214,8 @@ impl Fresh {
             entries,
             bytes: 0,
             applied: Sequence(0),
-            wanted: Sequence(0),
-            awaited_at: None,
+            weight: 0,
+            pushed_at: Instant::now(),
             gone: false,
             budget,
             index,
@@ -198,8 +228,11 @@ impl Fresh {
             return false;
         }
         if sequence > self.last().max(self.applied) {
-            let entry = Arc::new(Entry { sequence, batch, large: Mutex::default() });
+            let (large, decoded) = Default::default();
+            let entry = Arc::new(Entry { sequence, batch, large, decoded });
             self.bytes += entry.bytes();
+            self.weight += entry.weight();
+            self.pushed_at = Instant::now();
             self.budget.counter.add((entry.bytes() + ENTRY_BYTES) as usize);
             self.entries.push_back(entry);
         }
@@ -242,14 +275,9 @@ impl Fresh {
         early.filter(overlaps).map(Arc::clone).collect()
     }
 
-    /// Asks for a fold of all entries up to a record.
-    pub(crate) fn want_fold(&mut self, through: Sequence) {
-        self.wanted = self.wanted.max(through);
-    }
-
-    /// Whether a read has asked for the next fold.
-    pub(crate) fn is_fold_wanted(&self) -> bool {
-        self.first().is_some_and(|first| first <= self.wanted)
+    /// When the newest entry came, if the entries are worth a fold.
+    pub(crate) fn paused_since(&self, config: &Config) -> Option<Instant> {
+        is_worth_a_fold(config, self.weight).then_some(self.pushed_at)
     }
 
     pub(crate) fn index(&self) -> Arc<FreshIndex> {
@@ -265,6 +293,7 @@ impl Fresh {
         {
             let bytes = first.bytes();
             self.bytes -= bytes;
+            self.weight -= first.weight();
             self.budget.fold(bytes + ENTRY_BYTES);
             self.entries.pop_front();
         }
@@ -276,7 +305,7 @@ impl Fresh {
     pub(crate) fn drop_all(&mut self) {
         self.gone = true;
         let memory = self.memory();
-        (self.entries, self.index, self.bytes) = Default::default();
+        (self.entries, self.index, self.bytes, self.weight) = Default::default();
         self.budget.fold(memory);
     }
 

@@ -110,7 +110,7 @@ pub struct TransportConfig {
     /// side.
     pub stranger_window: u32,
     /// Bytes sent and not yet acknowledged per connection. Default 8 MiB. The congestion
-    /// controller has no limit of its own.
+    /// controller usually allows fewer.
     pub send_window: u32,
     /// Whether this side sends with plain CUBIC, as TCP usually does. Default false: it keeps its rate through chance losses,
     /// and keeps queues short, but can take most of a link with a short queue from TCP. With true it shares such a link

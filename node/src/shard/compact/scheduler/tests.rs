@@ -181,3 +181,23 @@ fn a_trickle_is_folded_seldom_and_its_end_soon() {
     }
     assert_eq!(folded_at, [6, 12, 15]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
+    let dir = scratch();
+    let store = open(Config { fold_bytes: 64 << 10, ..Config::default() }, dir.path());
+    let mut journal = Journal::default();
+    tokio::spawn(work(Arc::new(pool(&store, 0))));
+    let shards = [1, 2].map(ShardId);
+    let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
+    for time in 0..10 {
+        for (shard, series) in shards.into_iter().zip([100, 1]) {
+            let cells = Vec::from_iter((0..series).map(|series| cell(series, time, 0, 1)));
+            journal.append(&store, shard, batch(shard, 1, &cells));
+        }
+        sleep(Duration::from_millis(490)).await;
+        assert_eq!(folded(), [false, false]);
+    }
+    sleep(Duration::from_millis(20)).await;
+    assert_eq!(folded(), [true, false]);
+}
