@@ -1,4 +1,4 @@
-//! Follows `docs/operating/offline-ca.md` and `docs/operating/directory-copies.md` with real processes, and checks the
+//! Follows `docs/operating/certificates.md` and `docs/operating/directory-copies.md` with real processes, and checks the
 //! files of `node/deploy`.
 //!
 //! Invariant: the backup and restore scripts are read from the page, so the test runs what operators run.
