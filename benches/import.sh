@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Imports from InfluxDB into one node (docs/using/from-influxdb.md, "The load on InfluxDB").
+# Imports from InfluxDB into one node (benches/operations.md, "The load of an import on InfluxDB").
 #
 #   import.sh WORKDIR [ROWS]            times an import of rows with ten values, beside InfluxDB sending them to nobody
 #   import.sh WORKDIR load [SHAPE...]   measures what a dry run and an import cost InfluxDB, with both of its indexes

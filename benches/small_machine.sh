@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A node with a gateway in 256 MiB (docs/operating/memory.md, "A small machine").
+# A node with a gateway in 256 MiB (benches/operations.md, "A small machine").
 #
 #   small_machine.sh WORKDIR [ROWS]
 #
