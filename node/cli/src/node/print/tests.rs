@@ -131,16 +131,15 @@ const PAGE_HEAD: &str = "\
 This page lists every setting of a node's configuration file. [Settings and tuning](docs/operating/tuning.md) says how to use the file, and
 which settings are worth changing. A gateway that runs by itself takes `memory` and the `gateway_settings`, without that prefix.
 
-Defaults that are derived from [`memory`](docs/operating/memory.md) are shown for 1,280 MiB and a node without a gateway.
-`quorate node --print-config --all` shows them for your machine.
+[Memory](docs/operating/memory.md) gives the sizes of the budgets that are derived from `memory`.
+`quorate node --print-config --all` shows each of them for your machine.
 
 <!-- This page is generated from the comments of the settings. See CONTRIBUTING.md. -->
 ";
 
 /// The manual's page of all settings.
 fn page() -> String {
-    let (mut page, defaults) =
-        (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
+    let (mut page, defaults) = (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
     for section in sections() {
         page += &match section.table {
             "" => "
@@ -162,6 +161,9 @@ fn page() -> String {
 ";
         for (name, meaning) in section.settings {
             let default = at(&defaults, &name).map(|value| format!("`{}`", literal(value)));
+            // The page on memory has these sizes, together with the machine that they are for.
+            let is_derived = meaning.contains("derived from `memory`");
+            let default = if is_derived { Some("derived".to_owned()) } else { default };
             let (default, meaning) = (default.unwrap_or_default(), meaning.replace('|', r"\|"));
             page += &format!(
                 "| `{name}` | {default} | {meaning} |
