@@ -4,6 +4,9 @@ mod backup;
 mod gateway;
 mod transport;
 
+/// The program whose subcommands are in `bin/helper/`.
+const HELPER: &str = env!("CARGO_BIN_EXE_quorate-helper-under-test");
+
 /// Certificates, grants and tokens, and peers that misbehave.
 mod access {
     mod abuse;

@@ -1,10 +1,5 @@
 //! The test vectors of windows of a field, read out of the document that defines them.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
-mod spec;
-
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial, Sum},
     id::{FieldId, Version},

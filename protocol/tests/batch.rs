@@ -1,14 +1,8 @@
 //! Encoded parts: what is written is what is read, and nothing else is read.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
-mod parts;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use parts::{Fields, Packed, Part, block};
 use proptest::prelude::*;
 use quorate_protocol::{
     batch::{
@@ -20,6 +14,8 @@ use quorate_protocol::{
     rows::Rows,
     schema::FieldType,
 };
+
+use crate::parts::{self, Fields, Packed, Part, block};
 
 const HEADER: PartHeader = PartHeader {
     batch: BatchId(0x1122_3344_5566_7788_99aa_bbcc_ddee_ff00),

@@ -1,9 +1,6 @@
 //! What a node holds a part against before it acknowledges it: the rules that decoding has, no more and no
 //! fewer, and what the cluster map says of fields and shards.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 
 use bytes::Bytes;

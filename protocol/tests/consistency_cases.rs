@@ -4,13 +4,10 @@
 //! cases in which the tracker decides otherwise on purpose. All other rows must agree, and a failure must be definite
 //! exactly when nothing of the write can appear later.
 
-// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
-#![allow(clippy::unwrap_used)]
-
-mod external;
-
 use quorate_protocol::consistency::{Copy, Level, Tracker, Verdict};
 use serde_json::Value;
+
+use crate::external;
 
 /// Where the design differs from the grid on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

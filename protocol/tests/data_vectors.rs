@@ -1,10 +1,5 @@
 //! The test vectors of the data formats, read out of the document that defines them.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
-mod spec;
-
 use quorate_protocol::{
     batch::{Batch, BatchHeader, DecodeError, EncodedBatch, PartHeader, Selection, encode_part},
     id::{BatchId, DatabaseId, Epoch, FieldId, MetaIndex, PolicyId, ShardId, Version},

@@ -4,12 +4,6 @@
 //! Invariant: what travels is in a table of parts I and II once, as its type says; the chapter "A minimal client"
 //! repeats the rows that it needs. A test that fails prints the rows as they must be.
 
-// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
-#![allow(clippy::unwrap_used)]
-
-mod describe;
-mod spec;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,

@@ -1,8 +1,5 @@
 //! Batches that are filled by handles of series: they hold what the same points would make.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::{

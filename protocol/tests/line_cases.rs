@@ -3,11 +3,6 @@
 //! The tests compare the verdict and the points: key, hash, time, and fields with their types and bits. They ignore
 //! `canonical` in the corpus, because it keeps the spelling of a line rather than its meaning.
 
-// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
-#![allow(clippy::unwrap_used)]
-
-mod external;
-
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
@@ -16,6 +11,8 @@ use quorate_protocol::{
     point::ValueRef,
 };
 use serde_json::Value as Json;
+
+use crate::external;
 
 /// Rows that the reference refused only because it was built without unsigned integers, each with the unsigned fields
 /// that our parser must read.

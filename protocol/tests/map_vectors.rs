@@ -1,7 +1,5 @@
 //! How the cluster map and its updates travel, against the vectors of the specification.
 
-#![allow(missing_docs)]
-
 use std::sync::Arc;
 
 use quorate_protocol::{
@@ -15,7 +13,7 @@ use quorate_protocol::{
     token::Token,
 };
 
-mod spec;
+use crate::spec;
 
 const WEEK: i64 = 604_800_000_000_000;
 

@@ -1,12 +1,6 @@
 //! The session of the chapter "A minimal client": what its author takes for an example is what this library
 //! reads, from the points to the frame and back.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used)]
-
-mod parts;
-mod spec;
-
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};

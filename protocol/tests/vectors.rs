@@ -3,12 +3,6 @@
 //! A `frame` vector is a whole frame and the message it carries; a `frame-invalid` vector is bytes
 //! that must be refused, with the reason. Every op has at least one vector.
 
-// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
-#![allow(clippy::unwrap_used)]
-
-mod frames;
-mod spec;
-
 use std::{collections::BTreeSet, fs, path::Path};
 
 use bytes::BytesMut;
@@ -30,7 +24,7 @@ fn encode(frame: &Frame) -> Vec<u8> {
     out.to_vec()
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -97,7 +97,7 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         let (before, _) = look(&cluster, &load, Duration::from_secs(1)).await;
         // On a machine of its own it would not take the writer's processor.
         let mut abuser = Command::new("nice");
-        abuser.args(["-n", soak_or("10", "19"), env!("CARGO_BIN_EXE_quorate-abuser-under-test")]);
+        abuser.args(["-n", soak_or("10", "19"), crate::HELPER, "abuser"]);
         abuser.arg(cluster.addr(ONE)).arg(cluster.issue_client("abuser"));
         abuser
             .args([length.as_secs(), HALF_OPEN_PER_S, half_open].map(|number| number.to_string()));

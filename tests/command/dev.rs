@@ -13,7 +13,7 @@ use std::{
 };
 
 use quorate_tests::harness::{
-    limit::real,
+    limit::{real, real_within},
     observe::wait_for,
     process::{Ended, isolated},
 };
@@ -291,10 +291,13 @@ fn a_first_start_that_was_killed_continues() {
     });
 }
 
+/// The demo chooses free ports itself. It writes and compares half a million points, which takes long on a busy machine.
 #[test]
-#[ignore = "a whole demo takes too long for every run"]
 fn the_demo_stays_behind_its_page_and_cleans_up() {
-    real(async {
+    if lacks_curl() {
+        return;
+    }
+    real_within(Duration::from_secs(480), async {
         let user = User::new();
         fs::create_dir(user.path("tmp")).unwrap();
         let line = "TMPDIR=$HOME/tmp exec quorate demo --seconds 5 --stay --json 2>>dev.err";
@@ -302,8 +305,11 @@ fn the_demo_stays_behind_its_page_and_cleans_up() {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let _report = lines.next_line().await.unwrap();
         let banner = lines.next_line().await.unwrap();
-        let demo = Dev { child, banner: banner.unwrap_or_else(|| panic!("{}", user.dev_errors())) };
+        let mut demo =
+            Dev { child, banner: banner.unwrap_or_else(|| panic!("{}", user.dev_errors())) };
         let page = demo.json()["page"].as_str().unwrap().split('#').next().unwrap().to_owned();
+        let html = user.run(&format!("curl --fail {page}"), 0).await;
+        assert!(html.stdout.contains("<title>Quorate</title>"), "{html:?}");
 
         // The load goes on without a node, and that node does not keep the demo from cleaning up.
         signal(demo.json()["pids"][0].as_u64().unwrap(), Signal::KILL);
@@ -317,7 +323,8 @@ fn the_demo_stays_behind_its_page_and_cleans_up() {
             }
         })
         .await;
-        demo.interrupt().await;
+        signal(demo.child.id().unwrap().into(), Signal::INT);
+        assert!(demo.child.wait().await.unwrap().success(), "{}", user.dev_errors());
         assert_eq!(fs::read_dir(user.path("tmp")).unwrap().count(), 0);
     });
 }

@@ -24,8 +24,6 @@ use tokio::{
 
 /// The command.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-/// A program that runs the gateway library with settings that have no flag.
-const NARROW: &str = env!("CARGO_BIN_EXE_quorate-narrow-gateway-under-test");
 const ANYWHERE: &str = "127.0.0.2:0";
 /// How long a process may take to be ready, or to end.
 const TIME_LIMIT: Duration = Duration::from_secs(40);
@@ -88,7 +86,7 @@ impl GatewayProcess {
     pub async fn narrow(cluster: &Processes, settings: &str) -> Self {
         let [_, nodes, _, certs] = connection(cluster);
         let after = vec![nodes, certs, settings.into()];
-        Self::launch(cluster, "narrow", NARROW, Vec::new(), after).await
+        Self::launch(cluster, "narrow", crate::HELPER, vec!["narrow-gateway".into()], after).await
     }
 
     /// One more node, with a gateway in its process.
@@ -118,7 +116,7 @@ impl GatewayProcess {
         assert!(self.child.is_none(), "it runs already");
         let log = File::options().append(true).create(true).open(&self.log).unwrap();
         let mut command = isolated(self.program);
-        if self.program == NARROW {
+        if self.program == crate::HELPER {
             // This program has glibc's allocator, which would keep freed bodies in the arena of each thread. Its peak would
             // then vary by tens of megabytes, and say little about what the gateway holds.
             command.env("MALLOC_MMAP_THRESHOLD_", "131072");

@@ -115,7 +115,7 @@ fn run(words: &[&str], input: &str) {
 
 impl Hosts {
     /// So many nodes, all voting. With a `relay`, the command of one, it is what all are dialled through.
-    pub async fn start(binary: &str, nodes: u64, relay: Option<&str>) -> Self {
+    pub async fn start(binary: &str, nodes: u64, relay: Option<&[&str]>) -> Self {
         let root = TempDir::with_prefix("quorate-test-").unwrap();
         let now = UnixTime::now();
         let authority = Authority::create(
@@ -178,9 +178,9 @@ impl Hosts {
         }
     }
 
-    async fn start_relay(&mut self, relay: &str, nodes: u64) {
+    async fn start_relay(&mut self, relay: &[&str], nodes: u64) {
         let mut command = Spawn::new("ip");
-        command.args(["netns", "exec", &self.router(), relay]);
+        command.args(["netns", "exec", &self.router()]).args(relay);
         command
             .args((1..=nodes).map(|node| format!("10.77.0.{node}:{PORT}=10.77.{node}.2:{PORT}")));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);

@@ -323,8 +323,8 @@ impl Heard {
 impl Service {
     fn start(cluster: &Processes, certs: &Path, kind: &str, life: i64, heard: &Heard) -> Self {
         let seeds: Vec<&str> = cluster.ids().into_iter().map(|id| cluster.addr(id)).collect();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-service-under-test"));
-        command.args([kind, &seeds.join(",")]).arg(certs).arg("db");
+        let mut command = Command::new(crate::HELPER);
+        command.args(["service", kind, &seeds.join(",")]).arg(certs).arg("db");
         command.arg(cluster.root().join(format!("spool-{kind}")));
         command.arg((life * 1_000_000).to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -23,7 +23,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{EPOCH, sample, write},
-    observe::{TIME_LIMIT, create_database, wait_for},
+    observe::{TIME_LIMIT, create_database, leader, wait_for, wait_until},
     raw::{Raw, create_groups},
 };
 use tokio::time::{Instant, sleep};
@@ -162,6 +162,8 @@ fn a_watcher_that_does_not_read_is_not_queued_for_and_gets_the_whole_map_later()
     });
 }
 
+/// A client that writes learns from the replies that its map is old, and turns away by itself. An idle client is sent away by
+/// the node, which takes more than two seconds.
 #[test]
 fn a_client_that_follows_a_node_without_a_majority_turns_to_another() {
     simulated(async {
@@ -171,27 +173,45 @@ fn a_client_that_follows_a_node_without_a_majority_turns_to_another() {
         let ledger = Ledger::new();
         let options = WriteOptions::at(Level::Quorum);
         write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
+        // Each client follows a random node.
         let mut followers = Vec::new();
-        for _ in 0..6 {
+        for _ in 0..30 {
             followers.push(cluster.client().await);
         }
+        sleep(Duration::from_secs(1)).await;
+        let mut others = cluster.ids();
+        let leader = leader(&client, &others).await;
+        let lost = others.remove(others.iter().position(|id| *id != leader).unwrap());
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let connection = raw.connect(&client.map(), leader).await;
+        let policy = client.map().policies().next().unwrap().id;
+        // Changes the map, and returns the clients whose node has not passed the change on.
+        let miss_a_change = async |weeks: i64| -> Vec<&Client> {
+            let goal = create_groups(&connection, policy, vec![EPOCH - weeks * WEEK]).await;
+            sleep(Duration::from_millis(300)).await;
+            followers.iter().filter(|follower| follower.map().index < goal).collect()
+        };
+        assert_eq!(miss_a_change(1).await.len(), 0);
+
         // Clients still reach it.
-        for other in [1, 2] {
-            cluster.net().partition(host(NodeId(3)), host(NodeId(other)));
-        }
-        let field = Point::builder("cpu").tag("host", "x").field("fresh", 1.0).at(EPOCH).unwrap();
-        write(&client, "db", &[field], &options, &ledger).await.unwrap();
-        let goal = client.map().index;
-        for follower in &followers {
-            let known = sample(1, 1);
-            write(follower, "db", &[known], &options, &ledger).await.unwrap();
-        }
-        wait_for("the newest map", Duration::from_secs(5), async || {
-            let behind = followers.iter().filter(|follower| follower.map().index < goal).count();
-            if behind == 0 { Ok(()) } else { Err(format!("{behind} are behind")) }
+        others.iter().for_each(|other| cluster.net().partition(host(lost), host(*other)));
+        let (cut, before) = (Instant::now(), followers[0].map().index);
+        let stranded = miss_a_change(2).await;
+        assert!((2..followers.len()).contains(&stranded.len()), "{} follow it", stranded.len());
+        let (busy, idle) = stranded.split_at(1);
+        let behind = |clients: &[&Client]| {
+            clients.iter().filter(|client| client.map().index == before).count()
+        };
+        write(busy[0], "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
+        wait_until("the map of the client that writes", async || behind(busy) == 0).await;
+        assert!(cut.elapsed() < Duration::from_secs(2), "{:?}", cut.elapsed());
+        assert_eq!(miss_a_change(3).await.len(), idle.len(), "only the idle ones still follow it");
+        wait_for("the maps of the idle clients", Duration::from_secs(15), async || {
+            if behind(idle) == 0 { Ok(()) } else { Err(format!("{} are behind", behind(idle))) }
         })
         .await;
-        cluster.rejoin(NodeId(3));
+        assert_eq!(miss_a_change(4).await.len(), 0, "all follow another node now");
+        cluster.rejoin(lost);
         cluster.finish().await;
     });
 }

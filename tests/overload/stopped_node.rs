@@ -117,8 +117,11 @@ impl Load {
         row: usize,
     ) -> Self {
         let addrs: Vec<&str> = cluster.ids().iter().map(|node| cluster.addr(*node)).collect();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-loader-under-test"));
-        command.arg(addrs.join(",")).arg(cluster.issue_client("loader")).arg(database);
+        let mut command = Command::new(crate::HELPER);
+        command
+            .args(["loader", &addrs.join(",")])
+            .arg(cluster.issue_client("loader"))
+            .arg(database);
         command.args([budget, tasks, row].map(|number| number.to_string()));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap();

@@ -8,6 +8,7 @@
 //! processes. Odd seeds have three nodes and even seeds five. `docs/internals/random-tests.md` has the commands.
 
 mod growing;
+mod priorities;
 
 use std::{
     collections::BTreeSet,
@@ -36,6 +37,7 @@ use quorate_tests::harness::{
 use tempfile::TempDir;
 use tokio::time::sleep;
 
+use self::priorities::Priorities;
 use crate::{
     gateway::process::{BINARY, GatewayProcess},
     random_faults::workload::{Chore, DATABASE, Disks, Route, Workload, Writer},
@@ -45,8 +47,7 @@ use crate::{
 const SHORT: (u64, u64) = (39, 2);
 /// The rounds of a seed that was asked for.
 const ROUNDS: u64 = 8;
-/// Small files, and folds, dense passes and verifications that happen within a run. Folds, merges and repairs have the usual
-/// priority, or the other tests would starve them.
+/// Small files, and folds, dense passes and verifications that happen within a run. [`Priorities`] adds to the last table.
 const CONFIG: &str = "
 [journal]
 segment_bytes = 262144
@@ -55,9 +56,6 @@ spare_segments = 2
 segment_bytes = 262144
 [shard]
 fold_age_ms = 1000
-fold_nice = 0
-merge_nice = 0
-repair_nice = 0
 dense_idle_ms = 3000
 verify_interval_s = 4
 ";
@@ -96,6 +94,9 @@ struct Scene {
     wishes: Dice,
     down: BTreeSet<NodeId>,
     frozen: BTreeSet<NodeId>,
+    /// The node that has lost data, until it has been compared.
+    lost: Option<NodeId>,
+    priorities: Priorities,
     story: Story,
 }
 
@@ -141,12 +142,13 @@ async fn start_load(
 }
 
 impl Scene {
-    async fn start(seed: u64, nodes: u64) -> Self {
+    async fn start(seed: u64, nodes: u64, priorities: Priorities) -> Self {
         let mut root = TempDir::with_prefix(format!("quorate-chaos-{seed}-")).unwrap();
         root.disable_cleanup(true);
         let mut story = Story::new(seed);
         story.tell(format!("{nodes} nodes; logs and data are kept in {}", root.path().display()));
-        let cluster = Processes::start_in(root, BINARY, nodes, CONFIG).await;
+        let config = [CONFIG, priorities.settings()].concat();
+        let cluster = Processes::start_in(root, BINARY, nodes, &config).await;
         let made = cluster.quorate(&["db", "create", DATABASE, "--replication", "3"]).await;
         assert_eq!(made.code, Some(0), "{}", made.stderr);
         let gateway = GatewayProcess::start(&cluster, &[]).await;
@@ -154,7 +156,19 @@ impl Scene {
         let load = start_load(&cluster, &client, &gateway, seed).await;
         let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
         let wishes = Dice::new(seed.rotate_left(16));
-        Self { load, gateway, cluster, client, dice, wishes, down, frozen, story }
+        Self {
+            load,
+            gateway,
+            cluster,
+            client,
+            dice,
+            wishes,
+            down,
+            frozen,
+            lost: None,
+            priorities,
+            story,
+        }
     }
 
     fn tell(&mut self, event: &str) {
@@ -195,6 +209,7 @@ impl Scene {
         }
         for _ in 0..=self.dice.below(3) {
             let Some(outage) = self.draw_outage() else { break };
+            let outage = self.priorities.outage(outage);
             self.begin_chore();
             self.tell(&format!("{outage:?}"));
             self.suffer(outage).await;
@@ -211,7 +226,7 @@ impl Scene {
             5 => Loss::Erase,
             _ => return self.start_all(&nodes).await,
         };
-        self.lose(self.dice.one(&nodes).unwrap(), loss).await;
+        self.lose(self.dice.one(&nodes).unwrap(), self.priorities.loss(loss)).await;
     }
 
     fn begin_chore(&mut self) {
@@ -235,7 +250,11 @@ impl Scene {
         self.wait_compared().await;
     }
 
-    async fn wait_settled(&self) {
+    async fn wait_settled(&mut self) {
+        self.wait_unless_starved(async |scene| {
+            settled_or_stopped(&scene.client, |node| scene.data_of(node)).await
+        })
+        .await;
         wait_for("a settled cluster", CONVERGENCE, async || {
             settled_or_stopped(&self.client, |node| self.data_of(node)).await
         })
@@ -280,6 +299,7 @@ impl Scene {
     /// Takes data from a node, starts it after all others, and waits until it has been compared.
     async fn lose(&mut self, node: NodeId, loss: Loss) {
         self.tell(&format!("{loss:?} on n{node}"));
+        self.lost = Some(node);
         if self.down.insert(node) {
             self.frozen.remove(&node);
             self.cluster.kill(node).await;
@@ -302,6 +322,7 @@ impl Scene {
             sleep(VERIFIED).await;
             self.wait_compared().await;
         }
+        self.lost = None;
     }
 
     /// Thaws or starts those of these nodes that need it, all at once.
@@ -316,6 +337,7 @@ impl Scene {
     }
 
     async fn wait_compared(&mut self) {
+        self.wait_unless_starved(async |scene| compared(&scene.client).await).await;
         wait_for("a compared cluster", CONVERGENCE, async || {
             sleep(Duration::from_millis(200)).await;
             self.load.check();
@@ -329,6 +351,7 @@ impl Scene {
     async fn finish(mut self) -> String {
         self.load.progress(BUSY).await;
         self.tell("the writers stop");
+        self.end_low_priorities().await;
         self.load.stop(&self.client).await;
         self.wait_settled().await;
         wait_for("equal replicas", CONVERGENCE, async || equal(&self.client).await).await;
@@ -355,11 +378,11 @@ fn time_of_day() -> String {
     format!("{:02}:{:02}:{:02}.{ms:03}", s / 3_600 % 24, s / 60 % 60, s % 60)
 }
 
-fn run(seed: u64, rounds: u64) {
+fn run(seed: u64, rounds: u64, priorities: Priorities) {
     let limit = CONVERGENCE * (u32::try_from(rounds).unwrap() + 2);
     let nodes = numbers("QUORATE_NODES").map_or(if seed % 2 == 1 { 3 } else { 5 }, |it| it.0);
     let summary = real_within(limit, async {
-        let mut scene = Scene::start(seed, nodes).await;
+        let mut scene = Scene::start(seed, nodes, priorities).await;
         for round in 0..rounds {
             scene.round(round).await;
         }
@@ -379,14 +402,16 @@ fn numbers(name: &str) -> Option<(u64, u64)> {
     )
 }
 
-#[test]
-fn registers_keep_their_values_whatever_happens_to_the_processes() {
+/// Runs the seeds that were asked for, or else the seed and the rounds of `short`.
+fn run_seeds(short: (u64, u64), priorities: Priorities) {
     let number = |name, default| numbers(name).map_or(default, |(first, _)| first);
-    let Some((first, last)) = numbers("QUORATE_SEED") else { return run(SHORT.0, SHORT.1) };
+    let Some((first, last)) = numbers("QUORATE_SEED") else {
+        return run(short.0, short.1, priorities);
+    };
     let (rounds, seeds) = (number("QUORATE_ROUNDS", ROUNDS), Mutex::new(first..=last));
     let work = || -> Vec<u64> {
         let next = std::iter::from_fn(|| seeds.lock().unwrap().next());
-        next.filter(|seed| catch_unwind(|| run(*seed, rounds)).is_err()).collect()
+        next.filter(|seed| catch_unwind(|| run(*seed, rounds, priorities)).is_err()).collect()
     };
     let failed: BTreeSet<u64> = thread::scope(|scope| {
         let jobs: Vec<_> =
@@ -394,4 +419,9 @@ fn registers_keep_their_values_whatever_happens_to_the_processes() {
         jobs.into_iter().flat_map(|job| job.join().unwrap()).collect()
     });
     assert!(failed.is_empty(), "seeds {failed:?} have failed; the events of each are above");
+}
+
+#[test]
+fn registers_keep_their_values_whatever_happens_to_the_processes() {
+    run_seeds(SHORT, Priorities::Equal);
 }

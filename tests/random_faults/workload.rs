@@ -205,11 +205,16 @@ impl Workload {
         .await;
     }
 
-    /// Stops the load after the last fault, completes its last deletion, and restores the backups that are still unchecked.
-    pub(crate) async fn stop(&mut self, client: &Client) {
+    /// Stops the writers, the deleter and the readers.
+    pub(crate) async fn stop_clients(&mut self) {
         self.stop.cancel();
         std::mem::take(&mut self.tasks).join_all().await;
         self.check();
+    }
+
+    /// Stops the load after the last fault, completes its last deletion, and restores the backups that are still unchecked.
+    pub(crate) async fn stop(&mut self, client: &Client) {
+        self.stop_clients().await;
         wait_for("the last deletion", TIME_LIMIT, async || {
             deleter::remove(client, &self.checker).await.map_err(|error| error.to_string())
         })

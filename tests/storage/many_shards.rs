@@ -5,7 +5,6 @@ use std::process::Command;
 use quorate_tests::harness::limit::soak;
 use serde_json::Value;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_quorate-shard-under-test");
 const OPEN: u64 = 32;
 
 #[test]
@@ -16,7 +15,7 @@ fn thousands_of_shards_cost_what_is_open() {
     let run = |mode: &str| -> Value {
         let dir = dir.path().to_str().unwrap();
         let words = [mode, dir, &count.to_string(), &OPEN.to_string()];
-        let output = Command::new(BINARY).args(words).output().unwrap();
+        let output = Command::new(crate::HELPER).arg("shard").args(words).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     };

@@ -28,7 +28,6 @@ use quorate_tests::harness::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_quorate-shard-under-test");
 const SHARD: ShardId = ShardId(7);
 
 fn scratch() -> TempDir {
@@ -36,7 +35,7 @@ fn scratch() -> TempDir {
 }
 
 fn run(words: &[&str]) -> Output {
-    Command::new(BINARY).args(words).output().unwrap()
+    Command::new(crate::HELPER).arg("shard").args(words).output().unwrap()
 }
 
 /// Writes some runs of packed and larger blocks, and returns their content.

@@ -18,7 +18,7 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-const RELAY: &str = env!("CARGO_BIN_EXE_quorate-relay-under-test");
+const RELAY: &[&str] = &[crate::HELPER, "relay"];
 /// How long a fault lasts: longer than anybody takes to notice it.
 const HOLD: Duration = Duration::from_secs(4);
 
@@ -33,7 +33,7 @@ struct Scene {
 }
 
 impl Scene {
-    async fn start(relay: Option<&str>, tasks: u64) -> Self {
+    async fn start(relay: Option<&[&str]>, tasks: u64) -> Self {
         let hosts = Hosts::start(BINARY, 3, relay).await;
         let client = hosts.client(ClientConfig::default()).await;
         wait_healthy(&client, &hosts.ids()).await;

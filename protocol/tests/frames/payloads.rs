@@ -1,7 +1,7 @@
 //! The payloads of the frame vectors decode to the values that `SPEC.md` describes beside them.
 
 use super::*;
-use crate::hex;
+use crate::vectors::hex;
 
 #[test]
 fn the_lists_in_the_vectors_of_hints_say_what_is_written_beside_them() {

@@ -1,9 +1,6 @@
 //! A second writer of the format, by the letter of `SPEC.md` and without any rule of its own: for
 //! parts that the real one would never write, and for what a client's first writer makes.
 
-// Compiled into several test crates, none of which uses all of it.
-#![allow(dead_code)]
-
 /// One part with one measurement.
 #[derive(Clone)]
 pub(crate) struct Part {

@@ -14,7 +14,7 @@ use quorate_tests::harness::{
     observe::{CONVERGENCE, TIME_LIMIT, create_database, export, wait_for, wait_healthy},
 };
 
-use super::{Outage, Scene};
+use super::{Outage, Priorities, Scene};
 use crate::random_faults::workload::{Chore, WEEK};
 
 const ARCHIVE: &str = "archive";
@@ -65,7 +65,7 @@ impl Scene {
 }
 
 async fn grow_and_shrink(seed: u64) -> String {
-    let mut scene = Scene::start(seed, 3).await;
+    let mut scene = Scene::start(seed, 3, Priorities::Equal).await;
     let (first, archive) = (scene.cluster.ids(), scene.fill_archive().await);
     let mut added = Vec::new();
     for _ in 0..2 {

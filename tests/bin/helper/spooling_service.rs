@@ -1,6 +1,6 @@
 //! An application that must lose nothing, in a process of its own, so that it can be killed.
 //!
-//! `quorate-service-under-test KIND CONNECT CERTS DB DIRECTORY FIRST`: until standard input ends, a `web` service writes a
+//! `service KIND CONNECT CERTS DB DIRECTORY FIRST`: until standard input ends, a `web` service writes a
 //! point for each request, and answers when that is safe; a `gateway` pushes a reading every few milliseconds. Points
 //! are numbered from FIRST on. Every number is told on standard output when its point is safe, and every failure on
 //! standard error.
@@ -24,9 +24,8 @@ const REQUESTS: usize = 8;
 /// The time between two requests of one of them, and between two readings.
 const PAUSE: Duration = Duration::from_millis(5);
 
-fn main() {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, connect, certs, database, directory, first] = &args[..] else {
+pub fn main(args: &[String]) {
+    let [kind, connect, certs, database, directory, first] = args else {
         panic!("KIND CONNECT CERTS DB DIRECTORY FIRST, not {args:?}")
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();

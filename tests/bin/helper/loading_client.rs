@@ -1,6 +1,6 @@
 //! A client under full load, in a process of its own, so that its memory can be seen from outside.
 //!
-//! `quorate-loader-under-test CONNECT CERTS DB BUDGET TASKS BYTES`: so many tasks write one row of so many
+//! `loader CONNECT CERTS DB BUDGET TASKS BYTES`: so many tasks write one row of so many
 //! bytes after the other at quorum, until standard input ends. Every 50 ms one line of numbers: rows
 //! acknowledged, writes failed, bytes of the budget in use; the last line comes when the client is closed.
 
@@ -25,9 +25,8 @@ struct Counts {
     failed: AtomicU64,
 }
 
-fn main() {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [connect, certs, database, budget, tasks, bytes] = &args[..] else {
+pub fn main(args: &[String]) {
+    let [connect, certs, database, budget, tasks, bytes] = args else {
         panic!("CONNECT CERTS DB BUDGET TASKS BYTES, not {args:?}")
     };
     if std::env::var_os("RUST_LOG").is_some() {

@@ -1,14 +1,13 @@
 //! A gateway with settings that no flag has, in a process of its own, so that its memory can be seen from outside.
 //!
-//! `quorate-narrow-gateway-under-test LISTEN CONNECT CERTS SETTINGS`: settings are TOML. It says where it listens as
+//! `narrow-gateway LISTEN CONNECT CERTS SETTINGS`: settings are TOML. It says where it listens as
 //! `quorate gateway` does, and runs until it is killed.
 
 use quorate_client::Client;
 use quorate_gateway::{Gateway, GatewayConfig};
 
-fn main() {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [listen, connect, certs, settings] = &args[..] else {
+pub fn main(args: &[String]) {
+    let [listen, connect, certs, settings] = args else {
         panic!("LISTEN CONNECT CERTS SETTINGS, not {args:?}")
     };
     let config: GatewayConfig = toml::from_str(settings).unwrap();

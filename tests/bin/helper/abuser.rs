@@ -1,6 +1,6 @@
 //! Somebody with a good certificate and bad intentions, in a process of its own.
 //!
-//! `quorate-abuser-under-test NODE CERTS SECONDS PER_S [KIND...]`: from 127.0.0.2 and for so long, handshakes that are
+//! `abuser NODE CERTS SECONDS PER_S [KIND...]`: from 127.0.0.2 and for so long, handshakes that are
 //! begun and left, so many per second, and beside them garbage on lanes, frames that are begun and not ended,
 //! answers that are not read, and streams opened and reset. Ends when the time is over, however much it has done
 //! by then. The last line says what that was and what came of it, as JSON.
@@ -60,9 +60,8 @@ struct Abuser {
     until: Instant,
 }
 
-fn main() {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [node, certs, seconds, per_s, half_open, kinds @ ..] = &args[..] else {
+pub fn main(args: &[String]) {
+    let [node, certs, seconds, per_s, half_open, kinds @ ..] = args else {
         panic!("NODE CERTS SECONDS PER_S HALF_OPEN, not {args:?}")
     };
     let runtime =

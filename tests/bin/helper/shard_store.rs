@@ -1,18 +1,17 @@
 //! A shard store in a process of its own, whose end is what a test looks at.
 //!
-//! Invariant: exits with 0 and one JSON line if the store answered, also with an error. Commands:
+//! Invariant: exits with 0 and one JSON line if the store answered, also with an error. Commands after `shard`:
 //! `scan DIR SHARD`, `fold DIR SHARD`, `many DIR COUNT OPEN`, `reopen DIR COUNT OPEN`.
 
-use std::{collections::BTreeMap, env, fs, path::Path, time::Instant};
+use std::{collections::BTreeMap, fs, path::Path, time::Instant};
 
 use quorate_node::shard::{Config, ShardError, ShardStore};
 use quorate_protocol::id::{Sequence, ShardId};
 use quorate_tests::harness::shard::{add_batch, batch, open, open_shards, scan};
 use serde_json::{Value, json};
 
-fn main() {
-    let words: Vec<String> = env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+pub fn main(args: &[String]) {
+    let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let answer = runtime.block_on(async {
         match words[..] {

@@ -1,6 +1,6 @@
 //! A network with delay, for kernels without netem: forwards UDP datagrams, each after the same time.
 //!
-//! `quorate-relay-under-test LISTEN=TARGET...`: what comes to an address goes on to its target, from a socket
+//! `relay LISTEN=TARGET...`: what comes to an address goes on to its target, from a socket
 //! for each sender, and what comes back to that goes to the sender. Every line of standard input is the
 //! delay from now on, in milliseconds, for each direction; it ends with standard input. Nothing is reordered;
 //! what does not fit the queue of a direction is lost, as in a router.
@@ -27,9 +27,9 @@ const QUEUE: usize = 4096;
 type Delay = Arc<AtomicU64>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub async fn main(args: &[String]) {
     let delay = Delay::default();
-    for pair in std::env::args().skip(1) {
+    for pair in args {
         let (listen, target) = pair.split_once('=').expect("LISTEN=TARGET");
         let socket = UdpSocket::bind(listen).await.unwrap();
         let target: SocketAddr = target.parse().unwrap();
