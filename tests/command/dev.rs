@@ -97,6 +97,27 @@ impl User {
         Dev { child, banner }
     }
 
+    /// Starts `quorate demo --stay` in the directory `tmp`, and waits for its page. The demo gives up on a machine that is too
+    /// slow for its length, and a longer one is more patient.
+    async fn demo(&self) -> Dev {
+        for seconds in [5, 15, 45] {
+            self.run("rm -rf tmp && mkdir tmp", 0).await;
+            let flags = format!("--seconds {seconds} --stay --json");
+            let line = format!("TMPDIR=$HOME/tmp exec quorate demo {flags} 2>dev.err");
+            let mut child = self.shell(&line).stdout(Stdio::piped()).spawn().unwrap();
+            let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+            let _report = lines.next_line().await.unwrap();
+            if let Some(banner) = lines.next_line().await.unwrap() {
+                return Dev { child, banner };
+            }
+            child.wait().await.unwrap();
+            if !self.dev_errors().contains("points were acknowledged in") {
+                break;
+            }
+        }
+        panic!("{}", self.dev_errors())
+    }
+
     fn dev_errors(&self) -> String {
         fs::read_to_string(self.path("dev.err")).unwrap()
     }
@@ -299,14 +320,7 @@ fn the_demo_stays_behind_its_page_and_cleans_up() {
     }
     real_within(Duration::from_secs(480), async {
         let user = User::new();
-        fs::create_dir(user.path("tmp")).unwrap();
-        let line = "TMPDIR=$HOME/tmp exec quorate demo --seconds 5 --stay --json 2>>dev.err";
-        let mut child = user.shell(line).stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let _report = lines.next_line().await.unwrap();
-        let banner = lines.next_line().await.unwrap();
-        let mut demo =
-            Dev { child, banner: banner.unwrap_or_else(|| panic!("{}", user.dev_errors())) };
+        let mut demo = user.demo().await;
         let page = demo.json()["page"].as_str().unwrap().split('#').next().unwrap().to_owned();
         let html = user.run(&format!("curl --fail {page}"), 0).await;
         assert!(html.stdout.contains("<title>Quorate</title>"), "{html:?}");
