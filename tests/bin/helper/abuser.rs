@@ -60,7 +60,7 @@ struct Abuser {
     until: Instant,
 }
 
-pub fn main(args: &[String]) {
+pub fn run(args: &[String]) {
     let [node, certs, seconds, per_s, half_open, kinds @ ..] = args else {
         panic!("NODE CERTS SECONDS PER_S HALF_OPEN, not {args:?}")
     };

@@ -27,7 +27,7 @@ const QUEUE: usize = 4096;
 type Delay = Arc<AtomicU64>;
 
 #[tokio::main(flavor = "current_thread")]
-pub async fn main(args: &[String]) {
+pub async fn run(args: &[String]) {
     let delay = Delay::default();
     for pair in args {
         let (listen, target) = pair.split_once('=').expect("LISTEN=TARGET");

@@ -25,7 +25,7 @@ struct Counts {
     failed: AtomicU64,
 }
 
-pub fn main(args: &[String]) {
+pub fn run(args: &[String]) {
     let [connect, certs, database, budget, tasks, bytes] = args else {
         panic!("CONNECT CERTS DB BUDGET TASKS BYTES, not {args:?}")
     };
@@ -39,11 +39,11 @@ pub fn main(args: &[String]) {
         let seeds = connect.split(',').map(str::to_owned);
         let client = Client::builder().seeds(seeds).certificates(certs);
         let client = client.budget_bytes(budget.parse().unwrap()).connect().await.unwrap();
-        run(client, database, tasks.parse().unwrap(), bytes.parse().unwrap()).await;
+        load(client, database, tasks.parse().unwrap(), bytes.parse().unwrap()).await;
     });
 }
 
-async fn run(client: Client, database: &str, tasks: u64, bytes: usize) {
+async fn load(client: Client, database: &str, tasks: u64, bytes: usize) {
     let counts = Arc::new(Counts::default());
     let stop = CancellationToken::new();
     let running: Vec<_> = (0..tasks)

@@ -13,12 +13,12 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (name, args) = args.split_first().expect("a subcommand");
     match name.as_str() {
-        "abuser" => abuser::main(args),
-        "loader" => loading_client::main(args),
-        "narrow-gateway" => narrow_gateway::main(args),
-        "relay" => delay_relay::main(args),
-        "service" => spooling_service::main(args),
-        "shard" => shard_store::main(args),
+        "abuser" => abuser::run(args),
+        "loader" => loading_client::run(args),
+        "narrow-gateway" => narrow_gateway::run(args),
+        "relay" => delay_relay::run(args),
+        "service" => spooling_service::run(args),
+        "shard" => shard_store::run(args),
         _ => panic!("there is no subcommand {name:?}; tests/bin/helper/main.rs lists them"),
     }
 }

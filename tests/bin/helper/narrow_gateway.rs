@@ -6,7 +6,7 @@
 use quorate_client::Client;
 use quorate_gateway::{Gateway, GatewayConfig};
 
-pub fn main(args: &[String]) {
+pub fn run(args: &[String]) {
     let [listen, connect, certs, settings] = args else {
         panic!("LISTEN CONNECT CERTS SETTINGS, not {args:?}")
     };

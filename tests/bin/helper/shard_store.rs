@@ -10,7 +10,7 @@ use quorate_protocol::id::{Sequence, ShardId};
 use quorate_tests::harness::shard::{add_batch, batch, open, open_shards, scan};
 use serde_json::{Value, json};
 
-pub fn main(args: &[String]) {
+pub fn run(args: &[String]) {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let answer = runtime.block_on(async {

@@ -24,7 +24,7 @@ const REQUESTS: usize = 8;
 /// The time between two requests of one of them, and between two readings.
 const PAUSE: Duration = Duration::from_millis(5);
 
-pub fn main(args: &[String]) {
+pub fn run(args: &[String]) {
     let [kind, connect, certs, database, directory, first] = args else {
         panic!("KIND CONNECT CERTS DB DIRECTORY FIRST, not {args:?}")
     };
