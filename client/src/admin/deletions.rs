@@ -215,7 +215,7 @@ impl Admin<'_> {
 /// Adds what to do after a deletion has failed.
 fn explain(error: Error) -> Error {
     let advice = match error.code() {
-        Code::Unsupported => "deleting needs all nodes upgraded",
+        Code::Unsupported => "this deletion needs all nodes upgraded",
         _ if error.retryable() => {
             "the deletion is certain only once it has succeeded, so try again"
         }
