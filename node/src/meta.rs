@@ -72,6 +72,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{Proposed, RaftRole},
+    restore::RestoreStep,
 };
 use tokio::{
     sync::{OnceCell, RwLock, watch},
@@ -490,7 +491,10 @@ impl Meta {
     }
 
     fn check_size(&self, command: &Command) -> Result<(), MetaError> {
-        let limit = self.config.command_bytes;
+        let limit = match command.change {
+            Change::Restore { step: RestoreStep::Finish { .. } } => self.config.finish_bytes(),
+            _ => self.config.command_bytes,
+        };
         let size = postcard::experimental::serialized_size(command);
         match size {
             Ok(bytes) if bytes <= limit as usize => Ok(()),

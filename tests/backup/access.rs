@@ -71,3 +71,25 @@ fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_databas
         new.finish().await;
     });
 }
+
+#[test]
+fn the_tokens_of_a_backup_may_take_more_than_other_commands() {
+    simulated(async {
+        let (mut old, dir) = (Cluster::simulated(1, 6432).await, TempDir::new().unwrap());
+        let client = old.client().await;
+        create_database(&client, "db", 1).await;
+        let rights = TokenRights::default().database("db", Access::READ);
+        for n in 0..50 {
+            client.admin().create_token(&format!("{n:x<64}"), &rights).await.unwrap();
+        }
+        back_up(&client, &dir).await;
+        old.finish().await;
+
+        let plan = Plan::of(1).configured(|_, config| config.meta.command_bytes = 4 << 10);
+        let mut new = Cluster::simulated_with(plan, 6433).await;
+        let client = new.client().await;
+        restore(&client, dir.path(), RestoreOptions::default()).await.unwrap();
+        assert_eq!(client.admin().tokens(TIME_LIMIT).await.unwrap().len(), 50);
+        new.finish().await;
+    });
+}

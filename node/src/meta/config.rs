@@ -123,6 +123,14 @@ impl MetaConfig {
         Ok(())
     }
 
+    /// The size of the last command of a restore. It cannot be split, because all databases, tokens and grants appear at
+    /// once. As many tokens and grants as a cluster may have take up to 3.1 MiB. An entry that large is sent alone, and fits
+    /// into a frame.
+    pub(super) fn finish_bytes(&self) -> u32 {
+        let most = u32::try_from(self.map_size / 16).unwrap_or(u32::MAX);
+        most.min(3_584 << 10).max(self.command_bytes)
+    }
+
     /// The library's settings for one node. Minimum and maximum of the election timeout are one
     /// apart: the library draws from `min..max`, so its thread-local randomness decides nothing.
     pub(super) fn raft(&self, node: u64) -> openraft::Config {

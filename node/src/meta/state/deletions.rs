@@ -152,7 +152,8 @@ fn check_room<'d>(
     let mut total = map.deletions.iter().map(|set| set.weight()).sum::<usize>() - freed;
     for deletion in new {
         if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
-            let detail = "the condition of the deletion is too large; split it into several";
+            let detail =
+                "the condition of the deletion takes more than 1 MiB; split it into several";
             return Err(refuse(Code::TooLarge, detail));
         }
         total += deletion.weight();
