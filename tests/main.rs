@@ -91,6 +91,12 @@ mod library {
     mod writer;
 }
 
+/// Every limit that the manual states, reached on a node.
+mod limits {
+    mod counts;
+    mod counts_of_bytes;
+}
+
 /// Nodes that found a cluster, join it, leave it or return to it.
 mod membership {
     mod changed_addresses;
