@@ -6,15 +6,18 @@
 
 mod scene;
 
+use std::sync::Arc;
+
 use quorate_client::admin::{DeleteQuery, token_hash};
 use quorate_protocol::{
     change::{Change, PolicySpec},
-    definition::{Certificate, Definition, Edit, PasswordHash},
+    definition::{Certificate, Definition, Edit, PasswordHash, User},
     deletion::weight_of,
-    grant::Access,
-    map::Database,
+    grant::{Access, ClientGrants, DatabaseGrant},
+    map::{Database, Policy},
     restore::Metadata,
     select::Condition,
+    token::Token,
 };
 use quorate_tests::harness::{
     limit::{real, soak_or},
@@ -50,18 +53,6 @@ fn database<'m>(metadata: &'m Metadata, name: &str) -> &'m Database {
     metadata.databases.iter().find(|it| it.name == name).unwrap()
 }
 
-/// Databases besides `metrics`.
-fn databases(size: usize) -> Count {
-    Count {
-        what: "databases",
-        size,
-        limit: None,
-        add: |n| Step::Change(Change::CreateDatabase { name: long(n), policy: policy(long(0)) }),
-        remove: None,
-        taken: |it| it.databases.iter().filter(|it| it.name.len() == 255).count(),
-    }
-}
-
 /// The tokens, clients and users that name databases, and the databases that each of them names.
 fn holders() -> (usize, usize) {
     soak_or((4, 3), (1_000, 100))
@@ -73,9 +64,48 @@ fn token(n: usize, all: Access, databases: usize) -> Step {
     Step::Change(Change::CreateToken { name, hash, admin: false, all, databases })
 }
 
-fn user(n: usize) -> Step {
-    let hash = PasswordHash { rounds: 1, salt: [1; 16], key: [2; 32], stamp: token_hash(&long(n)) };
-    define(Edit::CreateUser { name: long(n), password: Some(hash), admin: false })
+fn password(n: usize) -> Option<PasswordHash> {
+    Some(PasswordHash { rounds: 1, salt: [1; 16], key: [2; 32], stamp: token_hash(&long(n)) })
+}
+
+/// Users and clients that lack only the last of their databases. One command for each right would take minutes.
+fn most_rights() -> Metadata {
+    let (size, named) = holders();
+    let database = |n: usize| {
+        let (id, name) = (u32::try_from(n + 1).unwrap(), long(n));
+        let (groups, deleted) = (Vec::new(), Vec::new());
+        let policy = Policy {
+            id: id.into(),
+            name: long(0),
+            duration: 0,
+            group_duration: 0,
+            replication: 1,
+            groups,
+            deleted,
+        };
+        let (policies, measurements) = (vec![policy.into()], Vec::new());
+        Arc::new(Database {
+            id: id.into(),
+            name,
+            default_policy: id.into(),
+            policies,
+            measurements,
+        })
+    };
+    let databases = Vec::from_iter((0..=named).map(database));
+    let rights = databases[..named - 1]
+        .iter()
+        .map(|it| DatabaseGrant { database: it.id, access: Access::READ });
+    let rights = Vec::from_iter(rights);
+    let user = |n| {
+        let rights = Token { name: long(n), databases: rights.clone(), ..Token::lock() };
+        Arc::new(Definition::User(User { rights, password: password(n) }))
+    };
+    let client = |n| {
+        Arc::new(ClientGrants { client: short(n), all: Access::NONE, databases: rights.clone() })
+    };
+    let (definitions, grants) = ((0..size).map(user).collect(), (0..size).map(client).collect());
+    Metadata { databases, definitions, grants, ..Metadata::default() }
 }
 
 fn grant(n: usize, database: Option<String>) -> Step {
@@ -83,12 +113,9 @@ fn grant(n: usize, database: Option<String>) -> Step {
 }
 
 /// Tokens, grants and users that name as many databases as they may.
-fn rights() -> [Count; 5] {
+fn rights() -> [Count; 3] {
     let (size, named) = holders();
-    let users = |it: &Metadata| defined(it, |it| it.as_user().is_some());
     [
-        databases(named + 1),
-        Count { what: "some users", size, limit: None, add: user, remove: None, taken: users },
         Count {
             what: "databases of users",
             size: size * named,
@@ -158,7 +185,9 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
             what: "users",
             size,
             limit: Some((10_000, "10000 users with 100000 grants")),
-            add: user,
+            add: |n| {
+                define(Edit::CreateUser { name: long(n), password: password(n), admin: false })
+            },
             remove: Some(|| define(Edit::DropUser { name: long(holders().0) })),
             taken: |it| defined(it, |it| it.as_user().is_some()),
         },
@@ -178,7 +207,7 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
     ];
     real(async {
         let table = Vec::from_iter(rights().into_iter().chain(entries));
-        let cluster = reach("gateway = \"127.0.0.1:0\"\n", &table).await;
+        let cluster = reach("gateway = \"127.0.0.1:0\"\n", Some(&most_rights()), &table).await;
         // The gateway has followed all of this, and knows the newest token.
         let write = Request::new("POST /write?db=metrics").body("cpu v=2 1");
         let write = write.header("Authorization", &format!("Token {}", short(size)));
@@ -275,9 +304,18 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
             taken: |it| (database(it, "metrics").measurements.len() - 1) / 101,
         },
         jobs(soak_or(4, 2_000), 2_000, |n| job(n, 0)),
-        databases(soak_or(4, 10_000)),
+        Count {
+            what: "databases",
+            size: soak_or(4, 10_000),
+            limit: None,
+            add: |n| {
+                Step::Change(Change::CreateDatabase { name: long(n), policy: policy(long(0)) })
+            },
+            remove: None,
+            taken: |it| it.databases.iter().filter(|it| it.name.len() == 255).count(),
+        },
     ];
-    real(async { drop(reach("", &table).await) });
+    real(async { drop(reach("", None, &table).await) });
 }
 
 /// The weight of each deletion: that of one series with a name of usual length, or of a long list of hosts.
@@ -310,5 +348,5 @@ fn deletions_and_the_texts_of_jobs_reach_their_limits_in_bytes() {
         taken: |it| it.deletions.len(),
     };
     let texts = jobs(64, 64, |n| job(n, if n < 64 { 64 << 10 } else { 0 }));
-    real(async { drop(reach("", &[deletions, texts]).await) });
+    real(async { drop(reach("", None, &[deletions, texts]).await) });
 }

@@ -130,7 +130,7 @@ async fn fill(cluster: &Processes, client: &Client, count: &Count) {
     let first = (count.taken)(&metadata(cluster, client, FIRST).await);
     let (begun, mut tenths) = (Instant::now(), Vec::new());
     let steps = stream::iter(first..count.size).map(|n| take(client, (count.add)(n)));
-    let mut steps = steps.buffered(16).enumerate();
+    let mut steps = steps.buffered(32).enumerate();
     while let Some((n, taken)) = steps.next().await {
         taken.unwrap_or_else(|error| panic!("{}: step {}: {error}", count.what, first + n));
         tenths.resize(10 * (n + 1) / (count.size - first), begun.elapsed());
@@ -138,11 +138,23 @@ async fn fill(cluster: &Processes, client: &Client, count: &Count) {
     println!("{}: {} steps, with each tenth done after {tenths:.1?}", count.what, count.size);
 }
 
+/// Gives a new cluster databases without points, and their users and grants.
+async fn begin_with(client: &Client, start: &Metadata) {
+    let admin = client.admin();
+    let sources = Vec::from_iter(start.databases.iter().map(|it| (&**it, &it.name[..], 1)));
+    let restores = admin.begin_restores(start, &sources).await.unwrap();
+    admin.restore_definitions(&restores, start, true).await.unwrap();
+    admin.finish_restores(&restores, Some(start)).await.unwrap();
+}
+
 /// Goes through all checks, and returns the cluster, in which the last step has made room and used it.
-pub async fn reach(settings: &str, table: &[Count]) -> Processes {
+pub async fn reach(settings: &str, start: Option<&Metadata>, table: &[Count]) -> Processes {
     let binary = std::env::var("QUORATE").unwrap_or_else(|_| BINARY.to_owned());
     let mut cluster = Processes::start_with(&binary, 1, settings).await;
     let client = cluster.client().await;
+    if let Some(start) = start {
+        begin_with(&client, start).await;
+    }
     create_database(&client, "metrics", 1).await;
     small_requests(&client, 1).await;
     for count in table {
