@@ -86,7 +86,9 @@ const CHANGES: [Size<Change>; 10] = [
 
 /// Lines as an export has them.
 const LINES: [Size<String>; 5] = [
-    (65_535, "longer than 65535 bytes", |n| format!("key,t={} v=1 1", text(n - "key,t=v".len() - 4))),
+    (65_535, "longer than 65535 bytes", |n| {
+        format!("key,t={} v=1 1", text(n - "key,t=v".len() - 4))
+    }),
     (65_535, "longer than 65535 bytes", |n| format!("{} v=1 1", text(n - "v".len() - 4))),
     (65_535, "longer than 65535 bytes", |n| format!("name {}=1 1", text(n - "name".len() - 4))),
     (1 << 20, "longer than 1 MiB", |n| format!("string v=\"{}\" 1", text(n))),
