@@ -28,8 +28,8 @@ use crate::{
 /// Why a request finds no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Overloaded {
-    /// The peer has too many open requests, or too many bytes outside of its credit. It may retry.
-    Requests,
+    /// The peer has too many open requests, or too many bytes outside of its credit. It may retry. The text names the limit.
+    Requests(&'static str),
     /// The peer has sent more bytes than its credit, which breaks the protocol.
     Credit,
 }
@@ -107,8 +107,14 @@ impl Open {
         let most = u64::from(config.granted_credit());
         let refused = if total > most {
             Overloaded::Credit
-        } else if crowded || all_others > most || count > config.max_requests.max(1) as usize {
-            Overloaded::Requests
+        } else if all_others > most {
+            Overloaded::Requests("too many bytes are open on this connection (transport.credit)")
+        } else if count > config.max_requests.max(1) as usize {
+            Overloaded::Requests("too much is open on this connection (transport.max_requests)")
+        } else if crowded {
+            Overloaded::Requests(
+                "this certificate or all clients have too many open requests (limits.peer_requests, limits.requests)",
+            )
         } else {
             return Ok(Arc::new(open));
         };

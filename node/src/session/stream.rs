@@ -238,7 +238,9 @@ impl Stream {
             let taken = self.session.share.requests.try_take(bytes);
             if taken.is_none() {
                 limits::busy("request_bytes");
-                self.busy(request.id, "no room for more requests").await;
+                let why =
+                    "no room for more requests (limits.peer_request_bytes, limits.request_bytes)";
+                self.busy(request.id, why).await;
                 return Ok(());
             }
             taken
@@ -263,9 +265,9 @@ impl Stream {
                     let granted = self.session.shared.config.granted_credit();
                     return Err(Broken::Credit(granted));
                 }
-                Err(Overloaded::Requests) => {
+                Err(Overloaded::Requests(why)) => {
                     limits::busy("requests");
-                    self.busy(request.id, "too much is open on this connection").await;
+                    self.busy(request.id, why).await;
                     return Ok(());
                 }
             };

@@ -139,8 +139,7 @@ Defaults that are derived from [`memory`](docs/operating/memory.md) are shown fo
 
 /// The manual's page of all settings.
 fn page() -> String {
-    let (mut page, defaults) =
-        (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
+    let (mut page, defaults) = (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
     for section in sections() {
         page += &match section.table {
             "" => "
