@@ -91,6 +91,16 @@ mod library {
     mod writer;
 }
 
+/// Every stated limit is reached while small requests still work, and one step more is refused.
+mod limits {
+    mod connections;
+    mod http;
+    mod messages;
+    mod peers;
+    mod queries;
+    mod requests;
+}
+
 /// Nodes that found a cluster, join it, leave it or return to it.
 mod membership {
     mod changed_addresses;
