@@ -111,9 +111,9 @@ pub struct GatewayConfig {
     /// How long a stopping gateway waits for the requests that it has, and then for the destinations of subscriptions, in
     /// milliseconds. Default 5,000.
     pub stop_timeout_ms: u64,
-    /// Connections at the same time, and so requests too: a connection has one at a time. Default: derived from
-    /// `memory`. A further one takes the place of the one that has been idle longest, and gets 503 if none is idle. Each
-    /// adds 11 KiB to the memory, and takes a file descriptor.
+    /// Connections at the same time. Default: derived from `memory`. A further one takes the place of the one that has
+    /// been idle longest, and gets 503 if none is idle. Each adds 11 KiB to the memory, and takes a file descriptor. A
+    /// request in progress needs 40 KiB, or 104 KiB with TLS, and borrows what is missing from `buffer_bytes`.
     /// `graphite` takes a quarter as many besides.
     pub max_connections: u32,
     /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.

@@ -258,7 +258,11 @@ fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail>
 /// This function is not generic, because tokio would compile each command's future once for each kind of runtime.
 #[inline(never)]
 fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
+    // The deepest query that the parser allows takes up to 1 MiB of stack in a release build, and more than the usual
+    // 2 MiB in a debug build. Only the pages that are used take memory.
+    const STACK_BYTES: usize = 8 << 20;
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.thread_stack_size(STACK_BYTES);
     builder.thread_keep_alive(memory::allocator::THREAD_KEEP_ALIVE);
     let runtime = builder.enable_all().on_thread_park(memory::allocator::before_sleep).build();
     let runtime =

@@ -82,7 +82,7 @@ impl Connections {
     fn take(&self, bytes: usize, requests: &MemoryBudget) -> Result<Share, Refusal> {
         let own = self.memory_budget.take_within(bytes, self.memory_budget.total());
         own.or_else(|| requests.take_within(bytes, requests.total()))
-            .ok_or_else(|| Refusal::busy("too many requests at once (max_connections)"))
+            .ok_or_else(|| Refusal::busy("too many requests at once (buffer_bytes)"))
     }
 }
 
