@@ -64,10 +64,7 @@ fn a_certificate_has_256_connections() {
 #[test]
 fn an_address_has_512_connections() {
     simulated(async {
-        let part = soak_or(8, 1);
-        let lower = move |config: &mut NodeConfig| config.limits.address_connections /= part;
-        let scene = Scene::start(WITH_GATEWAY, lower).await;
-        connections(scene, 512 / part as usize, (1, 4), AT_ITS_LIMIT).await;
+        connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, (1, 4), AT_ITS_LIMIT).await;
     });
 }
 
@@ -104,14 +101,15 @@ fn a_node_has_256_handshakes_in_progress_and_an_address_twice_64() {
     }
 }
 
-/// The rate of 50, too, holds for both kinds of handshakes. Four seconds' worth may begin at once.
+/// Four seconds' worth may begin at once.
 #[test]
-fn an_address_begins_twice_50_handshakes_a_second() {
+fn an_address_begins_50_handshakes_a_second() {
     simulated(async {
-        let part = soak_or(5, 1);
-        let lower = move |config: &mut NodeConfig| config.limits.address_handshakes_per_s /= part;
-        let (scene, rate) = (Scene::start(WITH_GATEWAY, lower).await, f64::from(2 * 50 / part));
+        let (scene, rate) = (Scene::start(WITH_GATEWAY, |_| {}).await, 50.0);
         let [dialer, other] = [0, 1].map(|host| scene.dialer(host, scene.certificate(0)));
+        // The first handshake proves the address, and those before that proof count separately.
+        dial(&scene, &dialer).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
         let (begun, mut came) = (Instant::now(), 0.0);
         for seconds in [4.0, 5.0] {
             let refusal = loop {
@@ -121,7 +119,8 @@ fn an_address_begins_twice_50_handshakes_a_second() {
                 }
             };
             check_refusal(&refusal, AT_ITS_LIMIT);
-            let allowed = rate * seconds..=rate * (4.0 + begun.elapsed().as_secs_f64());
+            // A few more have no token for their address yet, and count among the others.
+            let allowed = rate * seconds..=rate * (4.2 + begun.elapsed().as_secs_f64());
             assert!(allowed.contains(&came), "{came} of {allowed:?}");
             dial(&scene, &other).await.unwrap();
             works(&scene.client).await;

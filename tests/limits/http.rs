@@ -7,6 +7,7 @@ use std::{cell::Cell, fmt::Write, net::SocketAddr, time::Duration};
 
 use quorate_tests::harness::{
     limit::{real, soak_or},
+    observe::wait_until,
     process::Processes,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -22,6 +23,9 @@ use crate::gateway::{
 const MIB: usize = 1 << 20;
 /// A debug build on a busy machine may need longer than senders wait.
 const PATIENT: &str = "timeout_ms = 120000\nhead_timeout_ms = 120000\nbody_timeout_ms = 120000\n";
+
+type Encode = fn(Request) -> Request;
+type OfSize = fn(usize) -> Request;
 
 /// Starts a node with a gateway. `small` has the gateway's settings for a run without `QUORATE_SOAK`.
 pub async fn start(small: &str) -> (Processes, SocketAddr) {
@@ -110,7 +114,7 @@ fn a_body_has_32_mib_and_64_mib_unpacked() {
         let sent = soak_or(MIB / 4, 32 * MIB);
         let small = format!("max_body_bytes = {sent}\nmax_unpacked_bytes = {}\n", 2 * sent);
         let (_cluster, gateway) = start(&small).await;
-        let cases: [(_, _, fn(Request) -> Request, _); 3] = [
+        let cases: [(_, _, Encode, _); 3] = [
             ("plain", sent, |request| request, "max_body_bytes"),
             ("chunked", sent, |request| request.chunked(65_536), "max_body_bytes"),
             ("packed", 2 * sent, Request::gzip, "max_unpacked_bytes"),
@@ -127,7 +131,9 @@ fn a_body_has_32_mib_and_64_mib_unpacked() {
     });
 }
 
+/// The gateway looks at the length of a head only between two reads, so the step beyond the limit is as long as one read.
 fn head(bytes: usize) -> Request {
+    let bytes = if bytes > 65_536 { bytes + 65_536 } else { bytes };
     let request = |padding: &str| Request::new("GET /ping").header("Padding", padding);
     request(&"x".repeat(bytes - request("").bytes().len()))
 }
@@ -146,8 +152,10 @@ fn statements(count: usize) -> Request {
     query(&"SELECT v FROM small;".repeat(count))
 }
 
+/// Each level has the deepest expression too, which together takes the most stack.
 fn subqueries(levels: usize) -> Request {
-    query(&format!("{}SELECT v FROM small{}", "SELECT v FROM (".repeat(levels), ")".repeat(levels)))
+    let select = format!("SELECT v{} AS v FROM", " * v".repeat(127));
+    query(&format!("{}{select} small{}", format!("{select} (").repeat(levels), ")".repeat(levels)))
 }
 
 fn arithmetic(levels: usize) -> Request {
@@ -188,7 +196,7 @@ fn read_bytes(bytes: usize) -> Request {
 fn heads_queries_and_remote_reads_have_their_sizes() {
     real(async {
         let (_cluster, gateway) = start("").await;
-        let cases: [(fn(usize) -> Request, _, _, _); 9] = [
+        let cases: [(OfSize, _, _, _); 9] = [
             (head, 65_536, "", "max_head_bytes"),
             (text, MIB, "[[0,1]]", "more than 1 MiB"),
             (statements, 100, "\"statement_id\":99,\"series\"", "more than 100"),
@@ -210,34 +218,50 @@ fn heads_queries_and_remote_reads_have_their_sizes() {
 }
 
 #[test]
-fn a_gateway_has_4096_connections_with_a_request_each() {
+fn a_gateway_has_4096_connections_and_requests_on_2800_of_them() {
+    const LINE: &str = "small,host=a v=1 0";
     real(async {
         allow_files();
-        let most = soak_or(128, 4_096);
-        let (_cluster, gateway) = start(&format!("max_connections = {most}\n")).await;
-        let request = write("small,host=a v=1 0").header("Expect", "100-continue").bytes();
-        let (head, body) = request.split_at(request.len() - "small,host=a v=1 0".len());
-        let mut open = Vec::new();
-        for n in 1..=most {
+        let (_cluster, gateway) = start("").await;
+        let (ping, mut open) = (Request::new("GET /ping"), Vec::new());
+        for _ in 0..4_096 {
             let mut connection = Connection::open(gateway).await.unwrap();
-            if n == most {
-                works(&mut connection).await;
-            }
-            connection.send(head).await.unwrap();
-            assert_eq!(connection.answer(true).await.unwrap().status, 100, "connection {n}");
+            assert_eq!(exchange(&mut connection, &ping).await.status, 204);
             open.push(connection);
         }
-        let answer = ask(gateway, &Request::new("GET /ping")).await;
-        assert!(answer.status == 503 && answer.error().contains("max_connections"), "{answer:?}");
-        for connection in &mut open {
-            connection.send(body).await.unwrap();
+        let mut other = open.pop().unwrap();
+        works(&mut other).await;
+        // One more takes the place of the connection that has been idle longest.
+        assert_eq!(exchange(&mut open[0], &ping).await.status, 204);
+        wait_until("a place", async || ask(gateway, &ping).await.status == 204).await;
+        assert!(open[1].ask(&ping).await.is_err());
+
+        let request = write(LINE).header("Expect", "100-continue").bytes();
+        let (head, body) = request.split_at(request.len() - LINE.len());
+        let mut begun = Vec::new();
+        let refusal = loop {
+            if begun.len() == 2_800 {
+                works(&mut other).await;
+            }
+            let mut connection = open.pop().unwrap();
+            connection.send(head).await.unwrap();
+            match connection.answer(true).await.unwrap() {
+                answer if answer.status == 100 => begun.push(connection),
+                answer => break answer,
+            }
+        };
+        assert!((2_800..3_200).contains(&begun.len()), "{}", begun.len());
+        assert!(refusal.status == 503 && refusal.error().contains("buffer_bytes"), "{refusal:?}");
+        begun.truncate(2_800);
+        for some in begun.chunks_mut(50) {
+            for connection in &mut *some {
+                connection.send(body).await.unwrap();
+            }
+            for connection in some {
+                let answer = connection.answer(true).await.unwrap();
+                assert_eq!(answer.status, 204, "{}", answer.text());
+            }
         }
-        for connection in &mut open {
-            let answer = connection.answer(true).await.unwrap();
-            assert_eq!(answer.status, 204, "{}", answer.text());
-        }
-        // An idle connection gives way.
-        sleep(Duration::from_millis(200)).await;
-        works(&mut Connection::open(gateway).await.unwrap()).await;
+        works(&mut other).await;
     });
 }

@@ -107,13 +107,9 @@ fn a_query_has_a_million_series() {
     });
 }
 
-/// The settings of a gateway in a node with the default `memory`.
-fn settings() -> GatewayConfig {
-    GatewayConfig { open: true, ..GatewayConfig::for_memory(ALONE - WITH_GATEWAY) }
-}
-
-/// A gateway on a host of its own, so that the links to it can be slow.
-async fn gateway(scene: &mut Scene, config: GatewayConfig) -> Gateway {
+/// A gateway with the budgets that it has in a node. It has a host of its own, so that the links to it can be slow.
+async fn gateway(scene: &mut Scene) -> Gateway {
+    let config = GatewayConfig { open: true, ..GatewayConfig::for_memory(ALONE - WITH_GATEWAY) };
     Gateway::start(scene.cluster.client().await, "127.0.0.1:0".parse().unwrap(), config)
         .await
         .unwrap()
@@ -126,7 +122,7 @@ fn a_query_has_two_minutes() {
         let mut scene = Scene::start(WITH_GATEWAY, |_| {}).await;
         let points = Vec::from_iter((1..=130).map(|n| large(n, 30_000)));
         store(&scene.client, &points).await;
-        let gateway = gateway(&mut scene, settings()).await;
+        let gateway = gateway(&mut scene).await;
         scene.cluster.net().set_link(Link { bits_per_s: 250_000, ..Link::default() });
         for (rows, seconds, is_late) in [(110, 105..120, false), (130, 120..122, true)] {
             let text = format!("SELECT text FROM large WHERE time <= {}", EPOCH + rows);
@@ -150,10 +146,8 @@ fn a_query_has_two_minutes() {
 fn a_gateway_has_32_running_and_1024_waiting_queries() {
     simulated(async {
         allow_files();
-        let (mut scene, part) = (Scene::start(WITH_GATEWAY, |_| {}).await, soak_or(16, 1));
-        let (mut config, most) = (settings(), 32 + 1_024 / part);
-        config.query.max_waiting /= part;
-        let gateway = gateway(&mut scene, config).await;
+        let (mut scene, most) = (Scene::start(WITH_GATEWAY, |_| {}).await, 32 + 1_024);
+        let gateway = gateway(&mut scene).await;
         let (small, mut open) = (query("SELECT v FROM small"), Vec::new());
         let mut other = Connection::open(gateway.addr()).await.unwrap();
         for _ in 0..most {

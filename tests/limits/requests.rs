@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_node::config::NodeConfig;
 use quorate_protocol::{
     code::Code,
     frame::Frame,
@@ -15,7 +14,7 @@ use quorate_protocol::{
     message::{Ping, Pong, Rows, Scan, Write, Written},
 };
 use quorate_tests::harness::{
-    limit::{simulated, soak_or},
+    limit::simulated,
     load::{EPOCH, large},
     observe::{create_database, wait_until},
     raw::encode,
@@ -67,19 +66,13 @@ async fn stored(peer: &mut Peer, writes: usize) {
 
 #[test]
 fn a_connection_has_1024_open_requests_a_certificate_4096_and_all_clients_16384() {
-    let part = soak_or(16, 1);
     for (most, count, certificates, told) in [
-        (1_024 / part, 1, 1, "transport.max_requests"),
-        (4_096 / part, 8, 1, "limits.peer_requests"),
-        (16_384 / part - WATCHES, 32, 8, "limits.requests"),
+        (1_024, 1, 1, "transport.max_requests"),
+        (4_096, 8, 1, "limits.peer_requests"),
+        (16_384 - WATCHES, 32, 8, "limits.requests"),
     ] {
         simulated(async {
-            let lower = move |config: &mut NodeConfig| {
-                config.transport.max_requests /= part as u32;
-                config.limits.peer_requests /= part as u32;
-                config.limits.requests /= part as u32;
-            };
-            let scene = Scene::start(WITH_GATEWAY, lower).await;
+            let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
             let mut peers = scene.peers(count, certificates).await;
             let (write, batch) = waiting_write(&scene, 8);
             for (n, peer) in peers.iter_mut().enumerate() {
@@ -99,7 +92,7 @@ fn a_connection_has_1024_open_requests_a_certificate_4096_and_all_clients_16384(
 
 /// Budgets, the stated MiB for one certificate and for all, and how many certificates send.
 fn byte_cases(with_gateway: [usize; 2], alone: [usize; 2]) -> Vec<(u64, usize, usize)> {
-    let nodes = [(WITH_GATEWAY, with_gateway), (ALONE, alone)].into_iter().take(soak_or(1, 2));
+    let nodes = [(WITH_GATEWAY, with_gateway), (ALONE, alone)].into_iter();
     nodes.flat_map(|(bytes, [one, all])| [(bytes, one * MIB, 1), (bytes, all * MIB, 4)]).collect()
 }
 
@@ -222,9 +215,7 @@ fn a_certificate_opens_2000_streams_a_second() {
 #[test]
 fn a_certificate_makes_100_000_requests_a_second() {
     simulated(async {
-        let part = soak_or(20, 1);
-        let lower = move |config: &mut NodeConfig| config.limits.peer_requests_per_s /= part;
-        let (scene, rate) = (Scene::start(WITH_GATEWAY, lower).await, 100_000 / u64::from(part));
+        let (scene, rate) = (Scene::start(WITH_GATEWAY, |_| {}).await, 100_000);
         let mut peer = scene.peer(0, &scene.certificate(0)).await;
         let pings = (1..=rate).map(|id| Frame::new(id, &Ping {}, Bytes::new()).unwrap());
         let pings = Vec::from_iter(pings);
