@@ -94,10 +94,16 @@ mod library {
     mod writer;
 }
 
-/// Every limit that the manual states, reached on a node.
+/// Every stated limit is reached while small requests still work, and one step more is refused.
 mod limits {
+    mod connections;
     mod counts;
     mod counts_of_bytes;
+    mod http;
+    mod messages;
+    mod peers;
+    mod queries;
+    mod requests;
 }
 
 /// Nodes that found a cluster, join it, leave it or return to it.
