@@ -445,3 +445,16 @@ fn problem(report: &mut QueueVerified, mut text: String) {
         report.problems.push(text);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_counts_all_problems_and_describes_100_in_400_bytes_each() {
+        let mut report = QueueVerified::default();
+        // The 400th byte is the first of a character.
+        (0..101).for_each(|_| problem(&mut report, "€".repeat(200)));
+        assert_eq!((report.found, report.problems), (101, vec!["€".repeat(133); 100]));
+    }
+}
