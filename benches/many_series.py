@@ -25,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlencode
 
 sys.dont_write_bytecode = True
@@ -62,10 +63,10 @@ def must_write(lines: bytes) -> None:
     assert status == 204, text
 
 
-def ask(statement: str) -> str:
+def rows(statement: str) -> list[Any]:
     text = post("/query?" + urlencode({"db": "bench", "q": statement}))[1]
     assert '"values"' in text and '"error"' not in text, f"{statement}: {text[:500]}"
-    return text
+    return json.loads(text)["results"][0]["series"][0]["values"]
 
 
 def dashboard() -> dict[str, int]:
@@ -73,7 +74,7 @@ def dashboard() -> dict[str, int]:
     times = {}
     for name, statement in DASHBOARD.items():
         begun = time.monotonic()
-        ask(statement)
+        rows(statement)
         times[name] = round(1000 * (time.monotonic() - begun))
     return times
 
@@ -152,8 +153,9 @@ def measure(node: Node, series: int) -> None:
     with node.phase("a write, a dashboard and a count of all rows"):
         must_write(known)
         print(dashboard())
-        counts = (ask(f"SELECT count(usage_user) FROM cpu WHERE team = '{team}'") for team in ("SF", "NYC", "LON", "CHI"))
-        assert sum(json.loads(text)["results"][0]["series"][0]["values"][0][1] for text in counts) == series * REPORTS
+        # A query may read a million series, so each service is counted by itself.
+        services = (name for _, name in rows("SHOW TAG VALUES FROM cpu WITH KEY = service"))
+        assert sum(rows(f"SELECT count(usage_user) FROM cpu WHERE service = '{name}'")[0][1] for name in services) == series * REPORTS
 
 
 def main(directory: str, series: str = "10000000", memory: str = "4GiB") -> None:

@@ -218,7 +218,7 @@ fn heads_queries_and_remote_reads_have_their_sizes() {
 }
 
 #[test]
-fn a_gateway_has_4096_connections_and_requests_on_2800_of_them() {
+fn a_gateway_has_4096_connections_and_requests_on_2700_of_them() {
     const LINE: &str = "small,host=a v=1 0";
     real(async {
         allow_files();
@@ -240,7 +240,7 @@ fn a_gateway_has_4096_connections_and_requests_on_2800_of_them() {
         let (head, body) = request.split_at(request.len() - LINE.len());
         let mut begun = Vec::new();
         let refusal = loop {
-            if begun.len() == 2_800 {
+            if begun.len() == 2_700 {
                 works(&mut other).await;
             }
             let mut connection = open.pop().unwrap();
@@ -250,9 +250,10 @@ fn a_gateway_has_4096_connections_and_requests_on_2800_of_them() {
                 answer => break answer,
             }
         };
-        assert!((2_800..3_200).contains(&begun.len()), "{}", begun.len());
+        // Idle connections keep large buffers for a while, which leaves room for between 2,700 and 3,400 requests.
+        assert!((2_700..3_400).contains(&begun.len()), "{}", begun.len());
         assert!(refusal.status == 503 && refusal.error().contains("buffer_bytes"), "{refusal:?}");
-        begun.truncate(2_800);
+        begun.truncate(2_700);
         for some in begun.chunks_mut(50) {
             for connection in &mut *some {
                 connection.send(body).await.unwrap();

@@ -232,13 +232,13 @@ mod tests {
 
     #[test]
     fn a_second_round_folds_what_the_index_does_not_hold() {
-        // Every second series is read. The index has room for those of the first batch only, or of both.
+        // Only even series are read, and the second batch has no others. The index has room for the first batch only, or for both.
         for (fresh_bytes, folds) in [(4 << 20, true), (64 << 20, false)] {
             let dir = scratch();
             let store =
                 open(Config { fresh_bytes, fold_bytes: 8, ..Config::default() }, dir.path());
             let mut journal = Journal::default();
-            for series in [0..6_000, 6_000..18_000] {
+            for series in [(0..6_000).step_by(1), (6_000..18_000).step_by(2)] {
                 let cells: Vec<_> = series.map(|series| cell(series, 1, 0, 1)).collect();
                 journal.append(&store, SHARD, batch(SHARD, 1, &cells));
             }

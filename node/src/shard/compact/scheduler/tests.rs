@@ -191,8 +191,8 @@ async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
     let shards = [1, 2].map(ShardId);
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     for time in 0..10 {
-        for (shard, series) in shards.into_iter().zip([100, 1]) {
-            let cells = Vec::from_iter((0..series).map(|series| cell(series, time, 0, 1)));
+        for (shard, rows) in shards.into_iter().zip([100, 1]) {
+            let cells = Vec::from_iter((0..rows).map(|row| cell(1, 100 * time + row, 0, 1)));
             journal.append(&store, shard, batch(shard, 1, &cells));
         }
         sleep(Duration::from_millis(490)).await;
