@@ -38,6 +38,7 @@ mod survey;
 mod tokens;
 mod turn;
 mod usage;
+mod vitals;
 mod write;
 
 pub use self::{
@@ -90,6 +91,7 @@ pub use self::{
         TurnKept,
     },
     usage::{Measure, Measured, Measures},
+    vitals::{ReadVitals, Vitals},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
         HintItem, Mark, Marked, OrderedWrite, OrderedWritten, Write, Written,
@@ -156,6 +158,7 @@ ops! {
     // What each column says: [`nature`].
     0x0002 Ping => Pong: Control, Unused, Once, Everybody, None;
     0x0004 ReadClock => ClockRead: Control, Unused, Once, Everybody, None;
+    0x0005 ReadVitals => Vitals: Control, Unused, Once, Everybody, None;
     0x0010 Write => Written: Write, Credited, Once, Writers, Shard;
     0x0011 Deliver => Delivered: Drain, Credited, Once, Nodes, None;
     0x0012 Mark => Marked: Control, Unused, Once, Writers, Shard;
