@@ -1,0 +1,145 @@
+"""Runs the shipped configuration of HAProxy before three gateways, while one node is killed, frozen, cut off or sick.
+
+Invariant: HAProxy reads the file unchanged, and no check depends on the speed of the machine. QUORATE names the command, and
+PYTHONPATH must include benches/.
+"""
+
+import contextlib
+import http.server
+import os
+import socketserver
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlencode
+
+from quorate_bench import faults, sandbox
+from quorate_bench.gateway import PORT, Gateway
+from quorate_bench.launcher import PKI, Cluster
+from quorate_bench.sandbox import FailedError, execute, retry
+from quorate_bench.workload import Workload
+
+CONFIGURATION = Path(__file__).resolve().parents[2] / "node/deploy/haproxy.cfg"
+FAULTS = {"sick": faults.hanging_syncs, "killed": faults.killed, "frozen": faults.frozen, "cut off": faults.black_hole}
+# Each statement, with whether HAProxy may send it twice.
+STATEMENTS = {
+    "SELECT mean(drop_in) FROM net; SHOW TAG KEYS": True,
+    "SELECT v + 1 AS v\ninto m FROM m": False,
+    "SHOW DATABASES;DROP DATABASE d": False,
+    "DELETE FROM m": False,
+}
+
+
+@contextlib.contextmanager
+def haproxy() -> Iterator[None]:
+    """Runs HAProxy with an /etc of its own, which has the cluster's CA."""
+    script = 'mount -t tmpfs tmpfs /etc; cp "$1" /etc/quorate-ca.crt; exec haproxy -db -n 100 -f "$2"'
+    with subprocess.Popen(["unshare", "--mount", "sh", "-ec", script, "sh", PKI / "ca.crt", CONFIGURATION]) as process:
+        try:
+            retry(partial(Gateway("127.0.0.1", "").request, "GET", "/health"), 60)
+            yield
+        finally:
+            process.kill()
+
+
+def every_gateway_in_use_serves(load: Workload) -> None:
+    """HAProxy takes the gateways in turn, and does not repeat this sender's writes, so one bad gateway in use fails the series."""
+    for call in (load.write, load.new_field, load.read):
+        for _ in range(4):
+            call()
+
+
+def requests_go_on_while_a_node_fails(cluster: Cluster) -> None:
+    with haproxy():
+        load = Workload(cluster, Gateway("127.0.0.1", cluster.token))
+    victim = cluster.nodes[0]
+    for name, fault in FAULTS.items():
+        print(f"{victim.name} is {name}", file=sys.stderr)
+        retry(partial(cluster.gateway(victim).request, "GET", "/health"))
+        # A new HAProxy uses all gateways, whereas the last one may still avoid the victim.
+        with haproxy(), fault(cluster, victim):
+            retry(partial(every_gateway_in_use_serves, load))
+        if not victim.is_running():
+            victim.start()
+        cluster.wait_healthy()
+    retry(load.check_copies)
+
+
+arrivals: list[str] = []
+
+
+class Refusing(http.server.BaseHTTPRequestHandler):
+    """A gateway that passes its checks, and answers all other requests with 503."""
+
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.path != "/health":
+            arrivals.append(self.connection.getsockname()[0])
+        self.send_response(200 if self.path == "/health" else 503)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+    def handle(self) -> None:
+        # HAProxy resets the connections that it no longer needs.
+        with contextlib.suppress(OSError):
+            super().handle()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+def check_repetition(is_safe: bool, method: str, target: str, body: str = "", agent: str = "curl/8") -> None:
+    arrivals.clear()
+    with contextlib.suppress(FailedError):
+        Gateway("127.0.0.1", "", agent=agent, seconds=60).request(method, target, body)
+    said = f"{method} {target} {body!r} of {agent} has reached {arrivals}"
+    assert is_safe or len(arrivals) <= 1, said
+    # On a busy machine, HAProxy may count gateways as down for a while.
+    if len(set(arrivals)) < (2 if is_safe else 1):
+        raise FailedError(said)
+
+
+def only_safe_requests_are_repeated(cluster: Cluster) -> None:
+    for node in cluster.nodes:
+        node.kill()
+        execute("ip", "addr", "add", f"{node.address}/32", "dev", "lo")
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(PKI / node.name / "tls.crt", PKI / node.name / "tls.key")
+        server = socketserver.ThreadingTCPServer((node.address, PORT), Refusing)
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+    cases = [
+        (False, "POST", "/write?db=d", "m v=1"),
+        (True, "POST", "/write?db=d", "m v=1 1", "KapacitorInfluxDBClient"),
+        (True, "POST", "/api/v2/write?bucket=d", "m v=1 1", "Telegraf/1.39.3 Go/1.26"),
+        (True, "POST", "/api/v1/read?db=d", "matchers"),
+        (False, "POST", "/query?q=DROP+DATABASE+d", "", "KapacitorInfluxDBClient"),
+    ]
+    for statement, is_safe in STATEMENTS.items():
+        form = urlencode({"db": "d", "q": statement})
+        cases += [(is_safe, "GET", f"/query?{form}", ""), (is_safe, "POST", f"/query?{form}", ""), (is_safe, "POST", "/query", form)]
+    with haproxy():
+        for case in cases:
+            retry(partial(check_repetition, *case), 30)
+
+
+def main() -> None:
+    if os.getpid() != 1:
+        words = sandbox.unshared(*sys.argv)
+        os.execvp(words[0], words)
+    sandbox.prepare()
+    cluster = Cluster(Path(os.environ["QUORATE"]).resolve(), preload=faults.disk_library())
+    requests_go_on_while_a_node_fails(cluster)
+    only_safe_requests_are_repeated(cluster)
+    print(f"served while a node was {', '.join(FAULTS)}; repeated only safe requests")
+
+
+if __name__ == "__main__":
+    main()
