@@ -114,7 +114,11 @@ impl Client {
         let writers = self.writers.close();
         // Points that are left at the deadline fail below, or go to their spool.
         let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
-        let settled = self.settle(deadline.saturating_duration_since(Instant::now())).await;
+        let settled = tokio::select! {
+            biased;
+            settled = self.settle(deadline.saturating_duration_since(Instant::now())) => settled,
+            () = self.core.leave_sick_owners_behind() => false,
+        };
         if !settled {
             let bytes = self.admin().usage().budget_bytes;
             tracing::warn!(bytes, "copies are given up that had not ended within close_timeout");

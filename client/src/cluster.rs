@@ -27,5 +27,6 @@ pub(crate) async fn run(core: Arc<Core>) {
         biased;
         () = follow::follow(Arc::clone(&core)) => {}
         () = core.keep_verifying() => {}
+        () = core.keep_probing() => {}
     }
 }

@@ -8,10 +8,13 @@ pub(crate) mod backlog;
 mod clock_check;
 mod connection_check;
 mod health;
+mod hedge;
 mod lineage;
 mod lockout;
 pub(crate) mod metadata_requests;
 mod patience;
+mod probes;
+mod ranking;
 mod refusals;
 mod shard_finder;
 mod subscribers;
@@ -36,9 +39,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     backlog::Backlog, clock_check::ClockCheck, connection_check::ClientGreeter, lineage::Lineage,
-    lockout::Lockout, metadata_requests::MetadataRequests, refusals::Refusals,
+    lockout::Lockout, metadata_requests::MetadataRequests, probes::Probes, refusals::Refusals,
     subscribers::Subscribers, topology::Topology, versions::Versions,
 };
+pub(crate) use self::{hedge::Asking, ranking::Rank};
 use crate::{config::ClientConfig, error::Error};
 
 pub(crate) struct Core {
@@ -65,6 +69,8 @@ pub(crate) struct Core {
     pub(crate) spare: Arc<Semaphore>,
     /// Nodes that have recently refused a write because of their disks.
     pub(crate) refusals: Refusals,
+    /// How well the nodes have answered.
+    probes: Probes,
     /// What the subscriptions do only once for all of them.
     pub(crate) subscribers: Subscribers,
     /// Set when a point or a copy was lost and the application may not know of it.
@@ -112,6 +118,7 @@ impl Core {
             metadata_requests: MetadataRequests::default(),
             spare: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
             refusals: Refusals::default(),
+            probes: Probes::default(),
             subscribers: Subscribers::default(),
             versions,
             clock_check: ClockCheck::default(),

@@ -202,7 +202,8 @@ impl Admin<'_> {
         let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
-        let answer = self.core.ask_until(wanted.minor(), request, payload.into(), deadline).await;
+        let answer =
+            self.core.ask_one_at_a_time(wanted.minor(), request, payload.into(), deadline).await;
         let (connection, (deleted, _)) = answer.map_err(explain)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;

@@ -1,14 +1,15 @@
-//! Inspects and controls this client itself: its connections, its memory and its certificates. No node is asked.
+//! Inspects and controls this client itself: its connections, its memory and its certificates.
 //!
 //! Invariant: usage is read from the structures that enforce the limits, so no use of a resource goes unreported.
 
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{code::Code, id::NodeId};
 use quorate_transport::{
     pool::{PeerHandle, PeerState},
     usage::{ConnectionUsage, NodeTraffic},
 };
 
 use super::Admin;
+use crate::error::Error;
 
 /// A client's connection to one node.
 #[derive(Clone, Debug)]
@@ -52,6 +53,15 @@ impl<'a> Admin<'a> {
             connections: core.pool.dialer().endpoint().open_connections(),
             peers: core.pool.peers().iter().map(used).collect(),
         }
+    }
+
+    /// Returns when this client finds that a node's disk or link holds up its answers. Run this beside a call to that node, if
+    /// other nodes can take its place.
+    #[doc(hidden)]
+    pub async fn stalled(self, node: NodeId) -> Error {
+        self.core.stalled(node, || true).await;
+        let name = self.core.name_of(node);
+        Error::refused(Code::Unavailable, format!("node {name} has stalled; see 'quorate status'"))
     }
 
     /// The nodes to which this client has a live connection.

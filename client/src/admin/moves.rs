@@ -70,7 +70,7 @@ impl Admin<'_> {
         self.core.reached(deadline).await?;
         let request = |meta_index, deadline_ms| MakeWish { meta_index, deadline_ms, wish, dry_run };
         let (connection, (made, plan)) =
-            self.core.ask_until(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
+            self.core.ask_one_at_a_time(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
         // The wish is in force even if the map arrives later.
         self.core.topology.reach(made.index, deadline).await;
         self.decode(connection.node(), &plan)

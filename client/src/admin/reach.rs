@@ -67,7 +67,7 @@ impl Admin<'_> {
         let own = |reason| Direction { from: Dialler::Client, to: node, reason };
         let missed = probe(node, |node| self.peer(node), deadline_in(timeout)).await;
         let mut failing = Vec::from_iter(missed.map(|it| own(it.reason)));
-        let mut ways: Vec<Arc<Connection>> = self.core.pool.up();
+        let mut ways: Vec<Arc<Connection>> = self.core.ranked();
         // A node that this client does not reach is asked through the others.
         ways.retain(|it| (it.node() == node) == failing.is_empty());
         ways.retain(|it| it.welcome().minor >= Relay::MINOR);

@@ -13,7 +13,7 @@ use quorate_protocol::{
     message::{Member, MemberReport, NodeStatus, Status, Survey, Surveyed},
 };
 use quorate_transport::connection::Connection;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{Admin, node_error};
 use crate::{config::deadline_in, error::Error};
@@ -66,16 +66,11 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
     let core = admin.core;
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = Survey { deadline_ms, forwarded: false };
-    let mut changes = core.pool.changes();
-    if core.pool.up().is_empty() {
-        let up = async { while core.pool.up().is_empty() && changes.changed().await.is_ok() {} };
-        // If no node connects in time, the error below reports that.
-        let _ = timeout_at(deadline_in(timeout), up).await;
-    }
+    core.any_up(deadline_in(timeout)).await;
     let (mut asked, mut failed, end) = (Vec::new(), None, deadline_in(timeout));
     let mut known: Option<ClusterReport> = None;
     loop {
-        let unasked = || core.pool.up().into_iter().filter(|it| !asked.contains(&it.node()));
+        let unasked = || core.ranked().into_iter().filter(|it| !asked.contains(&it.node()));
         let may_add = |connection: &Arc<Connection>| {
             known.as_ref().is_none_or(|known| known.status_of(connection.node()).is_none())
         };

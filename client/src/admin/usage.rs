@@ -120,9 +120,17 @@ impl Admin<'_> {
             if requests.is_empty() {
                 break;
             }
-            let ask = |(node, request): (NodeId, Measure)| async move {
-                let answer = self.measure(node, &request).await;
-                (request.shards, answer)
+            let ask = |(node, request): (NodeId, Measure)| {
+                let has_others = |shard| wanted.get(shard).is_some_and(|it| !it.owners.is_empty());
+                let is_replaceable = request.shards.iter().all(has_others);
+                async move {
+                    let answer = tokio::select! {
+                        biased;
+                        error = self.stalled(node), if is_replaceable => Err(error),
+                        answer = self.measure(node, &request) => answer,
+                    };
+                    (request.shards, answer)
+                }
             };
             let mut answers = concurrently(requests.into_iter().map(ask).collect(), AT_ONCE);
             progress(shards.len() - wanted.len(), shards.len());

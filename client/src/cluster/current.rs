@@ -18,17 +18,21 @@ use quorate_transport::{
     patience::stretch,
 };
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use super::follow;
-use crate::{concurrent::concurrently, config::FOREVER, core::Core, error::Error};
+use crate::{
+    concurrent::concurrently,
+    config::FOREVER,
+    core::{Asking, Core},
+    error::Error,
+};
 
 /// The longest time that a node gets to catch up.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// How much longer than that the client waits for the node's answer.
 const GRACE: Duration = Duration::from_secs(1);
-/// How long the first node may be silent before the others are asked too.
-const HEDGE: Duration = Duration::from_millis(100);
+/// The shortest time that a node gets to catch up.
+const LEAST: Duration = Duration::from_millis(100);
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -90,31 +94,25 @@ pub(crate) async fn confirm(
     Ok(())
 }
 
-/// Asks one node, and asks all others as soon as the first fails or is slow.
+/// Asks each node at most once.
 async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
-    let timeout = timeout.clamp(HEDGE, ATTEMPT);
-    let mut up = core.pool.up();
-    up.sort_by_key(|connection| core.rank(connection.node()));
-    let is_able = |connection: &&Arc<Connection>| connection.welcome().minor >= MetaSync::MINOR;
-    let able: Vec<&Arc<Connection>> = up.iter().filter(is_able).collect();
-    let failed = &CancellationToken::new();
-    let asked = able.iter().enumerate().map(|(position, connection)| async move {
-        if position > 0 {
-            let _ = tokio::time::timeout(HEDGE, failed.cancelled()).await;
-        }
-        sync(core, connection, timeout).await
+    let timeout = timeout.clamp(LEAST, ATTEMPT);
+    let end = Instant::now() + timeout;
+    let asking = Asking { minor: MetaSync::MINOR, ..Asking::until(end + core.stretched(GRACE)) };
+    let ask = |connection| async move {
+        sync(core, &connection, end.saturating_duration_since(Instant::now()).max(LEAST)).await
+    };
+    let mut worst: Option<Unconfirmed> = None;
+    let confirmed = core.first_answer(asking, ask, |unconfirmed| {
+        worst = worst.take().filter(|it| it.is_pending).or(Some(unconfirmed));
+        true
     });
-    let mut asked = concurrently(asked.collect(), able.len());
-    let mut worst =
-        Unconfirmed::new(core.last_failure().unwrap_or_else(|| "no node is up".to_owned()));
-    while let Some(answer) = asked.next().await {
-        let Err(unconfirmed) = answer else { return Ok(()) };
-        failed.cancel();
-        if !worst.is_pending {
-            worst = unconfirmed;
-        }
+    if confirmed.await.is_some() {
+        return Ok(());
     }
-    if able.len() < up.len() && !worst.is_pending {
+    let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
+    let (worst, up) = (worst.unwrap_or_else(|| Unconfirmed::new(nobody())), core.pool.up());
+    if up.iter().any(|it| it.welcome().minor < MetaSync::MINOR) && !worst.is_pending {
         return newest_of_majority(core, &up, Instant::now() + timeout + GRACE).await;
     }
     Err(worst)
@@ -151,6 +149,7 @@ async fn sync(
         }
         Err(error) => (false, error.to_string()),
     };
+    core.doubt(connection.node());
     Err(Unconfirmed {
         is_pending,
         reason: format!("node {}: {reason}", core.name_of(connection.node())),

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
-    id::{MetaIndex, Version},
+    id::{MetaIndex, NodeId, Version},
     message::{MetaChanged, MetaGet, MetaWatch, Propose, Proposed},
 };
 use quorate_transport::{
@@ -21,40 +21,76 @@ use quorate_transport::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    core::{Core, topology::MapError},
+    core::{Asking, Core, topology::MapError},
     error::Error,
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the watched node may lag behind a known map index before the client watches another node.
 const MAX_LAG: Duration = Duration::from_millis(500);
+/// After a stream has lasted this long, the nodes whose streams ended before it are worth another try.
+const LASTING: Duration = Duration::from_secs(5);
 
-/// Follows the map until the client is closed. Each client starts at a random node, to spread watchers across nodes.
+/// Follows the map until the client is closed.
 pub(crate) async fn follow(core: Arc<Core>) {
-    let mut attempt = usize::from(core.env.entropy.next_u64() as u16);
-    let mut changes = core.pool.changes();
-    loop {
-        changes.mark_unchanged();
-        let is_offline = core.any(attempt).is_none();
-        tokio::select! {
-            biased;
-            () = core.cancel.cancelled() => return,
-            () = listen(&core, attempt) => {}
+    let offset = usize::from(core.env.entropy.next_u64() as u16);
+    let (mut changes, mut tried) = (core.pool.changes(), Vec::new());
+    let following = async {
+        loop {
+            changes.mark_unchanged();
+            let is_offline = core.pool.up().is_empty();
+            if !core.topology.is_known() {
+                first_map(&core).await;
+            } else if let Some(connection) = next_to_watch(&core, offset, &mut tried) {
+                let begun = Instant::now();
+                listen(&core, &connection).await;
+                if begun.elapsed() >= LASTING {
+                    tried.clear();
+                }
+                tried.push(connection.node());
+            }
+            tokio::select! {
+                biased;
+                // A caller may be waiting for the first map, so the first connection is used at once.
+                Ok(()) = changes.changed(), if is_offline => {}
+                () = sleep(RETRY_PAUSE) => {}
+            }
         }
-        attempt = attempt.wrapping_add(1);
-        tokio::select! {
-            biased;
-            () = core.cancel.cancelled() => return,
-            // A caller may be waiting for the first map, so the first connection is used at once.
-            Ok(()) = changes.changed(), if is_offline => {}
-            () = sleep(RETRY_PAUSE) => {}
-        }
+    };
+    core.cancel.run_until_cancelled(following).await;
+}
+
+/// Gets the first map from a seed, preferably from one that has announced the newest.
+async fn first_map(core: &Core) {
+    let seeds = core.pool.up();
+    let newest = seeds.iter().map(|seed| seed.welcome().meta_index).max();
+    for seed in seeds.into_iter().filter(|seed| Some(seed.welcome().meta_index) < newest) {
+        core.doubt(seed.node());
     }
+    let deadline = Instant::now() + core.stretched(core.config.connect_timeout);
+    let attempt = |connection| async move { receive(core, &connection).await };
+    let asked =
+        core.first_answer(Asking { is_large: true, ..Asking::until(deadline) }, attempt, |why| {
+            why.report();
+            true
+        });
+    asked.await;
+}
+
+/// The best node that was not tried yet. Each client has its own `offset`, to spread watchers across nodes.
+fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<Arc<Connection>> {
+    let mut up = core.pool.up();
+    up.retain(|connection| core.continues(connection));
+    if up.iter().all(|connection| tried.contains(&connection.node())) {
+        tried.clear();
+    }
+    let offset = offset.checked_rem(up.len())?;
+    up.rotate_left(offset);
+    up.into_iter().min_by_key(|it| (tried.contains(&it.node()), core.rank(it.node())))
 }
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
-async fn listen(core: &Core, attempt: usize) {
-    let Some(connection) = core.any(attempt).filter(|it| core.continues(it)) else { return };
+async fn listen(core: &Core, connection: &Arc<Connection>) {
     // The stream continues the map that the client has now.
     let mut reloads = core.topology.watch_reloads();
     let own = connection.own_identity();
@@ -71,39 +107,31 @@ async fn listen(core: &Core, attempt: usize) {
             if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;
             }
-            let lacks = || {
-                let index = *wanted.borrow();
-                index > core.topology.map().index
-            };
-            if lacks() {
+            let index = *wanted.borrow();
+            if index > core.topology.map().index {
                 sleep(stretch(MAX_LAG, connection.rtt())).await;
-                if lacks() {
-                    return;
+                if index > core.topology.map().index {
+                    return core.doubt(connection.node());
                 }
             }
-        }
-    };
-    let received = async {
-        if let Err(why) = receive(core, &connection).await {
-            metrics::counter!("quorate_client_map_watch_lost_total").increment(1);
-            tracing::debug!(%why, "the cluster map is followed elsewhere");
         }
     };
     tokio::select! {
         biased;
         _ = reloads.changed() => {}
-        () = received => {}
+        received = receive(core, connection) => received.unwrap_or_else(|why| why.report()),
         () = behind => {}
-        () = renewed(core, attempt, &connection) => {}
+        () = core.demoted(connection.node()) => {}
+        () = renewed(core, connection) => {}
     }
 }
 
 /// Returns when there is a connection with the client's new certificate. Otherwise the map stream would keep the old
 /// connection open.
-async fn renewed(core: &Core, attempt: usize, old: &Connection) {
+async fn renewed(core: &Core, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
-    while core.any(attempt).is_none_or(|it| it.own() == old.own()) {
+    while core.pool.up().iter().all(|it| it.own() == old.own()) {
         if changes.changed().await.is_err() {
             std::future::pending().await
         }
@@ -155,11 +183,23 @@ enum WatchError {
     TooLarge(usize),
 }
 
-/// Asks one node once for a newer map.
-pub(crate) async fn refresh(core: &Core, deadline: Instant) {
-    if let Some(connection) = core.any(0) {
-        fetch(core, &connection, deadline).await;
+impl WatchError {
+    fn report(&self) {
+        metrics::counter!("quorate_client_map_watch_lost_total").increment(1);
+        tracing::debug!(why = %self, "the cluster map is followed elsewhere");
     }
+}
+
+/// Asks any node for a newer map.
+pub(crate) async fn refresh(core: &Core, deadline: Instant) {
+    let attempt = |connection: Arc<Connection>| async move {
+        let known = core.topology.map().index;
+        if fetch(core, &connection, deadline).await.ok_or(())? < known {
+            core.doubt(connection.node());
+        }
+        Ok(())
+    };
+    core.first_answer(Asking::until(deadline), attempt, |()| Instant::now() < deadline).await;
 }
 
 /// Fetches the map of this node if it is newer. Returns the node's map index if the node has answered.
@@ -192,10 +232,21 @@ pub(crate) async fn propose(
     change: Change,
     deadline: Instant,
 ) -> Result<Proposed, Error> {
+    // These only add what is missing, to a database or a policy that they name by its id.
+    let may_be_repeated = matches!(
+        change,
+        Change::RegisterFields { .. }
+            | Change::RegisterPolicyFields { .. }
+            | Change::CreateGroups { .. }
+    );
     let change = change.encode();
     let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
     let request = |after, deadline_ms| Propose { deadline_ms, forwarded: false, after };
-    let (connection, (proposed, updates)) = core.ask_until(0, request, change, deadline).await?;
+    let (connection, (proposed, updates)) = if may_be_repeated {
+        core.ask_until(0, request, change, deadline).await?
+    } else {
+        Box::pin(core.ask_one_at_a_time(0, request, change, deadline)).await?
+    };
     core.verify(&connection).await;
     take(core, &connection, &updates);
     if let Outcome::Refused { code, detail } = proposed.outcome {

@@ -1,28 +1,33 @@
-//! Sends a request that any node can answer to the connected nodes in turn, until one answers.
+//! Sends a request that any node can answer, through [`Core::first_answer`].
 //!
-//! Invariant: the answer comes from a map that is at least as new as the client's, so a caller sees its own changes.
-//! Grants, tokens and deletions are read this way, because they are not part of the map.
+//! Invariants: the answer comes from a map that is at least as new as the client's, so a caller sees its own changes.
+//! Grants, tokens and deletions are read this way, because they are not part of the map. A request that could do harm
+//! if it were applied late is never with two nodes at once.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     code::{Class, Code},
     frame::Message,
-    id::MetaIndex,
+    id::{MetaIndex, NodeId},
     message::{ListDefinitions, Request, Tokens},
 };
-use quorate_transport::connection::{Connection, Reply, RequestError};
+use quorate_transport::connection::{Connection, Lost, Reply, RequestError};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Core;
+use super::{Asking, Core, Rank, hedge::RETRY_PAUSE, probes::read_vitals, ranking::Finding};
 use crate::{config::deadline_in, error::Error};
 
-/// The pause before the next node is asked.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The longest that a silent node keeps the next one from being asked.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// An answer, with the connection that it has come over.
+type Answered<R> = (Arc<Connection>, Reply<R>);
+
+/// Why a node has not given the answer.
+struct Missed {
+    error: Error,
+    /// The node has fallen silent with the request, and may still act on it.
+    is_silent: bool,
+}
 
 impl Core {
     /// Sends the request that `request` builds from the client's map index. Skips nodes with a minor version below
@@ -43,39 +48,27 @@ impl Core {
             self.pool.wake();
         }
         self.reached_idly(deadline).await?;
-        let mut changes = self.pool.changes();
-        let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
-        // If no node connects in time, the loop below reports that.
-        let _ = timeout_at(deadline, up).await;
-        let most = self.config.transport.max_message as usize;
-        let (mut able, old): (Vec<_>, Vec<_>) =
-            self.pool.up().into_iter().partition(|it| it.welcome().minor >= minor);
-        let mut failed = old.first().map(|connection| self.too_old(connection));
-        able.reverse();
-        let mut asked = FuturesUnordered::new();
-        loop {
-            asked.extend(able.pop().map(|connection| {
-                let request = request(self.topology.map().index);
-                async move { connection.exchange(&request, Bytes::new(), deadline, most).await }
-            }));
-            // A node that is cut off from the others waits for the client's map, so the next one is asked beside it.
-            let answer = tokio::select! {
-                biased;
-                answer = asked.next() => answer,
-                () = sleep((timeout / 4).min(PATIENCE)), if !able.is_empty() => continue,
-            };
-            failed = Some(match answer {
-                None => break,
-                Some(Ok(answer)) => return Ok(answer),
-                Some(Err(RequestError::Failure(it))) => Error::refused(it.code, it.detail),
-                Some(Err(other)) => Error::refused(other.code(), other.to_string()),
+        self.any_up(deadline).await;
+        let old = self.pool.up().into_iter().find(|it| it.welcome().minor < minor);
+        let mut last = old.map(|connection| self.too_old(&connection));
+        let attempt = |connection: Arc<Connection>| {
+            let request = request(self.topology.map().index);
+            async move { self.exchange(&connection, &request, Bytes::new(), deadline).await }
+        };
+        let asking = Asking { minor, is_large: true, ..Asking::until(deadline) };
+        let answer = self.first_answer(asking, attempt, |error| {
+            last = Some(match error {
+                RequestError::Failure(it) => Error::refused(it.code, it.detail),
+                other => Error::refused(other.code(), other.to_string()),
             });
-        }
-        Err(failed.unwrap_or_else(|| Error::refused(Code::Unavailable, "no node is up")))
+            Instant::now() < deadline
+        });
+        let answer = answer.await;
+        answer.ok_or_else(|| last.unwrap_or(Error::refused(Code::Unavailable, "no node is up")))
     }
 
     /// Like [`Self::ask_any`], but tries again until the deadline unless a node refuses permanently. `request` also gets
-    /// the time that is left, in milliseconds. Returns the answer with its connection.
+    /// the time that is left, in milliseconds.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last failure. [`Code::Unsupported`] as soon as one node is too old, for
@@ -86,38 +79,140 @@ impl Core {
         request: impl Fn(MetaIndex, u32) -> R,
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<(Arc<Connection>, Reply<R>), Error> {
+    ) -> Result<Answered<R>, Error> {
         self.pool.wake();
-        let mut last = Error::refused(Code::NoLeader, "no node answered in time");
-        let most = self.config.transport.max_message as usize;
-        for attempt in 0.. {
-            if let Some(connection) = self.any(attempt) {
-                if connection.welcome().minor < minor {
-                    return Err(self.too_old(&connection));
+        let mut last = None;
+        let attempt = |connection| self.attempt(connection, minor, &request, &payload, deadline);
+        let asking = Asking { persists: true, ..Asking::until(deadline) };
+        let answer = self.first_answer(asking, attempt, |missed: Missed| {
+            last.insert(missed.error).code().class() != Class::Never
+        });
+        let answer = answer.await;
+        answer.ok_or_else(|| self.unanswered(last))
+    }
+
+    /// Like [`Self::ask_until`], for a request that could do harm if a node applied it after the call has returned. It goes
+    /// to a node that has just shown itself well, and to another only once that one has failed it.
+    pub(crate) async fn ask_one_at_a_time<R: Request>(
+        &self,
+        minor: u16,
+        request: impl Fn(MetaIndex, u32) -> R,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Answered<R>, Error> {
+        self.pool.wake();
+        let (mut last, mut tried) = (None, Vec::new());
+        loop {
+            if let Some(connection) = self.well_node(&mut tried, deadline).await {
+                let node = connection.node();
+                tried.push(node);
+                match self.attempt(connection, minor, &request, &payload, deadline).await {
+                    Ok(answered) => return Ok(answered),
+                    Err(Missed { error, is_silent: true }) => {
+                        let ((code, why), node) = (error.into_reason(), self.name_of(node));
+                        let detail = format!("node {node} may still apply the change: {why}");
+                        return Err(Error::refused(code, detail));
+                    }
+                    Err(Missed { error, .. }) if error.code().class() == Class::Never => {
+                        return Err(error);
+                    }
+                    Err(Missed { error, .. }) => last = Some(error),
                 }
-                let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-                let request =
-                    request(self.topology.map().index, u32::try_from(left).unwrap_or(u32::MAX));
-                last = match connection.exchange(&request, payload.clone(), deadline, most).await {
-                    Ok(reply) => return Ok((connection, reply)),
-                    Err(RequestError::Failure(failure)) => {
-                        Error::refused(failure.code, failure.detail)
-                    }
-                    // No node could be sent this request.
-                    Err(error) if error.not_sent() && !error.retryable() => {
-                        Error::refused(error.code(), error.to_string())
-                    }
-                    Err(error) => Error::refused(Code::NoLeader, error.to_string()),
-                };
-            } else if let Some(why) = self.last_failure() {
-                last = Error::refused(Code::NoLeader, why);
             }
-            if last.code().class() == Class::Never || Instant::now() + RETRY_PAUSE >= deadline {
-                break;
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(self.unanswered(last));
             }
             sleep(RETRY_PAUSE).await;
         }
-        Err(last)
+    }
+
+    /// Finds a node whose vitals are good now, or else the one whose vitals are best. Nodes take turns: those in `tried`
+    /// are left out while another one is well.
+    async fn well_node(
+        &self,
+        tried: &mut Vec<NodeId>,
+        deadline: Instant,
+    ) -> Option<Arc<Connection>> {
+        let mut unwell: Vec<(Finding, Arc<Connection>)> = Vec::new();
+        let attempt = |connection: Arc<Connection>| async move {
+            let vitals = read_vitals(&connection, deadline).await.ok_or(None)?;
+            let finding = Finding { vitals, ..Finding::default() };
+            match finding.rank(&Finding::default()) {
+                Rank::Well => Ok(connection),
+                _ => Err(Some((finding, connection))),
+            }
+        };
+        if !tried.is_empty() {
+            let asking = Asking { except: tried, ..Asking::until(deadline) };
+            let other = self.first_answer(asking, attempt, |_| true);
+            let end = deadline.min(Instant::now() + self.patience());
+            if let Ok(Some(connection)) = timeout_at(end, other).await {
+                return Some(connection);
+            }
+            tried.clear();
+        }
+        // If most nodes have slow disks, the rest are not worth waiting for.
+        let half = self.ranked().len() / 2;
+        let well = self.first_answer(Asking::until(deadline), attempt, |found| {
+            unwell.extend(found);
+            unwell.len() <= half
+        });
+        let well = well.await;
+        unwell.sort_by_key(|(it, _)| (it.vitals.is_withdrawn, it.vitals.sync_ms));
+        well.or(unwell.into_iter().next().map(|(_, connection)| connection))
+    }
+
+    async fn attempt<R: Request>(
+        &self,
+        connection: Arc<Connection>,
+        minor: u16,
+        request: &impl Fn(MetaIndex, u32) -> R,
+        payload: &Bytes,
+        deadline: Instant,
+    ) -> Result<Answered<R>, Missed> {
+        if connection.welcome().minor < minor {
+            return Err(Missed { error: self.too_old(&connection), is_silent: false });
+        }
+        let left = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let request = request(self.topology.map().index, u32::try_from(left).unwrap_or(u32::MAX));
+        let error = match self.exchange(&connection, &request, payload.clone(), deadline).await {
+            Ok(reply) => return Ok((connection, reply)),
+            Err(error) => error,
+        };
+        let is_silent = matches!(
+            error,
+            RequestError::Deadline | RequestError::Lost(Lost::Mute | Lost::TimedOut)
+        );
+        let error = match error {
+            RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
+            // No node could be sent this request.
+            error if error.not_sent() && !error.retryable() => {
+                Error::refused(error.code(), error.to_string())
+            }
+            error => Error::refused(Code::NoLeader, error.to_string()),
+        };
+        Err(Missed { error, is_silent })
+    }
+
+    async fn exchange<R: Request>(
+        &self,
+        connection: &Arc<Connection>,
+        request: &R,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Reply<R>, RequestError> {
+        let most = self.config.transport.max_message as usize;
+        let reply = connection.exchange(request, payload, deadline, most).await;
+        reply.inspect_err(|error| self.note_failure(connection.node(), error.code()))
+    }
+
+    /// The error of a call whose last failure was this one. If no node is up any more, the reason for that says more.
+    fn unanswered(&self, last: Option<Error>) -> Error {
+        let is_final = last.as_ref().is_some_and(|it| it.code().class() == Class::Never);
+        match self.last_failure().filter(|_| !is_final && self.pool.up().is_empty()) {
+            Some(why) => Error::refused(Code::NoLeader, why),
+            None => last.unwrap_or(Error::refused(Code::NoLeader, "no node answered in time")),
+        }
     }
 
     fn too_old(&self, connection: &Connection) -> Error {

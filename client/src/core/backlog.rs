@@ -8,6 +8,7 @@
 //!   that time, which is also long enough to tell it from a mute one.
 //! - No more parts are released than needed, oldest first. The oldest copy of each slow owner and shard stays until it
 //!   has waited `slow_after` itself, because its answer shows when the owner has recovered.
+//! - A client that is closing also releases the parts that wait only for owners which a probe has found sick.
 //! - A released part keeps its share of the budget until its repair mark is durable, so the budget bounds the marks
 //!   too.
 //!
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::state::BacklogState;
+use super::{Core, Rank};
 use crate::config::ClientConfig;
 
 /// The shares of a client's budget that wait for slow owners.
@@ -72,6 +74,23 @@ impl Backlog {
         // Their tasks are woken outside the lock.
         for token in self.with(|state| state.let_go(Instant::now())) {
             token.cancel();
+        }
+    }
+}
+
+impl Core {
+    /// Turns the copies that wait for sick owners into repair marks, so that they do not delay the end of the client. Never
+    /// returns.
+    pub(crate) async fn leave_sick_owners_behind(&self) {
+        loop {
+            let patience = self.patience();
+            let mut late = self.backlog.with(|state| state.late_owners(patience, Instant::now()));
+            late.iter().for_each(|node| self.suspect(*node));
+            late.retain(|node| matches!(self.rank(*node), Rank::Slow | Rank::Stalled));
+            for token in self.backlog.with(|state| state.leave_behind(&late)) {
+                token.cancel();
+            }
+            tokio::time::sleep(patience / 8).await;
         }
     }
 }

@@ -4,7 +4,7 @@
 //! which was never tried does not count as down. A node that has failed recently counts as down if other nodes suffice,
 //! and as live if they do not.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::{code::Close, consistency::Level, id::NodeId};
 use quorate_transport::{
@@ -13,7 +13,7 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::Core;
+use super::{Core, Rank};
 use crate::error::Error;
 
 impl Core {
@@ -27,12 +27,29 @@ impl Core {
         self.connection(node).is_some()
     }
 
-    /// The order of preference among nodes: 0 if the node is healthy, 1 if it has failed recently, 2 if it is down.
-    pub(crate) fn rank(&self, node: NodeId) -> u8 {
-        match self.pool.peer(node) {
-            Some(peer) if peer.connection().is_some() => u8::from(peer.trust() != Trust::Full),
-            _ => 2,
-        }
+    /// The order of preference among nodes. A node whose circuit breaker is not closed is doubted too.
+    pub(crate) fn rank(&self, node: NodeId) -> Rank {
+        let peer = self.pool.peer(node).filter(|peer| peer.connection().is_some());
+        let Some(peer) = peer else { return Rank::Down };
+        let best = if peer.trust() == Trust::Full { Rank::Well } else { Rank::Doubted };
+        best.max(self.probes.with(|ranking| ranking.rank(node)))
+    }
+
+    /// A connection to each live node, the best first. Before the first map, they lead to seeds.
+    pub(crate) fn ranked(&self) -> Vec<Arc<Connection>> {
+        let (mut up, mut nodes) = (self.pool.up(), BTreeSet::new());
+        up.retain(|connection| nodes.insert(connection.node()));
+        // Seeds are no peers yet, so only the second rank tells them apart.
+        let ranks = |node| (self.rank(node), self.probes.with(|ranking| ranking.rank(node)));
+        up.sort_by_cached_key(|connection| ranks(connection.node()));
+        up
+    }
+
+    /// Waits until some node is connected. The caller reports it if none is.
+    pub(crate) async fn any_up(&self, deadline: Instant) {
+        let mut changes = self.pool.changes();
+        let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
+        let _ = timeout_at(deadline, up).await;
     }
 
     /// The nodes that may hold hints: the healthy nodes, or all live nodes if fewer than `copies` are healthy.
@@ -44,7 +61,7 @@ impl Core {
     }
 
     fn is_healthy(&self, node: NodeId) -> bool {
-        self.rank(node) == 0
+        self.rank(node) == Rank::Well
     }
 
     /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner counts as down. A
@@ -75,17 +92,6 @@ impl Core {
 
     pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<Connection>> {
         self.pool.peer(node)?.connection()
-    }
-
-    /// Picks a live connection, rotating with `attempt`, and prefers healthy nodes. Before the first map, the connection
-    /// leads to a seed.
-    pub(crate) fn any(&self, attempt: usize) -> Option<Arc<Connection>> {
-        let mut up = self.pool.up();
-        if up.iter().any(|connection| self.is_healthy(connection.node())) {
-            up.retain(|connection| self.is_healthy(connection.node()));
-        }
-        let index = attempt.checked_rem(up.len())?;
-        up.get(index).cloned()
     }
 
     /// Waits until the first dial of every node has succeeded or failed, and returns whether all have. If most nodes

@@ -3,7 +3,11 @@
 //! Invariant: gathering is only a shortcut. Whatever goes wrong, the shards concerned merely get no section, and are then
 //! read one by one, which handles failures.
 
-use std::{collections::BTreeMap, mem::take, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+    sync::Arc,
+};
 
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
@@ -15,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     owners::pages::{STREAM_TIMEOUT, joined, piece},
-    plan::Shard,
+    plan::{OtherOwners, Shard},
 };
 use crate::core::Core;
 
@@ -38,7 +42,7 @@ pub(super) struct Gathering {
     question: Question,
     limit: u32,
     cut: Option<u32>,
-    unsent: BTreeMap<NodeId, Vec<Wanted>>,
+    unsent: BTreeMap<NodeId, (Vec<Wanted>, BTreeSet<OtherOwners>)>,
     requests: Vec<AbortOnDropHandle<Option<()>>>,
 }
 
@@ -59,19 +63,28 @@ impl Gathering {
     /// Adds a shard to the next request to one of its owners.
     pub(super) fn enlist(&mut self, shard: &Shard, node: NodeId) -> oneshot::Receiver<Section> {
         let (sender, receiver) = oneshot::channel();
-        self.unsent.entry(node).or_default().push(((shard.id, shard.epoch), sender));
+        let (wanted, others) = self.unsent.entry(node).or_default();
+        wanted.push(((shard.id, shard.epoch), sender));
+        others.insert(shard.without(node));
         receiver
     }
 
     /// Asks for the shards that were enlisted.
     pub(super) fn send(&mut self) {
-        for (node, wanted) in take(&mut self.unsent) {
+        for (node, (wanted, others)) in take(&mut self.unsent) {
             let mut wanted = wanted.into_iter();
             while wanted.len() > 0 {
                 let (shards, senders) = wanted.by_ref().take(Gather::MAX_SHARDS).unzip();
                 let Self { meta_index, limit, .. } = *self;
                 let request = Gather { meta_index, shards, question: self.question.clone(), limit };
-                let fetch = fetch(Arc::clone(&self.core), node, (request, self.cut), senders);
+                let (core, others, cut) = (Arc::clone(&self.core), others.clone(), self.cut);
+                let fetch = async move {
+                    tokio::select! {
+                        biased;
+                        () = core.stalled(node, || others.iter().any(|it| it.suffice(&core))) => None,
+                        done = fetch(&core, node, (request, cut), senders) => done,
+                    }
+                };
                 self.requests.push(AbortOnDropHandle::new(self.core.tasks.spawn(fetch)));
             }
         }
@@ -80,7 +93,7 @@ impl Gathering {
 
 /// Sends one request, and hands out its sections as they arrive.
 async fn fetch(
-    core: Arc<Core>,
+    core: &Core,
     node: NodeId,
     (request, cut): (Gather, Option<u32>),
     senders: Vec<oneshot::Sender<Section>>,
@@ -91,6 +104,7 @@ async fn fetch(
     };
     let connection = core.connection(node).filter(|it| it.welcome().minor >= since)?;
     metrics::counter!("quorate_client_query_pages_total").increment(1);
+    core.note_request();
     let deadline = Instant::now() + STREAM_TIMEOUT;
     let stream = match cut.filter(|_| connection.welcome().minor >= Select::CUT_MINOR) {
         Some(cut) => connection.open_stream_with(&request, &cut, deadline).await,

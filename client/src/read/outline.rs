@@ -32,7 +32,7 @@ pub(super) async fn refine(shards: Vec<Shard>, question: Question) -> Vec<Shard>
     let mut asked = Vec::with_capacity(shards.len());
     for shard in &shards {
         let mut owners = shard.owners.clone();
-        owners.sort_by_key(|node| shard.core.rank(*node));
+        owners.sort_by_cached_key(|node| shard.core.rank(*node));
         owners.truncate(shard.required());
         let sections = Vec::from_iter(owners.iter().map(|node| gathering.enlist(shard, *node)));
         asked.push((owners, sections));

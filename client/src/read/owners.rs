@@ -3,7 +3,7 @@
 //! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory, and `failure` handles an
 //! owner that fails.
 //!
-//! Invariants: the required number of owners has answered for every series, or the read fails. If an owner fails,
+//! Invariants: the required number of owners has answered for every series, or the read fails. If an owner fails or stalls,
 //! another owner continues after the last delivered series. At quorum and all, the paired answers come from owners of the
 //! same epoch of the shard, which know the same deletions.
 
@@ -12,23 +12,24 @@ mod failure;
 pub(super) mod fetch;
 pub(super) mod pages;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
+    message::{ReadVitals, Recheck},
     rows::BlockError,
 };
 use tokio::time::Instant;
 
 use self::{
-    failure::{OwnerFailure, OwnerRetries},
+    failure::{Outlook, OwnerFailure, OwnerRetries},
     pages::{Paged, Pages},
 };
 use super::{gather::Gathering, plan::Shard, series::Paging};
-use crate::error::Error;
+use crate::{core::Rank, error::Error};
 
 /// Makes one result of the owners' entries for a series. An owner that lacks the series has `None`. An error names the
 /// position of an entry that cannot be decoded.
@@ -45,6 +46,9 @@ pub(super) struct Owners<R: Paged> {
     retries: OwnerRetries,
     /// Whether an owner was passed over because it does not know the request.
     has_old_owner: bool,
+    /// How long a stalled owner is waited for. This doubles whenever the read leaves one, so the read ends even if only a slow
+    /// owner can answer it.
+    grace: Duration,
 }
 
 /// Whether a read has failed because too few owners know its request, so that a scan may still succeed.
@@ -64,6 +68,7 @@ impl<R: Paged> Owners<R> {
             last_key: after,
             retries: OwnerRetries::default(),
             has_old_owner: false,
+            grace: Duration::ZERO,
         }
     }
 
@@ -136,10 +141,10 @@ impl<R: Paged> Owners<R> {
     fn choose(&mut self) -> bool {
         let required = self.shard.required();
         while self.sources.len() < required && !self.unused.is_empty() {
-            // Owners that are up come first, so that a node that is down costs nothing.
-            self.unused.sort_by_key(|node| self.shard.core.rank(*node));
+            // Owners that are well come first, so that a node that is sick or down costs nothing.
+            self.unused.sort_by_cached_key(|node| self.shard.core.rank(*node));
             let (node, request) = (self.unused.remove(0), Arc::clone(&self.request));
-            let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref());
+            let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
             self.sources.push(pages.beside(&self.sources));
         }
         self.sources.len() >= required
@@ -189,12 +194,36 @@ impl<R: Paged> Owners<R> {
     fn dismiss(&mut self, source: usize, why: &OwnerFailure) {
         let node = self.sources.swap_remove(source).node();
         self.shard.owners.sort_by_key(|owner| *owner == node);
+        let core = &self.shard.core;
         if why.code == Code::Unsupported {
             self.has_old_owner = true;
+        } else if why.outlook == Outlook::Stalled {
+            core.note_detour();
+            self.grace = core.patience().max(self.grace * 2);
+            // Owners that have failed get another chance. None of them may be left in `retries`, or it could count twice.
+            self.retries = OwnerRetries::default();
+            self.unused.clone_from(&self.shard.owners);
+            self.unused.retain(|owner| self.sources.iter().all(|pages| pages.node() != *owner));
         } else {
             why.count();
-            self.retries.note(&self.shard.core, why);
+            core.note_failure(node, why.code);
+            self.retries.note(core, node, why);
+            if matches!(why.outlook, Outlook::Deferred(_))
+                && self.unused.iter().all(|other| core.rank(*other) >= Rank::Stalled)
+            {
+                self.urge(node);
+            }
         }
+    }
+
+    /// Tells an owner that this read cannot do without it, so that no rate limit holds its repair back.
+    fn urge(&self, node: NodeId) {
+        let Shard { core, id: shard, index: meta_index, .. } = self.shard.clone();
+        let connection = core.connection(node).filter(|it| it.welcome().minor >= ReadVitals::MINOR);
+        let Some(connection) = connection else { return };
+        let deadline = Instant::now() + core.config.connect_timeout;
+        let request = Recheck { shard, meta_index, from: i64::MIN, to: i64::MAX };
+        core.tasks.spawn(async move { connection.request(&request, Bytes::new(), deadline).await });
     }
 
     /// Restarts after the last series with a newer map, because answers from different epochs do not form a quorum, and

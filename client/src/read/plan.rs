@@ -13,7 +13,11 @@ use quorate_protocol::{
 };
 
 use super::{owners::budget::Budget, query::Query};
-use crate::{core::Core, error::Error, lookup};
+use crate::{
+    core::{Core, Rank},
+    error::Error,
+    lookup,
+};
 
 /// A shard that may hold rows of a query, with everything that is needed to read it.
 #[derive(Clone)]
@@ -44,6 +48,26 @@ impl Shard {
     /// The number of owners that must answer.
     pub(super) fn required(&self) -> usize {
         if self.has_equal_copies { 1 } else { self.level.required(self.owners.len()) }
+    }
+
+    /// The owners that would have to answer without this one.
+    pub(super) fn without(&self, node: NodeId) -> OtherOwners {
+        let nodes = self.owners.iter().copied().filter(|owner| *owner != node).collect();
+        OtherOwners { nodes, required: self.required() }
+    }
+}
+
+/// All owners of a shard but one, and how many of them must answer.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct OtherOwners {
+    nodes: Vec<NodeId>,
+    required: usize,
+}
+
+impl OtherOwners {
+    /// Whether enough of them are neither stalled nor down.
+    pub(super) fn suffice(&self, core: &Core) -> bool {
+        self.nodes.iter().filter(|node| core.rank(**node) < Rank::Stalled).count() >= self.required
     }
 }
 

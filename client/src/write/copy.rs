@@ -3,7 +3,7 @@
 //! Invariant: a down owner and a slow owner are treated differently. An owner without a live connection gets a hint at
 //! once, on any live node. An owner that is busy or slow gets a repair mark instead, because hints would amplify an
 //! overload. The client waits for a slow owner until the deadline, or until the level is reached and other writes need
-//! the budget ([`crate::core::backlog`]). The part's collector starts these tasks.
+//! the budget or the client is closed ([`crate::core::backlog`]). The part's collector starts these tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -204,6 +204,7 @@ impl CopyTask {
                     }
                     Err(refusal) => refusal,
                 };
+            self.core.note_failure(self.owner, error.code);
             let is_over = match error.code {
                 Code::NotOwner => self.not_needed(),
                 Code::StaleEpoch => self.has_other_epoch(),
@@ -373,7 +374,7 @@ impl CopyTask {
         let mut live = self.core.live();
         live.retain(|node| *node != self.owner && !not.contains(node));
         let owns = |node: &NodeId| self.part.owners.contains(node);
-        live.sort_by_key(|node| (self.core.rank(*node), !owns(node), *node));
+        live.sort_by_cached_key(|node| (self.core.rank(*node), !owns(node), *node));
         live
     }
 

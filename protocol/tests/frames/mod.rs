@@ -127,6 +127,8 @@ pub(crate) fn cases() -> Vec<Case> {
         case("pong", 2, Pong {}, b""),
         case("read-clock", 2, ReadClock {}, b""),
         case("clock-read", 2, ClockRead { wall_ns: 1000, median_ns: 999 }, b""),
+        case("read-vitals", 2, ReadVitals {}, b""),
+        case("vitals", 2, Vitals { meta_index: MetaIndex(12), is_withdrawn: true, sync_ms: 1000, blocked_read_ms: 3 }, b""),
         case("span", 34, Span { shard: ShardId(7), meta_index: MetaIndex(12) }, b""),
         case("spanned", 34, Spanned { from: -1, to: 1, rows: 300 }, b""),
         case("arrivals", 35, Arrivals { meta_index: MetaIndex(12) }, &[1, 7, 9]),

@@ -16,6 +16,7 @@ use quorate_protocol::{
     map::Shard,
     rows::digest::Sum,
 };
+use tokio::sync::watch;
 
 use super::plan::Buckets;
 use crate::{
@@ -128,13 +129,28 @@ impl<'a> Owners<'a> {
             .find(|(_, nodes)| nodes.len() >= self.quorum()))
     }
 
-    /// Asks all owners at once, and returns the answers of those that do not fail.
+    /// Asks all owners at once, and returns the answers of those that do not fail. Once a quorum has answered, it waits for
+    /// no owner that has stalled.
     async fn ask<T, F>(&self, call: impl Fn(NodeId) -> F) -> Result<Vec<(NodeId, T)>, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         let Shard { id, epoch, owners } = &self.shard;
-        let calls: Vec<F> = owners.iter().copied().map(call).collect();
+        let answered = &watch::Sender::new(0);
+        let calls = Vec::from_iter(owners.iter().copied().map(|node| {
+            let answer = call(node);
+            let stalled = async move {
+                let _ = answered.subscribe().wait_for(|count| *count >= self.quorum()).await;
+                self.client.admin().stalled(node).await
+            };
+            async move {
+                tokio::select! {
+                    biased;
+                    answer = answer => answer.inspect(|_| answered.send_modify(|count| *count += 1)),
+                    error = stalled => Err(error),
+                }
+            }
+        }));
         let (mut answers, mut errors) = (Vec::new(), Vec::new());
         for (answer, node) in join_all(calls).await.into_iter().zip(owners) {
             match answer {

@@ -148,8 +148,14 @@ impl ShardCopy<'_> {
         // Different shards begin with different owners, so that all nodes share the work.
         let first = (self.shard.0 as usize).checked_rem(holders.len()).unwrap_or(0);
         holders.rotate_left(first);
+        let (client, has_choice) = (self.run.client.clone(), holders.len() > 1);
         for node in holders {
-            match self.download(node, sum).await {
+            let downloaded = tokio::select! {
+                biased;
+                _ = client.admin().stalled(node), if has_choice => continue,
+                downloaded = self.download(node, sum) => downloaded,
+            };
+            match downloaded {
                 Ok(Some(file)) => {
                     self.index = Index::Image { file, sum };
                     return Ok(true);

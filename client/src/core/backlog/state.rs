@@ -164,6 +164,21 @@ impl BacklogState {
         tokens
     }
 
+    /// The owners that have kept a part waiting for `patience`, although it has reached its level.
+    pub(super) fn late_owners(&self, patience: Duration, now: Instant) -> BTreeSet<NodeId> {
+        let parts = self.ready.iter().filter_map(|id| self.parts.get(id));
+        let late = parts.take_while(|part| now - part.started >= patience);
+        late.flat_map(|part| part.waits.iter().copied()).collect()
+    }
+
+    /// Releases the parts that have reached their level and wait only for these owners.
+    pub(super) fn leave_behind(&mut self, sick: &BTreeSet<NodeId>) -> Vec<CancellationToken> {
+        let is_held = |part: &Part| part.waits.iter().all(|owner| sick.contains(owner));
+        let mut held = self.ready.clone();
+        held.retain(|id| self.parts.get(id).is_some_and(is_held));
+        held.into_iter().filter_map(|id| self.release(id, "sick")).collect()
+    }
+
     /// The bytes that writes wait for, minus the bytes that are free or already being released.
     fn shortfall(&self) -> usize {
         let free = self.budget.saturating_sub(self.held) + self.leaving;

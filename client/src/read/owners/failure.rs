@@ -21,10 +21,19 @@ pub(crate) struct OwnerFailure {
     pub(crate) index: MetaIndex,
     /// The reason as text.
     pub(crate) reason: String,
-    /// The owner, if it may answer on a new connection.
-    lost: Option<NodeId>,
-    /// The owner and the pause, if the owner has asked the reader to retry later.
-    deferred: Option<(NodeId, Duration)>,
+    pub(super) outlook: Outlook,
+}
+
+/// Whether an owner that has failed may still answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outlook {
+    Hopeless,
+    /// It may answer on a new connection.
+    Lost,
+    /// It has asked the reader to retry after this pause.
+    Deferred(Duration),
+    /// It has not failed, but the read has left it for owners that are well.
+    Stalled,
 }
 
 /// How long a read waits for owners that are being compared or repaired, if it needs them.
@@ -46,12 +55,13 @@ pub(crate) struct OwnerRetries {
 
 impl OwnerRetries {
     /// Records a failed owner.
-    pub(crate) fn note(&mut self, core: &Core, why: &OwnerFailure) {
-        self.deferred.extend(why.deferred.map(|(node, pause)| (node, Instant::now() + pause)));
-        if let Some(node) = why.lost
-            && self.lost.iter().all(|(known, _)| *known != node)
-        {
-            self.lost.push((node, Instant::now() + core.config.connect_timeout));
+    pub(crate) fn note(&mut self, core: &Core, node: NodeId, why: &OwnerFailure) {
+        match why.outlook {
+            Outlook::Deferred(pause) => self.deferred.push_back((node, Instant::now() + pause)),
+            Outlook::Lost if self.lost.iter().all(|(known, _)| *known != node) => {
+                self.lost.push((node, Instant::now() + core.config.connect_timeout));
+            }
+            _ => {}
         }
     }
 
@@ -80,10 +90,18 @@ impl OwnerRetries {
 }
 
 impl OwnerFailure {
+    const fn new(code: Code, reason: String, outlook: Outlook) -> Self {
+        Self { code, index: MetaIndex(0), reason, outlook }
+    }
+
     /// The initial failure, before any owner was asked.
     pub(crate) fn no_owner() -> Self {
-        let reason = "no owner is up".into();
-        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost: None, deferred: None }
+        Self::new(Code::Unavailable, "no owner is up".into(), Outlook::Hopeless)
+    }
+
+    pub(crate) fn stalled(core: &Core, node: NodeId) -> Self {
+        let reason = format!("node {} has stalled", core.name_of(node));
+        Self::new(Code::Unavailable, reason, Outlook::Stalled)
     }
 
     pub(crate) fn down(core: &Core, node: NodeId) -> Self {
@@ -93,14 +111,14 @@ impl OwnerFailure {
             Some(why) => format!("node {name}: {why}"),
             None => format!("node {name} is down"),
         };
-        let lost = core.may_reconnect(node).then_some(node);
-        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost, deferred: None }
+        let outlook = if core.may_reconnect(node) { Outlook::Lost } else { Outlook::Hopeless };
+        Self::new(Code::Unavailable, reason, outlook)
     }
 
     /// The owner speaks a protocol version that lacks the request.
     pub(crate) fn too_old(core: &Core, node: NodeId) -> Self {
         let reason = format!("node {} is too old for this request", core.name_of(node));
-        Self { code: Code::Unsupported, index: MetaIndex(0), reason, lost: None, deferred: None }
+        Self::new(Code::Unsupported, reason, Outlook::Hopeless)
     }
 
     /// Keeps the reason of an earlier failure, because an owner that is down must not hide why another owner has refused.
@@ -122,27 +140,25 @@ impl OwnerFailure {
             RequestError::Failure(failure) => failure.meta_index,
             _ => MetaIndex(0),
         };
-        let lost = error.code() == Code::ShuttingDown
-            || matches!(
-                error,
-                RequestError::Lost(_) | RequestError::NotSent(NotSent::Disconnected(_))
-            );
-        let (reason, lost) =
-            (format!("node {}: {error}", core.name_of(node)), lost.then_some(node));
-        let deferred = match error {
+        let outlook = match error {
+            RequestError::Lost(_) | RequestError::NotSent(NotSent::Disconnected(_)) => {
+                Outlook::Lost
+            }
+            _ if error.code() == Code::ShuttingDown => Outlook::Lost,
             RequestError::Failure(Failure {
                 code: Code::NotReady | Code::Io,
                 retry_after_ms: pause @ 1..,
                 ..
-            }) => Some((node, Duration::from_millis((*pause).into()))),
-            _ => None,
+            }) => Outlook::Deferred(Duration::from_millis((*pause).into())),
+            _ => Outlook::Hopeless,
         };
-        Self { code: error.code(), index, reason, lost, deferred }
+        let reason = format!("node {}: {error}", core.name_of(node));
+        Self { code: error.code(), index, reason, outlook }
     }
 
     /// The owner sent an answer that cannot be decoded.
     pub(crate) fn unreadable(core: &Core, node: NodeId, what: impl fmt::Display) -> Self {
         let reason = format!("node {} sent {what}", core.name_of(node));
-        Self { code: Code::Internal, index: MetaIndex(0), reason, lost: None, deferred: None }
+        Self::new(Code::Internal, reason, Outlook::Hopeless)
     }
 }

@@ -57,6 +57,7 @@ pub(super) async fn fetch<R: Paged>(
     let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
     let (mut end, mut slowness, mut place) = (End::default(), None, None);
     loop {
+        core.note_request();
         let mut stream = open(&connection, request, &page).await.map_err(failed)?;
         let (mut entries, mut unread, mut signs) = (VecDeque::new(), Bytes::new(), 0);
         let slow = loop {

@@ -19,7 +19,10 @@ use super::{
 };
 use crate::{
     core::Core,
-    read::{gather::Section, plan::Shard},
+    read::{
+        gather::Section,
+        plan::{OtherOwners, Shard},
+    },
 };
 
 /// How long a page may wait for a stream, since other pages may occupy all streams of the connection. The transport
@@ -122,6 +125,9 @@ pub(in crate::read) struct Pages<R: Paged> {
     request: Arc<R>,
     /// The page to ask for next, with the sizes of the page before.
     page: Page,
+    others: OtherOwners,
+    /// How long a page waits for this owner at least, even if it has stalled and the others suffice.
+    grace: Duration,
     /// Whether a page has arrived.
     has_page: bool,
     /// The unread entries of the current page.
@@ -135,7 +141,13 @@ pub(in crate::read) struct Pages<R: Paged> {
 
 impl<R: Paged> Pages<R> {
     /// Reads the series after `after`, or all series.
-    pub(super) fn new(shard: &Shard, node: NodeId, request: Arc<R>, after: Option<&Bytes>) -> Self {
+    pub(super) fn new(
+        shard: &Shard,
+        node: NodeId,
+        request: Arc<R>,
+        after: Option<&Bytes>,
+        grace: Duration,
+    ) -> Self {
         let page = Page {
             shard: shard.id,
             index: shard.index,
@@ -152,6 +164,8 @@ impl<R: Paged> Pages<R> {
             budget: shard.budget.clone(),
             request,
             page,
+            others: shard.without(node),
+            grace,
             has_page: false,
             entries: VecDeque::new(),
             state: State::Idle { is_full: false },
@@ -255,10 +269,22 @@ impl<R: Paged> Pages<R> {
         self.page.cut = self.budget.cut();
         let (core, budget) = (Arc::clone(&self.core), self.budget.clone());
         let (request, page) = (Arc::clone(&self.request), self.page.clone());
+        let (node, others, grace) = (page.node, self.others.clone(), self.grace);
         let (sender, parts) = mpsc::unbounded_channel();
         let task = self.core.tasks.spawn(async move {
             let _permit = budget.permit().await;
-            let last = fetch(&core, &*request, page, &sender).await;
+            let stalled = async {
+                if !grace.is_zero() {
+                    tokio::time::sleep(grace).await;
+                }
+                core.stalled(node, || others.suffice(&core)).await;
+            };
+            // The page gives up by itself, because the reader may be waiting for another shard that needs its permit.
+            let last = tokio::select! {
+                biased;
+                () = stalled => Err(OwnerFailure::stalled(&core, node)),
+                last = fetch(&core, &*request, page, &sender) => last,
+            };
             let _ = sender.send(last);
         });
         Fetch { parts, _task: AbortOnDropHandle::new(task) }

@@ -136,6 +136,7 @@ pub(super) async fn write(
         any: goal.level == quorate_protocol::consistency::Level::Any,
         hint_for: carry.iter().map(|carry| carry.target).collect(),
     };
+    core.note_request();
     let (bytes, deadline) = (part.bytes.clone(), goal.deadline);
     let reply = if connection.welcome().minor >= OrderedWrite::MINOR {
         let request = OrderedWrite { write: request, is_ahead: part.is_ahead };

@@ -36,7 +36,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_copies_let_go_total",
         Counter,
-        "Copies to slow owners that were given up to make room after the write had reached its level, by the limit that was full.",
+        "Copies to slow owners that were given up after the write had reached its level, by the limit that was full, or because the owner was sick when the client closed.",
     ),
     (
         "quorate_client_copies_total",
@@ -57,6 +57,11 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_client_failed_rows_total",
         Counter,
         "Rows that failed to reach their consistency level, by error code and by whether they may still appear.",
+    ),
+    (
+        "quorate_client_hedges_total",
+        Counter,
+        "Requests that went to a further node, because the first one was late or had stalled.",
     ),
     (
         "quorate_client_hints_total",
@@ -94,6 +99,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Nodes that this process keeps connections to, by state: connecting, up, trial, down.",
     ),
     (
+        "quorate_client_probes_total",
+        Counter,
+        "Requests for the vitals of a node, because an answer was late or the node may have recovered.",
+    ),
+    (
         "quorate_client_queries_total",
         Counter,
         "Queries, by whether they read rows, windows or names.",
@@ -116,9 +126,19 @@ pub(super) const METRICS: &[Metric] = &[
     ("quorate_client_query_pages_total", Counter, "Pages that queries requested from owners."),
     ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
     (
+        "quorate_client_requests_total",
+        Counter,
+        "Copies, pages and requests for metadata that this client sent, with hedges but without probes.",
+    ),
+    (
         "quorate_client_rerouted_total",
         Counter,
         "Times that rows of a write were routed again because their shard group or its owners had changed.",
+    ),
+    (
+        "quorate_client_sick_nodes_total",
+        Counter,
+        "Times that a probe found a node much slower than the others.",
     ),
     ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's spool directory."),
     (

@@ -1,0 +1,148 @@
+//! Runs a call that any node can answer: on the best node, and on one more whenever the last one fails or is late.
+//!
+//! Invariants: a node has at most one attempt at a time. The first success cancels the other attempts, and the nodes that it
+//! has overtaken are doubted. Only calls that may be repeated come here.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_protocol::id::NodeId;
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{Core, Rank, probes::next_look};
+
+/// The pause after a failure, in a call that tries until its deadline.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A large answer is arriving if its connection has received this many bytes since the last look.
+const ARRIVING_BYTES: u64 = 1_000;
+
+/// Whom a call asks, and for how long.
+#[derive(Clone, Copy)]
+pub(crate) struct Asking<'a> {
+    /// When the attempts end by themselves.
+    pub(crate) deadline: Instant,
+    /// Nodes of an earlier minor version are not asked.
+    pub(crate) minor: u16,
+    /// Nor are these.
+    pub(crate) except: &'a [NodeId],
+    /// Whether nodes that have failed are asked again until the deadline.
+    pub(crate) persists: bool,
+    /// Whether the answer may be so large that two of them would fill the client's link.
+    pub(crate) is_large: bool,
+}
+
+impl Asking<'_> {
+    /// Asks each node at most once for a small answer.
+    pub(crate) const fn until(deadline: Instant) -> Self {
+        Self { deadline, minor: 0, except: &[], persists: false, is_large: false }
+    }
+}
+
+impl Core {
+    /// Returns the first success of `attempt`. `failed` gets each failure, and returns whether the call goes on.
+    pub(crate) async fn first_answer<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        asking: Asking<'_>,
+        attempt: impl Fn(Arc<Connection>) -> F,
+        mut failed: impl FnMut(E) -> bool,
+    ) -> Option<T> {
+        let (mut attempts, mut changes) = (FuturesUnordered::new(), self.pool.changes());
+        // The attempts in progress, oldest first, and the nodes that have failed, latest last.
+        let mut open: Vec<(Arc<Connection>, Instant)> = Vec::new();
+        let mut tried: Vec<NodeId> = Vec::new();
+        let mut due = Some(Instant::now());
+        loop {
+            changes.mark_unchanged();
+            let is_over = asking.persists && !tried.is_empty() && Instant::now() >= asking.deadline;
+            let next = self.next_node(asking, &open, &tried).filter(|_| !is_over);
+            let has_next = next.is_some();
+            if let Some(connection) = next.filter(|_| due.is_some_and(|at| at <= Instant::now())) {
+                self.note_request();
+                open.push((Arc::clone(&connection), Instant::now()));
+                let (node, answer) = (connection.node(), attempt(connection));
+                attempts.push(async move { (node, answer.await) });
+                due = None;
+                continue;
+            }
+            let waits = asking.persists && Instant::now() + RETRY_PAUSE < asking.deadline;
+            if open.is_empty() && !waits {
+                return None;
+            }
+            let turn = async {
+                match (due, open.last()) {
+                    (None, Some(last)) => self.overdue(last, asking, !tried.is_empty()).await,
+                    (due, _) => sleep_until(due.unwrap_or(asking.deadline)).await,
+                }
+            };
+            let (node, answer) = tokio::select! {
+                biased;
+                Some(ended) = attempts.next() => ended,
+                () = turn, if has_next => {
+                    due = Some(Instant::now());
+                    continue;
+                }
+                Ok(()) = changes.changed(), if !has_next => continue,
+                () = sleep_until(asking.deadline), if open.is_empty() => return None,
+            };
+            let position = open.iter().position(|(asked, _)| asked.node() == node)?;
+            match answer {
+                Ok(answer) => {
+                    open[..position].iter().for_each(|(slower, _)| self.doubt(slower.node()));
+                    return Some(answer);
+                }
+                Err(error) => failed(error).then_some(())?,
+            }
+            open.remove(position);
+            tried.retain(|other| *other != node);
+            tried.push(node);
+            due = Some(Instant::now() + if asking.persists { RETRY_PAUSE } else { Duration::ZERO });
+        }
+    }
+
+    /// The best node that was not asked yet, or else the one that has failed longest ago.
+    fn next_node(
+        &self,
+        asking: Asking<'_>,
+        open: &[(Arc<Connection>, Instant)],
+        tried: &[NodeId],
+    ) -> Option<Arc<Connection>> {
+        let mut able = self.ranked();
+        able.retain(|it| it.welcome().minor >= asking.minor && !asking.except.contains(&it.node()));
+        able.retain(|it| open.iter().all(|(asked, _)| asked.node() != it.node()));
+        able.retain(|it| asking.persists || !tried.contains(&it.node()));
+        able.into_iter().min_by_key(|it| tried.iter().position(|node| *node == it.node()))
+    }
+
+    /// Returns when another node should be asked beside this attempt. Hedges are rationed unless something is known to be
+    /// wrong, or the call would otherwise run out of time.
+    async fn overdue(
+        &self,
+        (connection, begun): &(Arc<Connection>, Instant),
+        asking: Asking<'_>,
+        has_failed: bool,
+    ) {
+        let received = || if asking.is_large { connection.traffic().received_bytes } else { 0 };
+        let (node, mut seen) = (connection.node(), received());
+        let halfway = *begun + asking.deadline.saturating_duration_since(*begun) / 2;
+        let (mut look, mut is_arriving) = (*begun + self.patience(), false);
+        sleep_until(look).await;
+        loop {
+            let (changed, now) = (self.probes.changed.notified(), Instant::now());
+            if now >= look {
+                let before = std::mem::replace(&mut seen, received());
+                (look, is_arriving) = (next_look(*begun), seen - before >= ARRIVING_BYTES);
+            }
+            let is_due = self.probes.with(|ranking| {
+                ranking.rank(node) >= Rank::Slow
+                    || !is_arriving
+                        && (has_failed || now >= halfway || ranking.try_hedge(node, now))
+            });
+            if is_due {
+                return metrics::counter!("quorate_client_hedges_total").increment(1);
+            }
+            self.suspect(node);
+            let _ = timeout_at(if now < halfway { look.min(halfway) } else { look }, changed).await;
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Tells a node that is working on a late answer from one that is stuck, by asking for its vitals.
+//!
+//! Invariants: probes run in the client's own task, and all callers share them. A node becomes slow or stalled only after two
+//! bad probes in a row, of which the second compares it with all other nodes. [`super::ranking`] has the rules.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_protocol::{
+    code::Code,
+    id::{MetaIndex, NodeId},
+    message::{Ping, ReadVitals, Vitals},
+};
+use quorate_transport::{connection::Connection, pool::PeerHandle};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    Core,
+    ranking::{Finding, Rank, Ranking, median, tolerated},
+};
+
+/// An answer is late after this many round trips, and after [`LEAST_PATIENCE`] at the earliest.
+const ROUND_TRIPS: u32 = 4;
+const LEAST_PATIENCE: Duration = Duration::from_millis(200);
+/// How long a comparison waits for half of the nodes.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The ranking, and the signals between callers and the task that probes.
+#[derive(Default)]
+pub(super) struct Probes {
+    ranking: Mutex<Ranking>,
+    wanted: Notify,
+    /// Wakes all waiting callers when a rank has changed.
+    pub(super) changed: Notify,
+}
+
+impl Probes {
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut Ranking) -> T) -> T {
+        let mut ranking = self.ranking.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = act(&mut ranking);
+        if !ranking.wanted.is_empty() {
+            self.wanted.notify_one();
+        }
+        result
+    }
+}
+
+impl Core {
+    /// The time after which an answer is late.
+    pub(crate) fn patience(&self) -> Duration {
+        LEAST_PATIENCE.max(self.round_trip() * ROUND_TRIPS)
+    }
+
+    fn round_trip(&self) -> Duration {
+        let up = self.pool.up();
+        median(up.iter().map(|connection| connection.rtt()), up.len()).unwrap_or_default()
+    }
+
+    /// Counts an ordinary request to a node.
+    pub(crate) fn note_request(&self) {
+        metrics::counter!("quorate_client_requests_total").increment(1);
+        self.probes.with(|ranking| ranking.requested(Instant::now()));
+    }
+
+    /// Counts a read that goes to another node, because a probe has found the first one stalled.
+    pub(crate) fn note_detour(&self) {
+        metrics::counter!("quorate_client_hedges_total").increment(1);
+        self.probes.with(Ranking::spend_probe);
+    }
+
+    /// Doubts a node if this failure shows that it lags.
+    pub(crate) fn note_failure(&self, node: NodeId, code: Code) {
+        if matches!(code, Code::DeadlineExceeded | Code::StaleMeta) {
+            self.doubt(node);
+        }
+    }
+
+    /// Ranks a node after those that are well, until a probe finds it well.
+    pub(crate) fn doubt(&self, node: NodeId) {
+        self.rerank(node, |ranking| ranking.demote(node, Rank::Doubted, Instant::now()));
+    }
+
+    /// Has a node probed because its answer is late, unless that was done just now.
+    pub(crate) fn suspect(&self, node: NodeId) {
+        let gap = self.patience();
+        self.probes.with(|ranking| ranking.suspect(node, gap, Instant::now()));
+    }
+
+    /// Returns when a node is stalled while other nodes can take its place. Run this beside a request to the node.
+    pub(crate) async fn stalled(&self, node: NodeId, is_replaceable: impl Fn() -> bool) {
+        let begun = Instant::now();
+        let mut look = begun + LEAST_PATIENCE;
+        loop {
+            let changed = self.probes.changed.notified();
+            if self.rank(node) == Rank::Stalled && is_replaceable() {
+                return;
+            }
+            if timeout_at(look, changed).await.is_err() {
+                if begun.elapsed() >= self.patience() && is_replaceable() {
+                    self.suspect(node);
+                }
+                look = next_look(begun);
+            }
+        }
+    }
+
+    /// Returns when a node has a worse rank than it has now.
+    pub(crate) async fn demoted(&self, node: NodeId) {
+        let mut best = Rank::Down;
+        loop {
+            let changed = self.probes.changed.notified();
+            let rank = self.probes.with(|ranking| ranking.rank(node));
+            if rank > best {
+                return;
+            }
+            best = rank;
+            changed.await;
+        }
+    }
+
+    /// Probes the nodes that callers suspect, and those that may have recovered. Never returns.
+    pub(crate) async fn keep_probing(&self) {
+        let (mut running, mut nodes) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                biased;
+                Some(node) = running.next() => drop(nodes.remove(&node)),
+                () = self.probes.wanted.notified() => {}
+            }
+            let members = Vec::from_iter(self.pool.peers().iter().map(PeerHandle::node));
+            let wanted = self.probes.with(|ranking| {
+                if !members.is_empty() {
+                    ranking.retain(&members);
+                }
+                std::mem::take(&mut ranking.wanted)
+            });
+            for node in wanted {
+                if nodes.insert(node) {
+                    running.push(async move {
+                        self.examine(node).await;
+                        node
+                    });
+                }
+            }
+        }
+    }
+
+    /// Probes one node, and compares it with the others if it does not look well.
+    async fn examine(&self, node: NodeId) {
+        let up = self.ranked();
+        let Some(connection) = up.iter().find(|it| it.node() == node) else { return };
+        let usual = Finding { took: self.round_trip(), ..Finding::default() };
+        let index = self.topology.map().index;
+        match self.probe(connection, Instant::now() + tolerated(usual.took)).await {
+            Some((_, finding)) if finding.rank(&usual) == Rank::Well => {
+                self.probes.with(|ranking| ranking.round_trip = finding.took);
+                self.promote(node, &finding, Rank::Well, index);
+            }
+            _ => self.compare(node, &up, index).await,
+        }
+    }
+
+    /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank.
+    async fn compare(&self, suspect: NodeId, up: &[Arc<Connection>], index: MetaIndex) {
+        let begun = Instant::now();
+        let mut probes = FuturesUnordered::new();
+        for connection in up {
+            probes.push(self.probe(connection, begun + TIMEOUT));
+        }
+        let (mut found, mut end) = (Vec::new(), begun + TIMEOUT);
+        while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
+            found.extend(answer);
+            end = Finding::usual(&found, up.len()).map_or(end, |it| begun + tolerated(it.took));
+        }
+        let Some(usual) = Finding::usual(&found, up.len()) else { return };
+        self.probes.with(|ranking| ranking.round_trip = usual.took);
+        for (node, finding) in &found {
+            self.promote(*node, finding, finding.rank(&usual), index);
+        }
+        let own = found.iter().find(|(node, _)| *node == suspect);
+        let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
+        self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
+    }
+
+    /// A node stays in doubt while it lacks the map that the client had before the probe.
+    fn promote(&self, node: NodeId, finding: &Finding, rank: Rank, index: MetaIndex) {
+        let rank = if finding.vitals.meta_index < index { rank.max(Rank::Doubted) } else { rank };
+        self.rerank(node, |ranking| ranking.promote(node, rank, Instant::now()));
+    }
+
+    fn rerank(&self, node: NodeId, change: impl FnOnce(&mut Ranking)) {
+        let (before, rank) = self.probes.with(|ranking| {
+            let before = ranking.rank(node);
+            change(ranking);
+            (before, ranking.rank(node))
+        });
+        if rank == before {
+            return;
+        }
+        self.probes.changed.notify_waiters();
+        let name = self.name_of(node);
+        if before < Rank::Slow && rank >= Rank::Slow {
+            metrics::counter!("quorate_client_sick_nodes_total").increment(1);
+            tracing::info!("node {name} is much slower than the others, and is asked last");
+        } else {
+            tracing::debug!(?before, ?rank, "node {name} has another rank");
+        }
+    }
+
+    async fn probe(&self, connection: &Connection, deadline: Instant) -> Option<(NodeId, Finding)> {
+        metrics::counter!("quorate_client_probes_total").increment(1);
+        self.probes.with(Ranking::spend_probe);
+        let begun = Instant::now();
+        let vitals = read_vitals(connection, deadline).await?;
+        Some((connection.node(), Finding { took: begun.elapsed(), vitals }))
+    }
+}
+
+/// When a caller that has been waiting since `begun` looks at its node again. The pauses grow with the wait.
+pub(super) fn next_look(begun: Instant) -> Instant {
+    Instant::now() + begun.elapsed().clamp(LEAST_PATIENCE, LEAST_PATIENCE * 5)
+}
+
+/// Asks a node for its vitals. A node of an earlier version can only show that it answers.
+pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<Vitals> {
+    if connection.welcome().minor >= ReadVitals::MINOR {
+        return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);
+    }
+    connection.request(&Ping {}, Bytes::new(), deadline).await.ok()?;
+    Some(Vitals { meta_index: MetaIndex(u64::MAX), ..Vitals::default() })
+}

@@ -1,0 +1,201 @@
+//! Remembers how nodes have answered, and rations the requests that finding out costs. It has no clock and no tasks.
+//!
+//! Invariants: only a probe improves a rank, and by one step at a time. A node is slow or stalled only in comparison with the
+//! others, so a fault that all nodes share, or that is the client's own, changes no rank. Hedges and probes are each earned
+//! by ordinary requests, apart from one in [`UNEARNED_EVERY`].
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_protocol::{id::NodeId, message::Vitals};
+use quorate_transport::patience::stretch;
+use tokio::time::Instant;
+
+/// The ordinary requests that earn one hedge, and one probe.
+const PRICE: i32 = 50;
+/// The hedges, and the probes, that a new client has.
+const AT_FIRST: i32 = 4;
+/// The most that a client can save up, or owe.
+const MOST_SAVED: i32 = 16;
+/// A client whose callers all wait earns nothing, and must still find a sick node. A slow link stretches this time.
+const UNEARNED_EVERY: Duration = Duration::from_secs(5);
+/// The first and the longest pause between the probes of a node that has lost its rank.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// A node is worse than the others if it takes this many times as long as they do, and [`MARGIN`] more.
+const FACTOR: u32 = 3;
+const MARGIN: Duration = Duration::from_millis(150);
+
+/// The order in which nodes are asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rank {
+    Well,
+    /// The node was overtaken, has missed a deadline, has had a stale map, or is recovering.
+    Doubted,
+    /// A probe has shown that its syncs are slow. Its reads still advance.
+    Slow,
+    /// A probe has shown that its disk or its link holds up answers.
+    Stalled,
+    Down,
+}
+
+/// What a probe has found.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Finding {
+    pub(super) took: Duration,
+    pub(super) vitals: Vitals,
+}
+
+impl Finding {
+    /// The rank of this node among nodes that are like `usual`.
+    pub(super) fn rank(&self, usual: &Self) -> Rank {
+        let exceeds = |ms: fn(&Vitals) -> u32| {
+            let [own, usual] = [self, usual].map(|it| Duration::from_millis(ms(&it.vitals).into()));
+            own > tolerated(usual)
+        };
+        let is_late = self.took > tolerated(usual.took);
+        if self.vitals.is_withdrawn || is_late || exceeds(|it| it.blocked_read_ms) {
+            Rank::Stalled
+        } else if exceeds(|it| it.sync_ms) {
+            Rank::Slow
+        } else {
+            Rank::Well
+        }
+    }
+
+    /// The median of each figure. `asked` also counts the nodes that have not answered, which are the slowest.
+    pub(super) fn usual(found: &[(NodeId, Self)], asked: usize) -> Option<Self> {
+        let all = || found.iter().map(|(_, finding)| finding);
+        let vitals = Vitals {
+            sync_ms: median(all().map(|it| it.vitals.sync_ms), asked)?,
+            blocked_read_ms: median(all().map(|it| it.vitals.blocked_read_ms), asked)?,
+            ..Vitals::default()
+        };
+        Some(Self { took: median(all().map(|it| it.took), asked)?, vitals })
+    }
+}
+
+/// The longest time that is no cause for suspicion, if other nodes take `usual`.
+pub(super) fn tolerated(usual: Duration) -> Duration {
+    usual * FACTOR + MARGIN
+}
+
+/// The lower median of `count` values, of which the lowest are given.
+pub(super) fn median<T: Ord>(lowest: impl Iterator<Item = T>, count: usize) -> Option<T> {
+    let mut values = Vec::from_iter(lowest);
+    values.sort_unstable();
+    values.into_iter().nth(count.checked_sub(1)? / 2)
+}
+
+/// The extra requests that ordinary ones have earned, in parts of [`PRICE`].
+#[derive(Debug)]
+struct Savings(i32);
+
+impl Default for Savings {
+    fn default() -> Self {
+        Self(AT_FIRST * PRICE)
+    }
+}
+
+impl Savings {
+    fn add(&mut self, amount: i32) {
+        self.0 = (self.0 + amount).clamp(-MOST_SAVED * PRICE, MOST_SAVED * PRICE);
+    }
+
+    /// Whether one more request may be made, if the last one was made at `last`.
+    fn allow(&self, last: Option<Instant>, round_trip: Duration, now: Instant) -> bool {
+        self.0 >= PRICE || last.is_none_or(|at| now - at >= stretch(UNEARNED_EVERY, round_trip))
+    }
+}
+
+#[derive(Debug)]
+struct Demotion {
+    rank: Rank,
+    /// The pause before the next probe, and when it has begun.
+    pause: Duration,
+    since: Instant,
+}
+
+/// What a client knows of the nodes, apart from their connections.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    demoted: BTreeMap<NodeId, Demotion>,
+    /// When each node was last probed, and when a request to it was last hedged.
+    probed: BTreeMap<NodeId, Instant>,
+    hedged: BTreeMap<NodeId, Instant>,
+    probes: Savings,
+    hedges: Savings,
+    /// The nodes that wait for a probe.
+    pub(super) wanted: Vec<NodeId>,
+    /// The usual time of the last probes. Unlike QUIC's estimate, it includes the queue that a download fills.
+    pub(super) round_trip: Duration,
+}
+
+impl Ranking {
+    pub(super) fn rank(&self, node: NodeId) -> Rank {
+        self.demoted.get(&node).map_or(Rank::Well, |it| it.rank)
+    }
+
+    /// Counts an ordinary request, and wants the probes that are due. An idle client therefore probes nothing.
+    pub(super) fn requested(&mut self, now: Instant) {
+        self.probes.add(1);
+        self.hedges.add(1);
+        for (node, demotion) in &mut self.demoted {
+            if now - demotion.since >= demotion.pause {
+                (demotion.since, demotion.pause) = (now, LONGEST_PAUSE.min(demotion.pause * 2));
+                self.wanted.push(*node);
+            }
+        }
+    }
+
+    /// Wants a probe of a node that keeps a caller waiting, unless it had one within `gap` or none is allowed.
+    pub(super) fn suspect(&mut self, node: NodeId, gap: Duration, now: Instant) {
+        let last = self.probed.get(&node).copied();
+        if last.is_none_or(|at| now - at >= gap) && self.probes.allow(last, self.round_trip, now) {
+            self.probed.insert(node, now);
+            self.wanted.push(node);
+        }
+    }
+
+    /// Counts a probe, or a request that was repeated because of one. Wrong findings so make probes rarer.
+    pub(super) fn spend_probe(&mut self) {
+        self.probes.add(-PRICE);
+    }
+
+    /// Counts a hedge of a request to this node, if one is allowed.
+    pub(super) fn try_hedge(&mut self, node: NodeId, now: Instant) -> bool {
+        let is_allowed = self.hedges.allow(self.hedged.get(&node).copied(), self.round_trip, now);
+        if is_allowed {
+            self.hedges.add(-PRICE);
+            self.hedged.insert(node, now);
+        }
+        is_allowed
+    }
+
+    /// Gives a node this rank, if its present one is better.
+    pub(super) fn demote(&mut self, node: NodeId, rank: Rank, now: Instant) {
+        if rank > self.rank(node) {
+            self.demoted.insert(node, Demotion { rank, pause: FIRST_PAUSE, since: now });
+        }
+    }
+
+    /// Records that a probe has found a node better than its rank. A sick node is doubted until the next probe.
+    pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
+        let rank = self.rank(node);
+        if found < rank {
+            self.demoted.remove(&node);
+            if rank > Rank::Doubted {
+                self.demote(node, found.max(Rank::Doubted), now);
+            }
+        }
+    }
+
+    /// Forgets the nodes that have left the cluster.
+    pub(super) fn retain(&mut self, members: &[NodeId]) {
+        self.demoted.retain(|node, _| members.contains(node));
+        self.probed.retain(|node, _| members.contains(node));
+        self.hedged.retain(|node, _| members.contains(node));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,68 @@
+//! The rules of ranks, and the share of extra requests.
+
+use super::*;
+
+const NODE: NodeId = NodeId(1);
+const MS: Duration = Duration::from_millis(1);
+
+/// The ranks of nodes whose probes found these round trips, syncs and blocked reads, in ms.
+fn ranks(nodes: &[(u32, u32, u32)]) -> Vec<Rank> {
+    let found = Vec::from_iter(nodes.iter().map(|&(took, sync_ms, blocked_read_ms)| {
+        let vitals = Vitals { sync_ms, blocked_read_ms, ..Vitals::default() };
+        (NODE, Finding { took: MS * took, vitals })
+    }));
+    let usual = Finding::usual(&found, found.len()).unwrap();
+    found.iter().map(|(_, finding)| finding.rank(&usual)).collect()
+}
+
+#[test]
+fn a_node_is_sick_only_in_comparison_with_the_others() {
+    use Rank::{Slow, Stalled, Well};
+    assert_eq!(ranks(&[(1, 500, 0), (1, 4, 0), (1, 9, 0)]), [Slow, Well, Well]);
+    assert_eq!(ranks(&[(1, 5, 200), (400, 4, 0), (1, 9, 0)]), [Stalled, Stalled, Well]);
+    assert_eq!(ranks(&[(1, 5, 0), (400, 5, 0)]), [Well, Stalled]);
+    assert_eq!(ranks(&[(900, 5_000, 3_000)]), [Well], "a single node");
+    assert_eq!(ranks(&[(1, 900, 300), (1, 500, 700), (1, 700, 0)]), [Well; 3], "one slow store");
+    assert_eq!(ranks(&[(1, 5, 0), (180, 5, 0), (250, 5, 0)]), [Well; 3], "three regions");
+    assert!(Finding::usual(&[(NODE, Finding::default())], 3).is_none());
+}
+
+#[test]
+fn a_sick_node_needs_two_good_probes_and_an_idle_client_sends_none() {
+    let (mut ranking, now) = (Ranking::default(), Instant::now());
+    ranking.demote(NODE, Rank::Stalled, now);
+    ranking.demote(NODE, Rank::Doubted, now);
+    ranking.requested(now + FIRST_PAUSE / 2);
+    assert_eq!((ranking.rank(NODE), ranking.wanted.len()), (Rank::Stalled, 0));
+    let later = now + LONGEST_PAUSE * 100;
+    (0..10).for_each(|_| ranking.requested(later));
+    assert_eq!(ranking.wanted, [NODE]);
+    for rank in [Rank::Doubted, Rank::Well] {
+        ranking.promote(NODE, Rank::Well, later);
+        assert_eq!(ranking.rank(NODE), rank);
+    }
+}
+
+#[test]
+fn hedges_and_probes_add_less_than_a_twentieth_when_every_request_is_late() {
+    let (mut ranking, begun, mut extra) = (Ranking::default(), Instant::now(), 0);
+    for request in 0..10_000 {
+        let now = begun + MS * 10 * request;
+        ranking.requested(now);
+        extra += u32::from(ranking.try_hedge(NODE, now));
+        ranking.suspect(NODE, MS, now);
+        if ranking.wanted.pop().is_some() {
+            ranking.spend_probe();
+            extra += 1;
+        }
+    }
+    assert!((300..500).contains(&extra), "{extra}");
+}
+
+#[test]
+fn a_client_that_earns_nothing_still_probes() {
+    let (mut ranking, begun) = (Ranking::default(), Instant::now());
+    (0..1_000).for_each(|_| ranking.spend_probe());
+    (0..120).for_each(|step| ranking.suspect(NODE, MS, begun + MS * 100 * step));
+    assert_eq!(ranking.wanted.len(), 3);
+}
