@@ -60,6 +60,7 @@ mod handoff {
     mod killed_holders;
     mod long_outage;
     pub(crate) mod refused_hint;
+    mod returning_node;
 }
 
 /// The harness itself.
@@ -159,6 +160,7 @@ mod random_faults {
     mod chaos;
     mod events;
     mod network;
+    mod sick_node;
     pub(crate) mod workload;
 }
 
@@ -189,6 +191,14 @@ mod repair {
     mod replaced_disks;
     mod silent_loss;
     mod verification;
+}
+
+/// A node whose disk or link is slow, hangs or fails.
+mod sick_node {
+    mod asking;
+    mod network_threads;
+    mod stopping;
+    mod withdrawal;
 }
 
 /// Journals and shard files under crashes and failing disks.

@@ -34,6 +34,22 @@ tests:
           - { labels: '{alertname="QuorateUnhealthy", instance="n1"}', value: 1 }
           - { labels: '{alertname="QuorateNoLeader"}', value: 1 }
 
+  - name: one slow sync is no alert, but a slow disk and a brief withdrawal are
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="n1"}', values: 1+0x8 }
+      - { series: 'quorate_disk_sync_seconds{job="quorate", instance="n1"}', values: 0 0 3 0+0x5 }
+      - { series: 'quorate_disk_sync_seconds{job="quorate", instance="n2"}', values: 0.5+0x8 }
+      - { series: 'quorate_disk_blocked_read_seconds{job="quorate", instance="n3"}', values: 1+60x8 }
+      - { series: 'quorate_node_withdrawn{job="quorate", instance="n4"}', values: 0 1 0+0x6 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="QuorateDiskSlow", instance="n2"}', value: 1 }
+          - { labels: '{alertname="QuorateDiskSlow", instance="n3"}', value: 1 }
+          - { labels: '{alertname="QuorateWithdrawn", instance="n4"}', value: 1 }
+
   - name: hints are an alert only while none are delivered
     interval: 1m
     input_series:

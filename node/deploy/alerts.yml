@@ -33,6 +33,20 @@ groups:
         annotations:
           summary: No node knows a metadata leader.
           description: Writes that need a new field or shard group fail. Start the nodes that are down.
+      - alert: QuorateWithdrawn
+        # A node returns by itself, often before QuorateUnhealthy fires.
+        expr: max_over_time(quorate_node_withdrawn[10m]) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has withdrawn within the last ten minutes, because its disk failed or stalled."
+          description: Check that disk, and stop no other node until `quorate status` is healthy.
+      - alert: QuorateDiskSlow
+        expr: quantile_over_time(0.5, quorate_disk_sync_seconds[5m]) > 0.25 or quantile_over_time(0.5, quorate_disk_blocked_read_seconds[5m]) > 0.25
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Syncs or reads wait for the disk of {{ $labels.instance }}."
+          description: Read the kernel's log on that host, and look for other programs that use the disk.
       - alert: QuorateNotice
         expr: quorate_notice == 1
         for: 5m

@@ -6,7 +6,9 @@
 pub(crate) mod audit;
 pub(crate) mod author;
 mod group_end;
+pub(crate) mod peer_health;
 mod propose;
+mod vitals;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -27,6 +29,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     clock::Clocks,
     config::NodeConfig,
+    disk_watch::DiskWatch,
     meta::{Meta, links::Links},
     routing::{RoutingTable, Snapshot},
 };
@@ -47,6 +50,8 @@ pub(crate) struct Context {
     pub(crate) routing: RoutingTable,
     pub(crate) pool: Arc<Pool>,
     pub(crate) links: Arc<Links>,
+    pub(crate) disk: DiskWatch,
+    pub(crate) peer_health: peer_health::PeerHealth,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,
@@ -81,8 +86,11 @@ impl Context {
         Failure { code, retry_after_ms: 0, meta_index, detail: detail.into() }
     }
 
-    /// The map at or beyond `index`.
+    /// The map at or beyond `index`. A node that cannot store newer maps does not wait for one.
     pub(crate) async fn snapshot_for(&self, index: MetaIndex) -> Result<Arc<Snapshot>, Code> {
+        if self.routing.index() < index && self.meta.map().index < index && self.meta.is_stuck() {
+            return Err(Code::StaleMeta);
+        }
         self.routing.reach(index, CATCH_UP).await.ok_or(Code::StaleMeta)
     }
 

@@ -5,6 +5,7 @@
 //! the journal released records. Invariant: once a node has become a member with a directory, only this node can
 //! open it. Before that, any node may use it. All of these files have a checksum ([`checksummed_json`]).
 
+mod background;
 pub(crate) mod checksummed_json;
 mod succession;
 
@@ -26,7 +27,10 @@ use rustix::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use self::succession::Succession;
-use crate::disk::{Disk, Open};
+use crate::{
+    disk::{Disk, Open},
+    disk_watch::DiskWatch,
+};
 
 /// Format of the data directory as a whole.
 const FORMAT: u32 = 1;
@@ -209,8 +213,10 @@ struct Highest {
 pub struct DataDir {
     path: PathBuf,
     disk: std::sync::Arc<dyn Disk>,
+    watch: DiskWatch,
     /// Held while the identity is read and replaced.
     identity_guard: Mutex<()>,
+    background: background::Background,
     _lock: Lock,
 }
 
@@ -218,17 +224,21 @@ impl DataDir {
     /// Locks the directory, making it if it is missing.
     pub fn open(path: &Path, disk: std::sync::Arc<dyn Disk>) -> Result<Self, DataError> {
         let failed = |source| DataError::Io { path: path.to_owned(), source };
+        let watch = DiskWatch::default();
+        let disk = watch.around(disk);
         disk.create_directory(path).map_err(failed)?;
         let lock = Lock::take(&path.join("LOCK")).map_err(|error| match error {
             LockError::Held(_) => DataError::Locked(path.to_owned()),
             LockError::Io(source) => DataError::Io { path: path.join("LOCK"), source },
         })?;
-        Ok(Self { path: path.to_owned(), disk, identity_guard: Mutex::default(), _lock: lock })
-    }
-
-    /// Bytes that may still be written here.
-    pub(crate) fn free_bytes(&self) -> io::Result<u64> {
-        self.disk.available(&self.path)
+        Ok(Self {
+            path: path.to_owned(),
+            disk,
+            identity_guard: Mutex::default(),
+            background: Default::default(),
+            watch,
+            _lock: lock,
+        })
     }
 
     /// Refuses a directory with files of another user, such as root, and names the first of them. It does not look into
@@ -246,6 +256,15 @@ impl DataDir {
         ];
         check_rights(&self.join("shards"), false)?;
         OWN.iter().try_for_each(|name| check_rights(&self.join(name), true))
+    }
+
+    /// The watch that times all calls of [`Self::disk`].
+    pub(crate) const fn watch(&self) -> &DiskWatch {
+        &self.watch
+    }
+
+    pub(crate) fn disk(&self) -> std::sync::Arc<dyn Disk> {
+        self.disk.clone()
     }
 
     pub(crate) fn join(&self, name: &str) -> PathBuf {
@@ -383,8 +402,9 @@ impl DataDir {
         self.write_json("version", &Highest { version })
     }
 
-    /// Removes a small file, durably.
+    /// Removes a small file, durably. The file stays if the disk's syncs hang or fail already.
     pub(crate) fn remove(&self, name: &str) -> Result<(), DataError> {
+        self.disk.sync_directory(&self.path).map_err(|error| self.failed(error))?;
         let removed = self.disk.remove(&self.join(name));
         let removed = removed.and_then(|()| self.disk.sync_directory(&self.path));
         removed.map_err(|error| self.failed(error))

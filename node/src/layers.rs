@@ -18,7 +18,7 @@ const ORDER: &[&str] = &[
     "sink", "replica", "feed", "arrivals",
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data",
     "meta", "shard", "journal", "handoff", "marks",
-    "handoff_error", "losses", "poison", "lmdb",
+    "handoff_error", "losses", "poison", "lmdb", "disk_watch",
 ];
 
 /// Names at the root that belong to other crates, or exist only in tests.

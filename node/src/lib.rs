@@ -18,6 +18,7 @@ mod clock;
 pub mod config;
 mod context;
 mod data;
+mod disk_watch;
 #[doc(hidden)]
 pub mod endpoint;
 mod feed;
@@ -71,6 +72,8 @@ pub mod tools;
 #[doc(hidden)]
 pub use quorate_segment::{self as segment, disk, executor};
 
+#[doc(hidden)]
+pub use crate::disk_watch::DiskFault;
 pub use crate::{
     config::NodeConfig,
     members::rewrite_lost_shards::{Writer, WriterError, Writers},

@@ -12,6 +12,7 @@
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
 //!   confirms. `forced_recovery` founds a new group after the majority is lost, and `former` reads the old group's log.
+//! - `pre_vote` keeps a follower from deposing a leader that the others hear, and `resign` keeps a sick node from leading.
 //! - `authors` keeps the commands of revoked certificates out of the log.
 //! - `restoring` refuses changes of a database that is being restored, `inherited_drains` remembers the drain of a node that has
 //!   got a new id, and `removal_advice` says what to do about a member that is gone.
@@ -40,10 +41,13 @@ mod map_history;
 mod membership;
 mod network;
 mod position;
+mod pre_vote;
 mod quorum;
 pub(crate) mod raft;
 mod raft_control;
 mod removal_advice;
+mod resident;
+mod resign;
 mod restoring;
 mod rows;
 mod serve;
@@ -255,8 +259,8 @@ impl Meta {
                 return Ok(Proposed { index, outcome });
             }
         }
-        if self.stall.is_on() {
-            // Raft would not answer until the disk has room again.
+        if self.stall.is_on() || self.has_resigned() {
+            // Raft would not answer until the disk works again.
             let other = self.leader().filter(|leader| Some(leader.id) != self.node());
             return Err(other.map_or(MetaError::NoLeader, |leader| MetaError::Forward { leader }));
         }
@@ -308,6 +312,7 @@ impl Meta {
         use openraft::ServerState;
         let state = self.raft.get().map(|(_, r)| r.metrics().borrow().state);
         match state {
+            Some(ServerState::Leader) if self.has_resigned() => RaftRole::Follower,
             Some(ServerState::Leader) if !self.lease_has_expired() => RaftRole::Leader,
             Some(ServerState::Follower) => RaftRole::Follower,
             Some(ServerState::Leader | ServerState::Candidate) => RaftRole::Candidate,
@@ -321,7 +326,7 @@ impl Meta {
         let (_, raft) = self.raft.get()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
-        metrics.state.is_leader().then_some(metrics.current_term)
+        (metrics.state.is_leader() && !self.has_resigned()).then_some(metrics.current_term)
     }
 
     /// Who leads, as far as this node knows.
@@ -362,6 +367,9 @@ impl Meta {
             let silent = self.heard.silence() >= Duration::from_millis(silence_limit_ms);
             return silent.then_some("the last known leader has fallen silent");
         }
+        if self.has_resigned() {
+            return Some("this node has given up the lead, and has not learnt of its successor");
+        }
         let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < silence_limit_ms);
         (!answered).then_some("this node leads, and no majority answers it")
     }
@@ -375,7 +383,7 @@ impl Meta {
     pub(crate) fn hold_elections(&self, held: bool) {
         self.heard.hold(held);
         if let Some((_, raft)) = self.raft.get() {
-            raft.runtime_config().elect(!self.heard.is_held());
+            raft.runtime_config().elect(self.heard.may_campaign());
         }
     }
 
@@ -470,8 +478,8 @@ impl Meta {
     /// [`MetaError::NotStarted`] or [`MetaError::Malformed`]; Raft's own errors are in the answer.
     pub async fn serve(&self, op: RaftOp, payload: &[u8]) -> Result<Bytes, MetaError> {
         let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
-        if self.stall.is_on() {
-            // Raft would hold the message until the disk has room. The refusal is delayed, because some senders retry
+        if self.is_stuck() {
+            // Raft would hold the message until the disk works. The refusal is delayed, because some senders retry
             // at once.
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms / 2)).await;
             return Err(MetaError::Disk);

@@ -22,6 +22,7 @@ mod survey;
 mod tokens;
 pub(crate) mod turn;
 mod watch;
+pub(crate) mod withdrawal;
 mod write;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -43,9 +44,9 @@ use quorate_protocol::{
         MakeWish, Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync,
         MetaWatch, OrderedWrite, Ping, Pong, Probe, Propose, Pull, RaftAppend, RaftAppended,
         RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
-        RaftVoting, ReadCheckpoint, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck,
-        Rechecked, Recover, RecoverStep, Relay, Relayed, Repair, Request, Scan, Select, ShardList,
-        Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        RaftVoting, ReadCheckpoint, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Recover,
+        RecoverStep, Relay, Relayed, Repair, Request, Scan, Select, ShardList, Shards, Span,
+        Status, Survey, Surveyed, Tokens, Verify, VersionRead, Vitals, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -89,6 +90,7 @@ pub(crate) struct Core {
     pub(crate) growth: health::growth::Growth,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
+    pub(crate) withdrawal: withdrawal::Withdrawal,
     /// Held while a password is hashed, so that logins take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
@@ -115,6 +117,10 @@ impl Service for NodeService {
             meta_index: self.core.cx.routing.index(),
             highest_version: self.core.replicas.highest_version(),
         }
+    }
+
+    fn vitals(&self, asker: NodeId) -> Option<Vitals> {
+        Some(self.core.vitals(asker))
     }
 
     fn name_of(&self, node: NodeId) -> Option<String> {
@@ -255,7 +261,12 @@ impl Service for NodeService {
                 }
                 ReadImage::OP => return stream_for_repair!(ReadImage, read_image),
                 Hints::OP => return stream!(Hints, hints),
-                Repair::OP => return stream!(Repair, repair, &peer),
+                Repair::OP => {
+                    return match request.message_with_more::<Repair, bool>() {
+                        Ok((body, can_wait)) => core.repair(&peer, body, can_wait, reply).await,
+                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                    };
+                }
                 MetaWatch::OP => return stream!(MetaWatch, meta_watch, &peer),
                 _ => {}
             }
@@ -272,6 +283,9 @@ async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
     if core.membership.is_outlived() {
         let detail = "this node starts again: it goes on in another cluster, or under a new id";
         return Some(core.cx.failure(Code::ShuttingDown, detail));
+    }
+    if let Some(refused) = core.refused_by_disk(request.op) {
+        return Some(refused);
     }
     let refused = core.refused_by_grants(peer, request).await;
     if let Some(refused) = refused.or_else(|| core.refused_by_types(peer, request)) {
@@ -334,7 +348,7 @@ async fn dispatch(
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
             let deliver = async move {
-                let delivered = task.deliver(body, payload).await;
+                let delivered = task.deliver(asker, body, payload).await;
                 delivered.map_err(|code| task.cx.failure(code, ""))
             };
             finish(&work, work.cx.tasks.spawn(deliver)).await
@@ -343,11 +357,7 @@ async fn dispatch(
             let task = Arc::clone(&work);
             finish(&work, work.cx.tasks.spawn(async move { Ok(task.mark(body).await) })).await
         }),
-        // Released clients report what a read has missed. The comparisons find that without them.
-        Recheck::OP => answer!(Recheck, |body| async move {
-            work.cx.owned(body.shard, body.meta_index).await?;
-            Ok((Rechecked {}, Bytes::new()))
-        }),
+        Recheck::OP => answer!(Recheck, |body| work.recheck(peer, body).map_ok(bare)),
         Arrivals::OP => {
             answer!(Arrivals, |body| async move {
                 anti_entropy::answer(&work.anti_entropy, asker, body, &payload)
@@ -457,7 +467,9 @@ async fn dispatch(
         HintsVerify::OP => answer!(HintsVerify, |_body| async move {
             Ok((HintsVerified {}, work.hints_verify().await?))
         }),
-        Status::OP => answer!(Status, |_body| async move { Ok((work.status(), Bytes::new())) }),
+        Status::OP => {
+            answer!(Status, |_body| async move { Ok((work.status().await, Bytes::new())) })
+        }
         Survey::OP => answer!(Survey, |body| async move {
             let (node, meta_index) = (work.cx.node, work.cx.routing.index());
             Ok((Surveyed { node, meta_index }, work.survey(body).await?))

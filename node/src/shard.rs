@@ -116,7 +116,11 @@ pub(crate) use self::{
     },
     verify::background::{Checkpoint, Pass, ShardCheck},
 };
-use crate::{executor::Executor, losses::Losses};
+use crate::{
+    disk_watch::{Call, DiskWatch},
+    executor::{Executor, Stopped},
+    losses::Losses,
+};
 
 /// The shards of a node. Clones share the same store.
 #[derive(Clone)]
@@ -128,6 +132,7 @@ pub struct ShardStore {
 struct Inner {
     config: Config,
     executor: Executor,
+    disk: DiskWatch,
     probe: Arc<dyn Probe>,
     open: OpenShards,
     slots: Slots,
@@ -427,6 +432,14 @@ impl ShardStore {
 }
 
 impl Inner {
+    /// Runs the blocking work of a read under the watch of the disk.
+    async fn run_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        self.disk.read(self.executor, work).await
+    }
+
     fn slot(&self, shard: ShardId) -> Option<Arc<Slot>> {
         match self.slots.get(&shard).as_deref() {
             Some(SlotEntry::Live(slot)) => Some(Arc::clone(slot)),
@@ -499,6 +512,7 @@ impl Inner {
     }
 
     fn fold(&self, slot: &Slot) -> Result<bool, ShardError> {
+        let _running = self.disk.begin(Call::Bulk);
         self.stalls.watch(slot.id, || self.try_fold(slot))
     }
 

@@ -18,9 +18,11 @@ mod exit_history;
 mod join;
 mod open;
 mod salvage;
+mod simulated;
 mod spawn;
 mod stand_in;
 mod startup_service;
+mod stop;
 mod succession;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -51,7 +53,7 @@ use crate::{
     data::{DataDir, Identity},
     disk::Disk,
     endpoint::{self, BindError, Port, ResetKey},
-    members::{addresses, contact, duplicates, rewrite_lost_shards::Writers},
+    members::{addresses, duplicates, rewrite_lost_shards::Writers},
     meta::NewNode,
     server::Server,
     service::{Core, NodeService, health::View},
@@ -121,7 +123,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and returns when it answers requests.
+    /// Starts a node and returns when it answers requests. The calling thread opens the files, and waits for the disk
+    /// meanwhile.
     ///
     /// # Errors
     /// See [`StartError`]; each says what to do.
@@ -318,8 +321,10 @@ impl Node {
         loop {
             sleep(POLL_INTERVAL).await;
             let (Context { meta, env, .. }, data) = (&*self.core.cx, &self.core.data);
+            let now = env.clock.wall_ns();
             if let Some(why) = meta.failure().filter(|_| meta.restart_helps())
-                && exit_history::may_restart(data, env.clock.wall_ns())
+                && let Ok(true) =
+                    data.run(move |data| Ok(exit_history::may_restart(data, now))).await
             {
                 return why;
             }
@@ -385,38 +390,6 @@ impl Node {
             }
         }
     }
-
-    /// Hands over the lead of the metadata, stops answering, gives running requests a moment to finish, and closes
-    /// everything. Afterwards a node can start on the same files and at the same address at once.
-    pub async fn shutdown(self) {
-        self.stopping().await;
-    }
-
-    /// The future is boxed for the same reason as in [`Self::starting`].
-    #[inline(never)]
-    fn stopping(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.stop_parts())
-    }
-
-    async fn stop_parts(self) {
-        self.core.cx.meta.hand_over().await;
-        self.server.shutdown().await;
-        contact::farewell(&self.core.membership).await;
-        self.core.cx.cancel.cancel();
-        self.core.cx.tasks.close();
-        self.core.cx.meta.shutdown().await;
-        self.core.cx.tasks.wait().await;
-        self.core.cx.pool.shutdown().await;
-        self.core.handoff.close().await;
-        self.core.marks.close().await;
-        self.core.replicas.journal.close().await;
-        self.core.shards.close().await;
-        self.core.replicas.save_ledger().await;
-        exit_history::end(&self.core.data);
-        let endpoint = self.core.cx.pool.dialer().endpoint().clone();
-        drop((self.core, self.server));
-        self.port.release(endpoint).await;
-    }
 }
 
 /// Starts the metadata: the founder creates the cluster, and any other node starts as a member.
@@ -439,8 +412,8 @@ async fn become_member(
     }
     if identity.fresh {
         // This is saved before the node answers, because from then on the cluster may count on its metadata.
-        core.data.update_identity(|identity| identity.fresh = false)?;
-    } else if let Err(error) = core.data.protect_identity() {
+        core.data.run(|data| data.update_identity(|identity| identity.fresh = false)).await?;
+    } else if let Err(error) = core.data.run(DataDir::protect_identity).await {
         tracing::warn!(%error, "identity.json has no checksum yet");
     }
     core.cx.spawn(addresses::announce(Arc::clone(&core.cx), advertise.to_owned()));

@@ -19,6 +19,7 @@ use std::{
 use quorate::writers::Clients;
 use quorate_certs::{Authority, Config as CertsConfig, Credentials, UnixTime};
 use quorate_client::{Client, ClientConfig, Env};
+pub use quorate_node::DiskFault;
 use quorate_node::{
     Writers,
     config::NodeConfig,
@@ -473,6 +474,7 @@ impl Cluster {
 
     /// Closes clients and nodes; hangs if one of them cannot be closed.
     pub async fn finish(mut self) {
+        self.ids().into_iter().for_each(|id| self.heal_disk(id));
         for client in &self.clients {
             client.close().await;
         }

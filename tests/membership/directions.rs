@@ -10,7 +10,7 @@ use std::{
 
 use quorate_client::{Client, ClientConfig, Point, WriteOptions, admin::Dialler};
 use quorate_node::start::StandIn;
-use quorate_protocol::{hello::MINOR, id::NodeId};
+use quorate_protocol::{id::NodeId, message::Relay};
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
     cluster::{Cluster, host},
@@ -176,7 +176,7 @@ fn a_firewall_that_lets_only_nodes_in_is_named_by_the_status() {
         let mut site = Site::start(3, 6_404).await;
         site.cluster.net().firewall(host(TWO));
         site.cluster.net().firewall(host(THREE));
-        site.cluster.set_minor(THREE, MINOR - 1);
+        site.cluster.set_minor(THREE, Relay::MINOR - 1);
         site.restart(THREE).await;
         site.restart(ONE).await;
         site.operator = site.cluster.client().await;

@@ -22,10 +22,11 @@ pub(crate) fn ping(parameters: &Parameters) -> Answer {
     }
 }
 
-/// Passes while writes at the gateway's consistency level can succeed.
+/// Passes while writes at the gateway's consistency level can succeed, and no node in this process has withdrawn.
 pub(crate) fn health(shared: &Shared) -> Answer {
     let trouble = shared.store.client().cannot_write(shared.config.consistency);
     let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
+    let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
     let (status, name, message) = match trouble {
         None => (StatusCode::OK, "pass", "ready for queries and writes"),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, "fail", why),

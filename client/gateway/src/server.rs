@@ -129,6 +129,7 @@ impl Gateway {
             usages: Default::default(),
             started: (SystemTime::now(), Instant::now()),
             metrics: OnceLock::new(),
+            host_trouble: OnceLock::new(),
             config,
         });
         let end = CancellationToken::new();
@@ -169,6 +170,12 @@ impl Gateway {
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
+    }
+
+    /// Lets `/health` fail while `trouble` names a cause; for the node that hosts this gateway. Only the first call counts.
+    #[doc(hidden)]
+    pub fn report_host(&self, trouble: impl Fn() -> Option<&'static str> + Send + Sync + 'static) {
+        let _ = self.service.shared.host_trouble.set(Box::new(trouble));
     }
 
     /// Serves `/metrics` from now on, to tokens that are admin or may read all databases. `page` makes the text for

@@ -7,16 +7,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::{
     change::Change,
     code::Code,
     id::{GroupId, NodeId},
-    message::{Failure, Ping, Propose, Proposed, Request},
+    message::{Failure, Propose, Proposed, Request, Vitals},
 };
-use tokio::{task::JoinSet, time::Instant};
+use tokio::time::{Instant, sleep};
 
 use super::{Context, audit};
-use crate::meta::MetaError;
+use crate::{disk_watch::SUSPECT, meta::MetaError};
 
 /// How long a member may take to answer before a group is ended.
 const ROLL_CALL: Duration = Duration::from_secs(1);
@@ -87,15 +88,19 @@ impl Context {
     /// Fails unless the members that a truncation needs answer now. Otherwise it would hold up writes until it is given up.
     async fn check_all_answer(&self, group: GroupId) -> Result<(), Failure> {
         let (map, deadline) = (self.meta.map(), Instant::now() + ROLL_CALL);
-        let mut asked = JoinSet::new();
-        for member in map.nodes.iter().filter(|node| node.is_member() && node.id != self.node) {
-            let (id, connection) = (member.id, self.connection(member.id));
-            asked.spawn(async move {
-                let Some(connection) = connection else { return Some(id) };
-                connection.request(&Ping {}, Bytes::new(), deadline).await.is_err().then_some(id)
-            });
-        }
-        let silent: Vec<NodeId> = asked.join_all().await.into_iter().flatten().collect();
+        let members = Vec::from_iter(
+            map.nodes.iter().filter(|it| it.is_member() && it.id != self.node).map(|it| it.id),
+        );
+        // A member whose disk hangs answers here, but could not answer the truncation.
+        let is_sick = |it: Vitals| {
+            it.is_withdrawn
+                || Duration::from_millis(it.sync_ms.max(it.blocked_read_ms).into()) >= 4 * SUSPECT
+        };
+        let ask = |node| async move {
+            self.read_vitals(node, deadline).await.is_none_or(is_sick).then_some(node)
+        };
+        let silent =
+            Vec::from_iter(join_all(members.into_iter().map(ask)).await.into_iter().flatten());
         let needed = map.group(group).and_then(|(_, it)| self.needed_to_end(&map, it, &silent));
         needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {
             let detail = format!("node {silent} does not answer; see 'quorate status'");
@@ -134,8 +139,30 @@ impl Context {
         }
     }
 
-    /// Passes a request on to the leader, with its author.
+    /// Passes a request on to the leader, with its author. Once another node leads, the former one counts as lost.
     pub(crate) async fn ask_leader<R: Request + Clone>(
+        &self,
+        leader: NodeId,
+        request: &R,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(R::Reply, Bytes), Failure> {
+        let deposed = async {
+            // The second wait ends at once, unless the news of another leader was out of date.
+            self.meta.succeeded(leader).await;
+            // A leader that has handed over has answered first, and that answer may still be on its way.
+            sleep(Duration::from_millis(2 * self.config.meta.heartbeat_ms)).await;
+            self.meta.succeeded(leader).await;
+            self.failure(Code::NoLeader, format!("{} no longer leads", self.name_of(leader)))
+        };
+        tokio::select! {
+            biased;
+            answer = self.pass_on(leader, request, payload, deadline) => answer,
+            failure = deposed => Err(failure),
+        }
+    }
+
+    async fn pass_on<R: Request + Clone>(
         &self,
         leader: NodeId,
         request: &R,

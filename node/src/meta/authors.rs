@@ -103,7 +103,12 @@ impl Meta {
         deadline: Instant,
     ) -> Result<Proposed, MetaError> {
         let committed = tokio::time::timeout_at(deadline, self.append_checked(raft, command));
-        committed.await.map_err(|_| MetaError::Deadline)?
+        tokio::select! {
+            biased;
+            committed = committed => committed.map_err(|_| MetaError::Deadline)?,
+            // As after a deadline, it is unknown whether the next leader has the command.
+            () = self.resigned() => Err(MetaError::Deadline),
+        }
     }
 
     async fn append_checked(&self, raft: &Raft, command: Command) -> Result<Proposed, MetaError> {

@@ -30,12 +30,23 @@ pub(super) struct Heard {
     /// The node has stepped down, and reaches no majority ([`super::lease`]).
     is_isolated: AtomicBool,
     is_led: AtomicBool,
+    has_resigned: AtomicBool,
+    /// The node follows a leader, and has not found out that the others miss it too ([`super::pre_vote`]).
+    is_loyal: AtomicBool,
 }
 
 impl Heard {
     pub(super) fn new() -> Self {
-        let [is_held, is_isolated, is_led] = [false; 3].map(AtomicBool::new);
-        Self { last: Mutex::new(Instant::now()), is_held, is_isolated, is_led }
+        let [is_held, is_isolated, is_led, has_resigned, is_loyal] =
+            [false; 5].map(AtomicBool::new);
+        Self {
+            last: Mutex::new(Instant::now()),
+            is_held,
+            is_isolated,
+            is_led,
+            has_resigned,
+            is_loyal,
+        }
     }
 
     pub(super) fn hold(&self, held: bool) {
@@ -47,7 +58,28 @@ impl Heard {
     }
 
     pub(super) fn is_held(&self) -> bool {
-        self.is_held.load(Ordering::Relaxed) || self.is_isolated.load(Ordering::Relaxed)
+        [&self.is_held, &self.is_isolated, &self.has_resigned]
+            .iter()
+            .any(|it| it.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn resign(&self, has_resigned: bool) {
+        self.has_resigned.store(has_resigned, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_loyal(&self) -> bool {
+        self.is_loyal.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_loyal(&self, raft: &Raft, is_loyal: bool) {
+        if self.is_loyal.swap(is_loyal, Ordering::Relaxed) != is_loyal {
+            raft.runtime_config().elect(self.may_campaign());
+        }
+    }
+
+    /// Whether this node may campaign without being asked to.
+    pub(super) fn may_campaign(&self) -> bool {
+        !self.is_held() && !self.is_loyal()
     }
 
     /// Whether a leader has sent anything since the node has started.
@@ -102,11 +134,14 @@ pub(super) async fn watch(
             heard.note();
         }
         let is_led = now.vote.is_committed();
+        if !is_led || now.state.is_leader() {
+            heard.set_loyal(&raft, false);
+        }
         leaderless = if is_led { 0 } else { leaderless + 1 };
         let silent = is_led && !now.state.is_leader() && heard.silence() > limit;
         let undecided = leaderless > election_ticks && stands_out(node, leaderless, election_ticks);
         let votes = now.membership_config.voter_ids().any(|voter| voter == node);
-        if (silent || undecided) && votes && !heard.is_held() {
+        if (silent || undecided) && votes && heard.may_campaign() {
             heard.note();
             tracing::info!("no leader for {limit:?}: campaigning");
             if raft.trigger().elect().await.is_err() {

@@ -38,7 +38,16 @@ pub(super) enum Handover {
 impl RaftControl {
     /// Has another voter take the lead: the most advanced of those that keep their vote.
     pub(super) async fn hand_over(&self, map: &ClusterMap, up: &BTreeSet<u64>) -> Handover {
-        let deadline = Instant::now() + Duration::from_millis(self.config.handover_ms);
+        self.hand_over_within(map, up, Duration::from_millis(self.config.handover_ms)).await
+    }
+
+    pub(super) async fn hand_over_within(
+        &self,
+        map: &ClusterMap,
+        up: &BTreeSet<u64>,
+        limit: Duration,
+    ) -> Handover {
+        let deadline = Instant::now() + limit;
         // Pending proposals finish first, and new ones wait for the next leader.
         let Ok(_closed) = timeout_at(deadline, self.proposals.write()).await else {
             return Handover::Failed;

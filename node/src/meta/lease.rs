@@ -46,6 +46,7 @@ pub(super) async fn watch(
             sleep(Duration::from_millis(control.config.heartbeat_ms)).await;
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
             if !stall.is_on()
+                && !stall.has_resigned()
                 && has_expired(&control.raft.metrics().borrow(), &heard, &control.config)
             {
                 step_down_unless_confirmed(&control, &heard).await;
@@ -89,5 +90,5 @@ async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
         }
     }
     heard.isolate(false);
-    control.raft.runtime_config().elect(!heard.is_held());
+    control.raft.runtime_config().elect(heard.may_campaign());
 }

@@ -20,6 +20,7 @@ use openraft::{
     },
 };
 use quorate_protocol::{id::NodeId, map::ClusterMap};
+use quorate_transport::env::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -77,6 +78,11 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// Whether a message to this node could be sent now. A transport that cannot tell says yes.
     fn is_connected(&self, _node: NodeId) -> bool {
         true
+    }
+
+    /// Whether a node says within `ttl` that it has no leader. A transport that cannot ask says yes.
+    fn lacks_leader(&self, _node: NodeId, _ttl: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
     }
 
     /// Whether a node is known to support handovers. Other nodes are never asked to take the lead.

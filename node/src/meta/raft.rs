@@ -10,10 +10,11 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::NodeId,
-    message::{RaftAppend, RaftSnapshot, RaftStand, RaftVote, Relay},
+    message::{RaftAppend, RaftSnapshot, RaftStand, RaftVote, Relay, Status},
 };
 use quorate_transport::{
     connection::{Connection, RequestError},
+    env::BoxFuture,
     pool::Pool,
 };
 use tokio::time::Instant;
@@ -119,6 +120,16 @@ impl RaftTransport for Lanes {
 
     fn is_connected(&self, node: NodeId) -> bool {
         self.pool.peer(node).is_some_and(|handle| handle.connection().is_some())
+    }
+
+    fn lacks_leader(&self, node: NodeId, ttl: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let Some(connection) = self.pool.peer(node).and_then(|it| it.connection()) else {
+                return false;
+            };
+            let answer = connection.request(&Status {}, Bytes::new(), Instant::now() + ttl).await;
+            answer.is_ok_and(|(status, _)| status.leader.is_none())
+        })
     }
 
     fn hands_over(&self, node: NodeId) -> bool {

@@ -27,6 +27,7 @@ pub(super) async fn serve(
             let answer = raft.append_entries(decode("append", payload)?).await;
             if !matches!(answer, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
                 heard.follow();
+                heard.set_loyal(raft, true);
             }
             encode(&answer)
         }

@@ -42,6 +42,15 @@ struct DiskStatus {
     full: bool,
     /// The file's reserve of disk space is smaller than configured.
     short: bool,
+    /// See [`super::resign`].
+    has_resigned: bool,
+}
+
+impl DiskStatus {
+    /// Whether Raft's timers must stand still.
+    const fn is_quiet(&self) -> bool {
+        self.waiting > 0 || self.has_resigned
+    }
 }
 
 /// Waits for a disk.
@@ -51,6 +60,7 @@ pub(super) struct Stall {
     reserve: u64,
     /// Raft was given an error that will recur on the same files.
     damaged: AtomicBool,
+    is_withdrawn: AtomicBool,
     /// Ends all waiting.
     pub(super) stop: CancellationToken,
 }
@@ -67,7 +77,14 @@ impl Drop for Waiting<'_> {
 impl Stall {
     pub(super) fn new(dir: &Path, reserve: u64) -> Self {
         let (state, stop) = (watch::Sender::default(), CancellationToken::new());
-        Self { state, dir: dir.to_owned(), reserve, damaged: AtomicBool::new(false), stop }
+        Self {
+            state,
+            dir: dir.to_owned(),
+            reserve,
+            damaged: AtomicBool::new(false),
+            is_withdrawn: false.into(),
+            stop,
+        }
     }
 
     /// Waits a moment after `error`; `waiting` lives until the call has succeeded.
@@ -105,6 +122,23 @@ impl Stall {
     /// Records whether the reserve is smaller than configured.
     pub(super) fn set_short(&self, short: bool) {
         self.state.send_if_modified(|state| std::mem::replace(&mut state.short, short) != short);
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_resigned(&self, to: bool, is_withdrawn: bool) {
+        self.is_withdrawn.store(is_withdrawn, Ordering::Relaxed);
+        self.state.send_if_modified(|state| std::mem::replace(&mut state.has_resigned, to) != to);
+    }
+
+    pub(super) fn has_resigned(&self) -> bool {
+        self.state.borrow().has_resigned
+    }
+
+    pub(super) async fn resigned(&self) {
+        self.until(|state| state.has_resigned).await;
     }
 
     /// Whether a write waits.
@@ -155,7 +189,9 @@ pub struct Trouble {
     pub detail: String,
 }
 
-/// Keeps Raft quiet while a write waits. Afterwards it keeps Raft from campaigning for `grace_period`, because Raft's
+/// Keeps Raft quiet while a write waits or the node has resigned.
+///
+/// Afterwards it keeps Raft from campaigning for `grace_period`, because Raft's
 /// timers would mistake this node's own pause for the leader's silence. Takes the reserve again when there is room.
 /// Runs until `cancel`.
 pub(super) async fn hold(
@@ -168,9 +204,9 @@ pub(super) async fn hold(
     let stall = Arc::clone(&store.stall);
     let work = async {
         loop {
-            stall.until(|state| state.waiting > 0 || state.short).await;
-            if !stall.is_on() {
-                let begins = stall.until(|state| state.waiting > 0);
+            stall.until(|state| state.is_quiet() || state.short).await;
+            if !stall.state.borrow().is_quiet() {
+                let begins = stall.until(DiskStatus::is_quiet);
                 if timeout(LOOK, begins).await.is_err() {
                     let taken = store.run(|store| {
                         store.take_reserve();
@@ -185,14 +221,16 @@ pub(super) async fn hold(
             timers.elect(false);
             // Without ticks there are no heartbeats either, and none pile up in Raft's queue.
             timers.tick(false);
-            while timeout(HUSH, stall.until(|state| state.waiting == 0)).await.is_err() {
-                heard.note();
+            while timeout(HUSH, stall.until(|state| !state.is_quiet())).await.is_err() {
+                if stall.is_on() {
+                    heard.note();
+                }
             }
             heard.note();
             timers.tick(true);
-            let begins = stall.until(|state| state.waiting > 0);
+            let begins = stall.until(DiskStatus::is_quiet);
             if timeout(grace_period, begins).await.is_err() {
-                timers.elect(!heard.is_held());
+                timers.elect(heard.may_campaign());
             }
         }
     };

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::{
     Meta, MetaError, NewNode, StoreError, command::Raft, election, inspect, lease, log, machine,
-    membership, network, stall, stopped,
+    membership, network, pre_vote, stall, stopped,
 };
 
 /// The id of the node that bootstraps a cluster.
@@ -195,7 +195,7 @@ impl Meta {
         let raft = Raft::new(node.0, config, network, log, machine)
             .await
             .map_err(|error| stopped(&error))?;
-        raft.runtime_config().elect(!self.heard.is_held());
+        raft.runtime_config().elect(self.heard.may_campaign());
         self.purge_surplus(&raft, entries).await;
         self.tasks.spawn(membership::reconcile(
             self.control(node.0, raft.clone()),
@@ -222,6 +222,8 @@ impl Meta {
             Arc::clone(&self.stall),
             self.cancel.clone(),
         ));
+        let pre_vote = pre_vote::watch(self.control(node.0, raft.clone()), Arc::clone(&self.heard));
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(pre_vote));
         Ok((node, raft))
     }
 

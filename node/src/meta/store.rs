@@ -19,8 +19,9 @@ use heed::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{MetaConfig, error::StoreError, stall::Stall};
+use super::{MetaConfig, error::StoreError, resident::Resident, stall::Stall};
 use crate::{
+    disk_watch::{Call, DiskWatch},
     executor::Executor,
     lmdb::{EnvError, EnvLimits, Environment, Table},
 };
@@ -43,6 +44,8 @@ pub(super) struct Store {
     /// Bytes that the file has in reserve for when the disk is full.
     reserve: u64,
     pub(super) stall: Arc<Stall>,
+    pub(super) disk: DiskWatch,
+    pub(super) resident: Arc<Resident>,
 }
 
 /// The environment and its tables, on which transactions work.
@@ -93,8 +96,16 @@ impl Store {
         let limits = EnvLimits { map_bytes: map, max_map_bytes: map, readers: READERS };
         let env = Arc::new(Environment::open(dir, limits, TABLES)?);
         let stall = Arc::new(Stall::new(dir, config.reserve_bytes));
-        let store = Self { env, executor, reserve: config.reserve_bytes, stall };
+        let store = Self {
+            env,
+            executor,
+            disk: DiskWatch::default(),
+            reserve: config.reserve_bytes,
+            resident: Arc::default(),
+            stall,
+        };
         store.check_format()?;
+        store.resident.renew(&store);
         Ok(store)
     }
 
@@ -146,6 +157,7 @@ impl Store {
         let mut waiting = None;
         loop {
             let again = Arc::clone(&work);
+            self.disk.simulate(Call::Metadata).await;
             match self.run(move |store| store.write(&*again)).await {
                 Err(error) if error.passes() => self.stall.wait(&mut waiting, &error).await?,
                 done => {
@@ -157,13 +169,18 @@ impl Store {
     }
 
     /// Retries a read until it succeeds, as [`Self::persist`] does for writes.
-    pub(super) async fn look<T>(
+    pub(super) async fn look<T: Send + 'static>(
         &self,
-        read: impl Fn() -> Result<T, StoreError>,
+        read: impl Fn(&Tables, &RoTxn<'_>) -> Result<T, StoreError> + Copy + Send + 'static,
     ) -> Result<T, StoreError> {
         let mut waiting = None;
         loop {
-            match read() {
+            let store = self.clone();
+            match self
+                .executor
+                .run(move || store.disk.time(Call::File, || store.read(read)))
+                .await?
+            {
                 Err(error) if error.passes() => self.stall.wait(&mut waiting, &error).await?,
                 done => {
                     self.stall.note_end(&done);
@@ -179,6 +196,10 @@ impl Store {
         &self,
         mut work: impl FnMut(&Tables, &mut RwTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
+        let failed =
+            |error: std::io::Error| EnvError::Sync { path: "meta".into(), source: error.into() };
+        self.disk.simulate_failure().map_err(failed)?;
+        let _running = self.disk.begin(Call::Metadata);
         let mut own = None;
         let written = self.env.write(|txn, tables| {
             work(&Tables::of(tables), txn).map_err(|error| match error {
@@ -191,6 +212,7 @@ impl Store {
         });
         match written {
             Ok(done) => {
+                self.resident.renew(self);
                 self.take_reserve();
                 Ok(done)
             }
@@ -201,6 +223,7 @@ impl Store {
                 {
                     tracing::debug!(%error, "the metadata environment could not be opened again");
                 }
+                self.resident.renew(self);
                 Err(own.unwrap_or(error.into()))
             }
         }

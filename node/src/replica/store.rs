@@ -100,6 +100,7 @@ impl Replicas {
             Origin::Live { .. } => self.saw_version(part.version),
             Origin::Hint => self.saw_passed_on(part.version),
         }
+        self.cx.disk.simulate_sync().await;
         let appended = match origin {
             Origin::Live { .. } => self.journal.append(part.shard, bytes).await,
             // The holder deletes the hint after the answer, so it is always synced.

@@ -87,7 +87,8 @@ impl Core {
         Err(self.cx.failure(Code::NoLeader, "it reaches no majority of the voting nodes"))
     }
 
-    /// Collects the ends of logs until they prove the map current. Returns false if too few voters can be asked.
+    /// Collects the ends of logs until they prove the map current. Returns false if too few voters can be asked, or
+    /// if this node is behind and its disk keeps it there.
     async fn collect(&self, ends: &mut BTreeMap<NodeId, MetaLogEnd>, deadline: Instant) -> bool {
         let mut connections = self.cx.pool.changes();
         let (mut asked, mut answers) = (BTreeSet::new(), JoinSet::new());
@@ -99,6 +100,13 @@ impl Core {
             let Ok(position) = self.cx.meta.position() else { return false };
             if position.is_current(ends) {
                 return true;
+            }
+            if self.cx.meta.is_stuck()
+                && ends
+                    .values()
+                    .any(|end| end.applied > position.applied.max(self.cx.meta.map().index.0))
+            {
+                return false;
             }
             let members = position.members.iter().copied();
             let may_answer = |node: &NodeId| ends.contains_key(node) || self.may_answer(*node);

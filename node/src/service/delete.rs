@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -73,15 +73,25 @@ impl Core {
         self.check_all_speak(map, request.minor())?;
         // A spool may hold batches of any version up to now, which no node has seen.
         let now = Version(self.cx.clocks.now());
-        let deadline = deadline.min(Instant::now() + ANSWER);
+        let limit = deadline.min(Instant::now() + ANSWER);
         let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
-        let answers = join_all(members.iter().map(|node| self.highest_of(*node, deadline))).await;
-        let heard = members.iter().zip(&answers).filter(|(_, answer)| answer.is_some());
-        if let Some(why) = shortfall(map, request, &heard.map(|(node, _)| *node).collect()) {
+        let ask = |node| async move { Some((node, self.highest_of(node, limit).await?)) };
+        let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();
+        let (mut heard, mut highest, mut until) = (BTreeSet::new(), now, limit);
+        while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
+            let Some((node, version)) = answer else { continue };
+            heard.insert(node);
+            highest = highest.max(version);
+            // The others can add only versions that no quorum has acknowledged.
+            if shortfall(map, request, &heard).is_none() {
+                until = until.min(Instant::now() + 2 * GRACE);
+            }
+        }
+        if let Some(why) = shortfall(map, request, &heard) {
             let detail = format!("nothing was deleted, because {why}; see 'quorate status'");
             return Err(self.cx.failure(Code::Unavailable, detail));
         }
-        Ok(answers.into_iter().flatten().fold(now, Version::max))
+        Ok(highest)
     }
 
     /// Refuses a request while a member that is up runs a version that does not know it.
@@ -225,7 +235,11 @@ fn shortfall(
 
 /// Whether these nodes are a quorum of a shard's owners. While the shard is not whole, its earlier owners may still
 /// form a quorum, so the nodes must also meet each of those.
-fn meets_every_quorum(map: &ClusterMap, shard: &Shard, nodes: &BTreeSet<NodeId>) -> bool {
+pub(super) fn meets_every_quorum(
+    map: &ClusterMap,
+    shard: &Shard,
+    nodes: &BTreeSet<NodeId>,
+) -> bool {
     let owners = shard.owners.iter().filter(|owner| nodes.contains(owner)).count();
     let trusted = map.trusted(shard).filter(|owner| nodes.contains(owner)).count();
     owners >= Level::Quorum.required(shard.owners.len())

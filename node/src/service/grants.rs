@@ -22,6 +22,7 @@ use quorate_protocol::{
 
 use super::{Core, schemas::OTHER_TYPES};
 use crate::{
+    disk_watch::Call,
     meta::{News, SCHEMAS_MINOR, encode_whole},
     routing::Snapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
@@ -70,6 +71,7 @@ impl Core {
             Ok(asked) => asked?,
             Err(denied) => return Some(self.cx.failure(denied.code(), denied.to_string())),
         };
+        let _waiting = access.read.then(|| self.cx.disk.begin(Call::Admission));
         let Ok(snapshot) = self.cx.snapshot_for(touches.index).await else {
             return Some(self.cx.failure(Code::StaleMeta, ""));
         };

@@ -100,6 +100,11 @@ impl View {
         self.core.upgrade().map_or_else(Health::stopping, |core| core.health())
     }
 
+    /// The cause for which the node has withdrawn, if it has. It names no path, so anybody may see it.
+    pub fn withdrawn_for(&self) -> Option<&'static str> {
+        self.core.upgrade()?.withdrawn_for()
+    }
+
     /// Sets the gauges whose values change without an event.
     pub fn publish(&self) {
         if let Some(limits) = self.limits.upgrade() {
@@ -115,6 +120,11 @@ impl View {
         set("quorate_meta_applied_index", log.applied as f64);
         let expires = core.cx.pool.dialer().credentials().not_after();
         set("quorate_tls_certificate_expiry_timestamp_seconds", expires.0 as f64);
+        let times = core.cx.disk.times();
+        set("quorate_disk_sync_seconds", times.sync.as_secs_f64());
+        set("quorate_disk_oldest_sync_seconds", times.small.max(times.bulk).as_secs_f64());
+        set("quorate_disk_blocked_read_seconds", times.blocked_read.as_secs_f64());
+        set("quorate_node_withdrawn", f64::from(u8::from(core.withdrawal.is_on())));
         core.feeds.publish();
         core.anti_entropy.publish_comparisons();
         set("quorate_shard_fresh_bytes", core.shards.stats().fresh_bytes as f64);
@@ -143,7 +153,9 @@ impl Core {
         let mut reasons = told(stops);
         let leaderless = self.cx.meta.leaderless();
         let leader = self.cx.meta.leader().filter(|_| leaderless.is_none());
-        if let Some(why) = leaderless.filter(|_| self.cx.meta.failure().is_none()) {
+        if let Some(why) =
+            leaderless.filter(|_| self.cx.meta.failure().is_none() && !self.withdrawal.is_on())
+        {
             reasons.insert(0, Trouble::new("no_leader", why));
         }
         Health {

@@ -32,6 +32,7 @@ use quorate_protocol::{
 
 use super::Core;
 use crate::{
+    disk_watch::Call,
     meta::unfinished_restore,
     shard::{Access, TagFilter, TagTest, condition_bytes},
 };
@@ -42,6 +43,7 @@ type Wanted<'a> = (Option<&'a [u8]>, i64, i64);
 impl Core {
     /// Refuses a read unless this node owns the shard, and its copy is not known to lack points.
     async fn readable(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
+        let _waiting = self.cx.disk.begin(Call::Admission);
         self.readable_at(shard, index, None).await
     }
 
@@ -86,6 +88,7 @@ impl Core {
         epoch: Option<Epoch>,
         minor: u16,
     ) -> Result<(), Failure> {
+        let _waiting = self.cx.disk.begin(Call::Admission);
         self.readable_at(shard, index, epoch).await?;
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
         if epoch.is_some() || minor == 0 {
@@ -96,6 +99,12 @@ impl Core {
             self.has_same_owners(shard, index)?;
         }
         self.in_epoch(shard, epoch)
+    }
+
+    /// Waits for the map of a reader of many shards.
+    async fn await_map(&self, index: MetaIndex) -> Result<(), Failure> {
+        let _waiting = self.cx.disk.begin(Call::Admission);
+        self.map_at(index).await.map(drop)
     }
 
     /// Refuses a reader that names no epoch, if its map may have other owners of the shard.

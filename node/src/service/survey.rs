@@ -50,7 +50,7 @@ impl Core {
 
     async fn report(&self) -> MemberReport {
         MemberReport {
-            status: self.status(),
+            status: self.status().await,
             shards: self.shard_states().await,
             lacking: self.lacking().await,
             notices: Some(self.notices()),
@@ -64,7 +64,8 @@ impl Core {
     async fn lacking(&self) -> Vec<Lacking> {
         let mut all: BTreeMap<(ShardId, NodeId), Lacking> = BTreeMap::new();
         let none = |(shard, owner)| Lacking { shard, owner, hints: 0, marks: 0 };
-        for ((owner, shard), hints) in self.handoff.tally().await {
+        let tally = self.cx.disk.unless_hung(self.handoff.tally()).await;
+        for ((owner, shard), hints) in tally.unwrap_or_else(|| self.handoff.rough_tally()) {
             all.entry((shard, owner)).or_insert_with_key(|key| none(*key)).hints += hints;
         }
         for mark in self.marks.list() {

@@ -43,12 +43,20 @@ impl Core {
                 looks = if self.cx.meta.leaderless().is_some() { looks + 1 } else { 0 };
             }
         };
+        let resigned = async {
+            // A client that knows only this node needs a first map to find the others.
+            if request.after == MetaIndex(0) {
+                sleep(2 * LOOK).await;
+            }
+            self.cx.meta.resigned().await;
+        };
         let code = tokio::select! {
             biased;
             // The watcher's stream is closed, so no failure can be sent.
             Err(Gone) = self.tell(peer, request.after, &mut reply) => return,
             () = stopping => Code::ShuttingDown,
             () = leaderless => Code::NoLeader,
+            () = resigned => Code::NoLeader,
         };
         reply.fail(self.cx.failure(code, "watch another node")).await;
     }

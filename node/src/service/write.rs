@@ -205,6 +205,7 @@ impl Core {
     /// Stores the hints that a holder delivers to this node.
     pub(crate) async fn deliver(
         self: &Arc<Self>,
+        holder: NodeId,
         request: Deliver,
         mut payload: Bytes,
     ) -> Result<Delivered, Code> {
@@ -239,6 +240,9 @@ impl Core {
         for store in stores {
             answers.push(answer(DELIVERIES, store.await.unwrap_or(Err(Code::Internal.into()))));
         }
+        if answers.iter().any(|answer| answer.error.is_none()) {
+            self.intake.note_delivery(holder, total);
+        }
         if let Some(stored) = stored {
             self.intake.done(stored);
         }
@@ -265,6 +269,7 @@ impl Core {
             from: request.from,
             to: request.to,
         };
+        self.cx.disk.simulate_sync().await;
         let added = self.marks.add(mark).await;
         let added = added.map(|()| Sequence(0)).map_err(|error| error.code().into());
         Marked { answer: answer(MARKS, added) }
@@ -313,6 +318,7 @@ impl Core {
         })?;
         self.replicas.saw_version(batch.header().part.version);
         let now = self.cx.clocks.now();
+        self.cx.disk.simulate_sync().await;
         let appended = self.handoff.append(target, shard, batch.bytes().clone(), any, now).await;
         appended.map_err(|error| error.code().into())
     }

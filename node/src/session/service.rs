@@ -12,6 +12,7 @@ use quorate_protocol::{
     frame::Frame,
     hello::{Hello, Introduction, MINOR},
     id::{ClusterId, MetaIndex, NodeId, Version},
+    message::Vitals,
 };
 use quorate_transport::{config::TransportConfig, env::BoxFuture};
 use tokio::sync::watch;
@@ -52,6 +53,11 @@ impl Default for Greeting {
 pub trait Service: Send + Sync + 'static {
     /// The node's greeting.
     fn greeting(&self) -> Greeting;
+
+    /// The node's vitals, from memory. Without them, the request goes to [`Self::call`].
+    fn vitals(&self, _asker: NodeId) -> Option<Vitals> {
+        None
+    }
 
     /// The introduction that follows `Welcome`.
     fn introduction(&self) -> Arc<Introduction> {

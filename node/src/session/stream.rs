@@ -11,7 +11,7 @@ use quorate_protocol::{
     code::{Close, Code},
     frame::{Frame, FrameError, Message},
     message::{
-        Cancel, Ping, Pong,
+        Cancel, Ping, Pong, ReadVitals,
         nature::{Class, is_long, is_query, keeps_payload},
     },
 };
@@ -258,6 +258,13 @@ impl Stream {
         if reused.is_some_and(|(_, open)| open.upgrade().is_some_and(|open| !open.is_answered())) {
             return Err(Broken::Reused(request.id));
         }
+        // Requests that hang on the disk may have taken all places, and this one is asked to find that out.
+        if request.op == ReadVitals::OP
+            && let Some(vitals) = self.session.shared.service.vitals(self.session.peer.node)
+        {
+            self.answer_at_once(request.id, &vitals).await;
+            return Ok(());
+        }
         let open =
             match Open::admit(&self.session, &request, held, self.answers.clone(), &self.outlet) {
                 Ok(open) => open,
@@ -299,7 +306,11 @@ impl Stream {
     async fn busy(&self, id: u64, detail: &str) {
         let mut busy = failure(Code::Busy, detail);
         busy.retry_after_ms = BUSY_MS;
-        if let Ok(frame) = Frame::new(id, &busy, Bytes::new()) {
+        self.answer_at_once(id, &busy).await;
+    }
+
+    async fn answer_at_once(&self, id: u64, message: &(impl Message + Sync)) {
+        if let Ok(frame) = Frame::new(id, message, Bytes::new()) {
             // A peer that does not read its answers delays only itself.
             let _ = self.answers.send(frame.into()).await;
         }

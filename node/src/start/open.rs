@@ -33,7 +33,7 @@ use crate::{
         stale_directory::Freshness,
     },
     meta::{Meta, links::Links, raft::Lanes},
-    repair::Repairs,
+    repair::{Repairs, hint_limit::HintLimit},
     replica::{
         Replicas, check::Checks, fence::Fences, highest_version::VersionsAhead,
         hint_admission::Intake, latest_times::Accepted, pace::Pace,
@@ -60,7 +60,14 @@ pub(super) async fn open(
         tracing::warn!("this node ended twice in ten minutes without a stop; reading its files");
     }
     let (root, names) = (data.join("shards"), data.join("stored"));
-    let shards = ShardStore::open_named(config.shard, [&root, &names], executor, key, doubtful)?;
+    let shards = ShardStore::open_named(
+        config.shard,
+        [&root, &names],
+        executor,
+        data.watch().clone(),
+        key,
+        doubtful,
+    )?;
     shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
     let had_journal = shards.found_applied() > Sequence(0);
     let home = JournalHome {
@@ -84,7 +91,7 @@ pub(super) async fn open(
     let (journal, recovery) = Journal::open(
         config.journal.clone(),
         home,
-        Arc::clone(&world.disk),
+        data.disk(),
         executor,
         sink.clone(),
         &mut |record| {
@@ -109,11 +116,11 @@ pub(super) async fn open(
     let marks = Marks::open(
         directory.join(marks::FILE),
         world.env.entropy.next_u64(),
-        Arc::clone(&world.disk),
+        data.disk(),
         executor,
     )?;
     let salt = world.env.entropy.next_u64();
-    let disk = Arc::clone(&world.disk);
+    let disk = data.disk();
     let losses = shards.losses().clone();
     for mark in marks.list() {
         if mark.owner == identity.node && mark.reason == MarkReason::Damaged {
@@ -147,7 +154,8 @@ pub(super) async fn open(
         Arc::new(move || judged.now()),
         executor,
     )
-    .await?;
+    .await?
+    .watched_by(data.watch().clone());
     if has_forgotten {
         meta.set_forgotten(true).await?;
     }
@@ -163,7 +171,7 @@ pub(super) async fn open(
     if freshness.was_old {
         losses.note(Owner::Here, None, None);
     }
-    let (data, handoff, marks) = (Arc::new(data), Arc::new(handoff), Arc::new(marks));
+    let (data, handoff, marks) = (data.share(executor), Arc::new(handoff), Arc::new(marks));
     let cx = Arc::new(Context {
         config,
         env: world.env,
@@ -174,6 +182,8 @@ pub(super) async fn open(
         routing: RoutingTable::new(identity.node),
         pool,
         links,
+        disk: data.watch().clone(),
+        peer_health: Default::default(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });
@@ -247,6 +257,7 @@ fn assemble(
         Arc::clone(&marks),
         Arc::clone(&membership),
         pace,
+        HintLimit::new(Arc::clone(&cx), Arc::clone(&intake), Arc::clone(&deliveries)),
     ));
     let anti_entropy = AntiEntropy::new(
         &replicas,
@@ -275,6 +286,7 @@ fn assemble(
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
         growth: Default::default(),
+        withdrawal: Default::default(),
         renewals: Default::default(),
         hashing: Arc::default(),
         measuring: Default::default(),

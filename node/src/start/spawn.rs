@@ -8,10 +8,10 @@ use crate::{
     anti_entropy, hint_delivery, leaving,
     members::{
         catch_up, cluster_file, contact, duplicates, lost_revocations, new_id, refused_recovery,
-        rewrite_lost_shards, succession,
+        rewrite_lost_shards, stale_directory, succession,
     },
     repair,
-    service::{Core, health::notices, moves, schemas},
+    service::{Core, health::notices, moves, schemas, withdrawal},
     tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
 };
 
@@ -20,6 +20,8 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     let Core { cx, shards, handoff, marks, replicas, membership, repairs, .. } = &**core;
     cx.spawn(tasks::follow_map(Arc::clone(cx)));
     cx.spawn(ask_members(Arc::clone(core)));
+    cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
+    cx.spawn(tasks::follow_space(Arc::clone(&core.data)));
     cx.spawn(tasks::housekeeping(Arc::clone(replicas)));
     cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
     cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));
@@ -54,6 +56,10 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(moves::low_space::run(Arc::clone(core)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
     cx.spawn(schemas::run(Arc::clone(core)));
+    cx.spawn(cx.disk.clone().run());
+    cx.spawn(withdrawal::run(Arc::clone(core)));
+    cx.spawn(withdrawal::probe::run(Arc::clone(core)));
+    cx.spawn(withdrawal::slow_leader::run(Arc::clone(cx)));
     shards.start();
 }
 

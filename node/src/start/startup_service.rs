@@ -19,7 +19,7 @@ use quorate_protocol::{
     frame::Frame,
     hello::{Hello, Introduction},
     id::{ClusterId, MetaIndex, NodeId},
-    message::Failure,
+    message::{Failure, Vitals},
 };
 use quorate_transport::{connection::Dialer, env::BoxFuture};
 use tokio::{sync::watch, time::timeout};
@@ -107,6 +107,10 @@ impl Service for StartupService {
 
     fn introduction(&self) -> Arc<Introduction> {
         self.dialer.introduction()
+    }
+
+    fn vitals(&self, asker: NodeId) -> Option<Vitals> {
+        self.node.get()?.vitals(asker)
     }
 
     fn name_of(&self, node: NodeId) -> Option<String> {

@@ -12,7 +12,7 @@ use quorate_node::{
 use quorate_protocol::id::NodeId;
 use tokio::time::sleep;
 
-use super::{Cluster, client_host, host};
+use super::{Cluster, DiskFault, client_host, host};
 use crate::harness::{net::SimNet, observe};
 
 /// How long a crashed node stays away, so that all peers notice the crash before it returns.
@@ -27,8 +27,21 @@ impl Cluster {
         }
     }
 
+    /// Gives the disk of a simulated node a fault, until it is healed or the node ends.
+    pub fn spoil_disk(&self, id: NodeId, fault: DiskFault) {
+        self.node(id).set_disk_fault(Some(fault));
+    }
+
+    /// Ends [`Self::spoil_disk`]. As on a real disk, a journal whose sync has failed also needs a restart.
+    pub fn heal_disk(&self, id: NodeId) {
+        if self.runs(id) {
+            self.node(id).set_disk_fault(None);
+        }
+    }
+
     /// Stops a node as an operator would.
     pub async fn stop(&mut self, id: NodeId) {
+        self.heal_disk(id);
         let node = self.members.get_mut(&id).unwrap().running.take();
         node.unwrap().shutdown().await;
     }
@@ -60,6 +73,7 @@ impl Cluster {
 
     fn end(&mut self, id: NodeId, image: impl FnOnce(&MemoryDisk) -> MemoryDisk) {
         self.isolate(id);
+        self.heal_disk(id);
         let member = self.members.get_mut(&id).unwrap();
         let image = image(&member.memory);
         member.disk.stop_after(0);

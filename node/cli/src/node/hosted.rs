@@ -90,7 +90,10 @@ impl Hosted {
         let client = client.certificates(certs).env(env).connect_lazy()?;
         let watched = client.clone();
         node.host_gateway(move |id| watched.admin().peer(id));
-        Gateway::start(client, addr, config).await.map(Some).map_err(refused)
+        let gateway = Gateway::start(client, addr, config).await.map_err(refused)?;
+        let view = node.view();
+        gateway.report_host(move || view.withdrawn_for());
+        Ok(Some(gateway))
     }
 }
 

@@ -19,6 +19,7 @@ impl Core {
     /// All present notices.
     pub(crate) fn notices(&self) -> Vec<Notice> {
         let mut all = Vec::new();
+        all.extend(self.withdrawal_notice());
         all.extend(self.metadata_notice());
         all.extend(self.repairs.stopped_shards_notice());
         all.extend(self.repairs.damage_notice());

@@ -139,7 +139,7 @@ impl Core {
             let detail = format!("a request may name at most {} shards", Gather::MAX_SHARDS);
             return Err(self.cx.failure(Code::TooLarge, detail));
         }
-        self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
+        self.await_map(request.meta_index).await?;
         let encoded = match &request.question {
             Question::Select { selection, .. } => Encoded::new(&selection.condition),
             Question::List { condition, .. } => Encoded::new(condition),

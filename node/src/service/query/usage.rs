@@ -58,7 +58,7 @@ impl Core {
             let detail = format!("a request may name at most {} shards", Measure::MAX_SHARDS);
             return Err(self.cx.failure(Code::TooLarge, detail));
         }
-        self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
+        self.await_map(request.meta_index).await?;
         let mut measures = Measures::default();
         let _permit = self.measuring.0.acquire().await;
         for shard in request.shards {

@@ -9,6 +9,7 @@ use heed::RwTxn;
 use tokio::time::Instant;
 
 use crate::{
+    disk_watch::Call,
     executor::Executor,
     lmdb::EnvError,
     shard::{
@@ -166,6 +167,18 @@ impl<'a> Work<'a> {
         }
     }
 
+    /// Runs a write under the watch of the disk.
+    fn watched<T>(&self, write: impl FnOnce() -> Result<T, EnvError>) -> Result<T, ShardError> {
+        let failed = |error: std::io::Error| EnvError::Sync {
+            path: self.shard.path.clone(),
+            source: error.into(),
+        };
+        let disk = &self.store.disk;
+        let written =
+            disk.simulate_failure().map_err(failed).and_then(|()| disk.time(Call::Bulk, write));
+        written.map_err(|error| self.classify(error))
+    }
+
     /// Commits one transaction.
     pub(crate) fn commit<T>(
         &self,
@@ -180,7 +193,7 @@ impl<'a> Work<'a> {
             Err(stop) => return Err(stop.into()),
         }
         let began = Instant::now();
-        let done = self.shard.write(body).map_err(|error| self.classify(error))?;
+        let done = self.watched(|| self.shard.write(body))?;
         self.end(began);
         Ok(done)
     }
@@ -201,7 +214,7 @@ impl<'a> Work<'a> {
         while self.shard.has_dead(among)? {
             self.check_cancelled()?;
             let began = Instant::now();
-            self.shard.delete_dead(among).map_err(|error| self.classify(error))?;
+            self.watched(|| self.shard.delete_dead(among))?;
             self.at(Step::Deleted)?;
             self.end(began);
         }

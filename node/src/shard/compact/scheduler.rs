@@ -29,6 +29,7 @@ use super::{
     watchdog::{self, Watchdog},
 };
 use crate::{
+    disk_watch::Call,
     executor::{Executor, Worker},
     shard::{Inner, config::Config, error::ShardError, store::slot::Slot},
 };
@@ -174,6 +175,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
         while let Some(job) = pool.next() {
             // Wake another worker, because there may be more jobs.
             store.work_wanted.notify_one();
+            store.disk.simulate(Call::Bulk).await;
             if store.cancel.is_cancelled() {
                 return;
             }

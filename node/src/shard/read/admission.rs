@@ -215,7 +215,7 @@ impl Seat {
             let result = work(time_slice.clone());
             (result, time_slice.work(), time_slice.overdraft(), held)
         };
-        let (result, work, overdraft, _) = self.store.executor.run(time_slice).await?;
+        let (result, work, overdraft, _) = self.store.run_read(time_slice).await?;
         (self.work, self.time_slices) = (self.work + work, self.time_slices.saturating_add(1));
         self.idle = Duration::ZERO;
         if overdraft > self.need.1 {

@@ -195,7 +195,7 @@ impl ShardStore {
             let is_whole = inner.slot(shard).is_some_and(|slot| !slot.is_lacking());
             (is_whole && plan.unread.is_empty()).then_some(plan.known.digest)
         };
-        Ok(self.inner.executor.run(move || shards.into_iter().map(stored).collect()).await?)
+        Ok(self.inner.run_read(move || shards.into_iter().map(stored).collect()).await?)
     }
 
     /// The digests of all buckets that have values, ascending by part and start. This call blocks.
@@ -245,7 +245,7 @@ impl ShardStore {
         filter: DigestFilter,
     ) -> Result<Digesting, ShardError> {
         let inner = Arc::clone(&self.inner);
-        let plan = self.run_repair(move || inner.plan_digest(shard, &filter)).await?;
+        let plan = self.read_for_repair(move || inner.plan_digest(shard, &filter)).await?;
         let mut scans = Vec::new();
         for times in plan.unread {
             let scope = filter.rows(times).into();
@@ -262,7 +262,7 @@ impl ShardStore {
         &self,
         mut digesting: Digesting,
     ) -> Result<(Digesting, Option<Vec<BucketDigest>>), ScanError> {
-        let next = self.run_repair(move || {
+        let next = self.read_for_repair(move || {
             let done = digesting.step();
             (digesting, done)
         });

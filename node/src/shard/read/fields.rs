@@ -30,7 +30,7 @@ impl ShardStore {
             let mut access = Access::new(&self.inner, shard)?;
             let step = move || (access.read(|at| search.advance(at)), search);
             let has_ended;
-            (has_ended, search) = self.inner.executor.run(step).await?;
+            (has_ended, search) = self.inner.run_read(step).await?;
             if has_ended? != Some(false) {
                 return Ok(search.fields);
             }

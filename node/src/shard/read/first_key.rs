@@ -67,7 +67,7 @@ impl ShardStore {
             known.unwrap_or_else(|| inner.stored_first(id, &wanted))
         };
         let read = move || shards.into_iter().zip(known).map(complete).collect();
-        Ok(self.inner.executor.run(read).await?)
+        Ok(self.inner.run_read(read).await?)
     }
 }
 

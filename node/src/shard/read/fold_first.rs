@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::{access::Access, scanner::Start, scope::Scope};
 use crate::{
+    disk_watch::Call,
     executor::Executor,
     shard::{
         Inner, ShardError, ShardStore,
@@ -61,7 +62,7 @@ impl ShardStore {
                 }
             }
         }
-        self.run_repair(move || start.collect()).await?
+        self.read_for_repair(move || start.collect()).await?
     }
 }
 
@@ -97,12 +98,14 @@ pub(super) fn fold_overdue(access: &Access, times: &Range<i64>, last: Sequence) 
 /// waiting for it. A shard has at most one such thread.
 pub(super) fn fold_for_read(access: &Access, times: &Range<i64>, last: Sequence) -> bool {
     let Access { store, slot: Some(slot), time_slice, .. } = access else { return false };
+    let _waiting = store.disk.begin(Call::BehindFold);
     let may_wait = || !time_slice.is_abandoned() && !store.stalls.has(slot.id);
     let only_thread = loop {
         match Arc::clone(&slot.read_fold).try_lock_owned() {
             _ if !may_wait() => return false,
             Ok(guard) => break guard,
-            Err(_) => thread::sleep(PAUSE),
+            // The watch of the disk would take a plain sleep for a call that hangs.
+            Err(_) => thread::park_timeout(PAUSE),
         }
     };
     if store.executor == Executor::Inline {

@@ -165,8 +165,8 @@ impl<S: Stepped> Paged<S> {
         S: Send + 'static,
         S::Item: Send + 'static,
     {
-        let (_awaited, executor) = (self.awaited(), self.access.store.executor);
-        let next = executor.run(move || {
+        let (_awaited, store) = (self.awaited(), Arc::clone(&self.access.store));
+        let next = store.run_read(move || {
             let page = self.next_page(usize::MAX);
             (self, page)
         });

@@ -38,7 +38,7 @@ impl RepairScan {
             let page = scan.next_page().into_iter().map(convert).collect();
             (scan, page)
         };
-        let (scan, page) = store.run_repair(read).await?;
+        let (scan, page) = store.read_for_repair(read).await?;
         Ok((Self { scan, store }, page))
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::{
+    disk_watch::Call,
     executor::{Executor, Stopped, Worker},
     shard::ShardStore,
 };
@@ -39,6 +40,16 @@ impl RepairThreads {
 }
 
 impl ShardStore {
+    /// Like [`Self::run_repair`], for work that only reads, and that the watch of the disk counts as a read.
+    pub(super) async fn read_for_repair<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        let disk = self.inner.disk.clone();
+        disk.simulate(Call::Read).await;
+        self.run_repair(move || disk.time(Call::Read, work)).await
+    }
+
     /// Runs the blocking work of a repair. Once started, it runs to its end even if the caller goes away.
     pub(crate) async fn run_repair<T: Send + 'static>(
         &self,

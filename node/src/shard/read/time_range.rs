@@ -40,13 +40,13 @@ impl ShardStore {
     /// The shard cannot be read or is poisoned, so its latest time is unknown.
     pub async fn latest(&self, shard: ShardId) -> Result<Option<i64>, ShardError> {
         let inner = Arc::clone(&self.inner);
-        self.inner.executor.run(move || inner.latest(shard)).await?
+        self.inner.run_read(move || inner.latest(shard)).await?
     }
 
     /// The time range of the shard, and its approximate number of rows. It fails like [`Self::latest`].
     pub(crate) async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
         let inner = Arc::clone(&self.inner);
-        self.inner.executor.run(move || inner.span(shard)).await?
+        self.inner.run_read(move || inner.span(shard)).await?
     }
 }
 

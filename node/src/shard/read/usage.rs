@@ -41,7 +41,7 @@ impl ShardStore {
                 let found = measuring.step();
                 (measuring, found)
             };
-            match self.inner.executor.run(step).await? {
+            match self.inner.run_read(step).await? {
                 (_, Ok(Some(footprint))) => return Ok(footprint),
                 (rest, Ok(None)) => measuring = rest,
                 (_, Err(error)) => return Err(error),

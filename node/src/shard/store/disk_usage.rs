@@ -12,15 +12,19 @@ use crate::shard::{Inner, ShardSize, ShardStore};
 const BLOCK_BYTES: u64 = 512;
 
 impl ShardStore {
-    /// Like [`Self::sizes`], with the bytes of all files of each shard.
+    /// Like [`Self::sizes`], with the bytes of all files of each shard. While the disk hangs, these are the bytes of its runs.
     pub(crate) async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
         let (sizes, inner) = (self.sizes(), Arc::clone(&self.inner));
         let with_files = move |size: ShardSize| {
             (size, inner.slot(size.shard).map_or(0, |slot| inner.disk_bytes(&slot)))
         };
-        // The work fails only if the runtime is ending, and then no answer is sent.
-        let sizes = self.inner.executor.run(move || sizes.into_iter().map(with_files).collect());
-        sizes.await.unwrap_or_default()
+        let sizes = self.inner.run_read(move || sizes.into_iter().map(with_files).collect());
+        let estimate = |size: ShardSize| {
+            let bytes = size.bytes;
+            (size, bytes)
+        };
+        let sizes = self.inner.disk.unless_hung(sizes).await.and_then(Result::ok);
+        sizes.unwrap_or_else(|| self.sizes().into_iter().map(estimate).collect())
     }
 }
 

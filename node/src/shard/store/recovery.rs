@@ -35,6 +35,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{handle::OpenShard, pool::OpenShards, slot::Slot};
 use crate::{
+    disk_watch::DiskWatch,
     executor::Executor,
     lmdb,
     losses::{Losses, Owner},
@@ -78,7 +79,15 @@ impl ShardStore {
         executor: Executor,
         key: u64,
     ) -> Result<Self, ShardError> {
-        Self::open_as(config, [dir, dir], executor, Arc::new(NoProbe), key, false)
+        Self::open_as(
+            config,
+            [dir, dir],
+            executor,
+            DiskWatch::default(),
+            Arc::new(NoProbe),
+            key,
+            false,
+        )
     }
 
     /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`. With `after_crash`, the last
@@ -88,10 +97,11 @@ impl ShardStore {
         config: Config,
         [dir, names]: [&Path; 2],
         executor: Executor,
+        disk: DiskWatch,
         key: u64,
         after_crash: bool,
     ) -> Result<Self, ShardError> {
-        Self::open_as(config, [dir, names], executor, Arc::new(NoProbe), key, after_crash)
+        Self::open_as(config, [dir, names], executor, disk, Arc::new(NoProbe), key, after_crash)
     }
 
     /// Like [`Self::open`], with a `probe` that observes every step, for tests.
@@ -104,13 +114,14 @@ impl ShardStore {
         executor: Executor,
         probe: Arc<dyn Probe>,
     ) -> Result<Self, ShardError> {
-        Self::open_as(config, [dir, dir], executor, probe, 0, false)
+        Self::open_as(config, [dir, dir], executor, DiskWatch::default(), probe, 0, false)
     }
 
     fn open_as(
         config: Config,
         [dir, names]: [&Path; 2],
         executor: Executor,
+        disk: DiskWatch,
         probe: Arc<dyn Probe>,
         key: u64,
         after_crash: bool,
@@ -178,6 +189,7 @@ impl ShardStore {
         let inner = Inner {
             config,
             executor,
+            disk,
             probe,
             open,
             slots,

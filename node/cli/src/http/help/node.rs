@@ -48,7 +48,22 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "Bytes of hints that other nodes have sent and this node has not answered yet.",
     ),
+    (
+        "quorate_disk_blocked_read_seconds",
+        Gauge,
+        "The longest that a running read has waited for the disk or the map without advancing.",
+    ),
     ("quorate_disk_free_bytes", Gauge, "Free bytes on the disk of the data directory."),
+    (
+        "quorate_disk_oldest_sync_seconds",
+        Gauge,
+        "The age of the oldest sync or other disk call that has not returned, also of shards.",
+    ),
+    (
+        "quorate_disk_sync_seconds",
+        Gauge,
+        "What a small sync takes now; 0 if there was none for ten seconds.",
+    ),
     ("quorate_feed_followers", Gauge, "Subscriptions that follow shards of this node."),
     ("quorate_feed_kept_bytes", Gauge, "Bytes of batches that are kept for followers."),
     (
@@ -139,6 +154,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Bytes of the cluster map and its changes sent to clients and nodes that follow it.",
     ),
     (
+        "quorate_meta_slow_handovers_total",
+        Counter,
+        "Times that this node gave up the lead because it was far slower than others, by cause.",
+    ),
+    (
         "quorate_meta_term",
         Gauge,
         "The Raft term of this node. It grows with every election of a metadata leader.",
@@ -161,6 +181,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Copies on this node that wait to be deleted after a move.",
     ),
     ("quorate_node_healthy", Gauge, "1 if /health would answer 200, else 0."),
+    (
+        "quorate_node_withdrawn",
+        Gauge,
+        "1 while this node leaves its work to the others because of its disk, else 0.",
+    ),
     ("quorate_notice", Gauge, "1 while something on this node needs attention, by kind."),
     ("quorate_session_answer_bytes", Gauge, "Bytes of answers to clients that are not sent yet."),
     (

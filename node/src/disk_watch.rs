@@ -1,0 +1,261 @@
+//! Times everything that waits for the disk, so that a node knows when its disk is sick.
+//!
+//! The stores register each call while it runs, and [`DiskWatch::run`] looks at the running calls. `files` does that for all
+//! files but LMDB's, `threads` tells a thread that sleeps from one that computes, and `simulation` spoils the disk of a
+//! simulated node.
+//!
+//! Invariants: no lock of the watch is held during a disk call. A call ages only by the looks of the watch, so a suspended
+//! process or a jump of the clock ages nothing. The watch sleeps while no call runs.
+
+mod files;
+mod simulation;
+#[cfg(test)]
+mod tests;
+mod threads;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+
+pub use self::simulation::DiskFault;
+use self::threads::{Activity, Thread};
+use crate::executor::{Executor, Stopped};
+
+/// A healthy disk hardly ever lets a small call wait for this long.
+pub(crate) const SUSPECT: Duration = Duration::from_secs(1);
+/// The time between two looks.
+const LOOK: Duration = Duration::from_millis(30);
+/// The most that a call ages between two looks.
+const LONGEST_STEP: Duration = Duration::from_millis(250);
+/// The most threads of one kind that a look inspects. It takes the oldest calls.
+const INSPECTED: usize = 8;
+/// How many finished syncs say what a sync takes, and for how long.
+const SAMPLES: usize = 3;
+const REMEMBERED: Duration = Duration::from_secs(10);
+
+/// What a call does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Call {
+    /// A sync of little data in the journal, a hint queue or a small file.
+    Sync,
+    /// A commit of the metadata.
+    Metadata,
+    /// Any other short call for the files of [`Self::Sync`].
+    File,
+    /// A fold, a commit of a shard, or a sync of much data. A healthy disk may take long for it.
+    Bulk,
+    /// The blocking work of a read.
+    Read,
+    /// A read waits for a fold on another thread.
+    BehindFold,
+    /// A read waits for the map, or until its replica may answer.
+    Admission,
+}
+
+/// The present times of a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Times {
+    /// What a small sync takes: the least of the last few, or the age of one that runs.
+    pub(crate) sync: Duration,
+    /// The age of the oldest small sync or other short call.
+    pub(crate) small: Duration,
+    /// The age of the oldest commit of the metadata.
+    pub(crate) metadata: Duration,
+    /// The longest that bulk work has slept on the disk.
+    pub(crate) bulk: Duration,
+    /// The longest that a read has slept on the disk itself.
+    pub(crate) read: Duration,
+    /// The same, with the reads that wait for other work on the disk or for their admission.
+    pub(crate) blocked_read: Duration,
+}
+
+/// The watch of one node's disk. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskWatch(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    begun: Notify,
+    fault_changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    running: BTreeMap<(Call, u64), Entry>,
+    next: u64,
+    is_looking: bool,
+    /// When the last syncs ended, and what they took.
+    syncs: VecDeque<(Instant, Duration)>,
+    fault: Option<DiskFault>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    began: Instant,
+    /// For how long the call has not advanced.
+    waited: Duration,
+    /// The thread of a call that also computes.
+    thread: Option<Thread>,
+    progress: Option<u64>,
+    /// The call waits for another thread, and not for the disk itself.
+    is_behind: bool,
+}
+
+/// A call, until this is dropped.
+#[must_use]
+pub(crate) struct Running<'a> {
+    watch: &'a DiskWatch,
+    key: (Call, u64),
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let mut state = self.watch.state();
+        let Some(entry) = state.running.remove(&self.key) else { return };
+        let took = entry.began.elapsed();
+        // A simulated sync waits first, and its real call then takes no time.
+        let is_counted = state.fault.is_none() || !took.is_zero();
+        if matches!(self.key.0, Call::Sync | Call::Metadata) && is_counted {
+            // The quick syncs before a very slow one say nothing about the present.
+            state.syncs.truncate(if entry.waited >= 2 * SUSPECT { 0 } else { SAMPLES - 1 });
+            state.syncs.push_front((entry.began + took, took.min(entry.waited + LONGEST_STEP)));
+        }
+    }
+}
+
+impl DiskWatch {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a call. Reads and bulk work must stay on this thread, and age only while it sleeps.
+    pub(crate) fn begin(&self, call: Call) -> Running<'_> {
+        self.begin_on(call, matches!(call, Call::Read | Call::Bulk).then(Thread::current))
+    }
+
+    fn begin_on(&self, call: Call, thread: Option<Thread>) -> Running<'_> {
+        let mut state = self.state();
+        state.next += 1;
+        let key = (call, state.next);
+        self.insert(&mut state, key, thread);
+        Running { watch: self, key }
+    }
+
+    fn insert(&self, state: &mut State, key: (Call, u64), thread: Option<Thread>) {
+        let (began, is_behind) = (Instant::now(), key.0 == Call::BehindFold);
+        let entry = Entry { began, waited: Duration::ZERO, thread, progress: None, is_behind };
+        state.running.entry(key).or_insert(entry);
+        if !std::mem::replace(&mut state.is_looking, true) {
+            self.0.begun.notify_one();
+        }
+    }
+
+    /// Runs blocking work as a call.
+    pub(crate) fn time<T>(&self, call: Call, work: impl FnOnce() -> T) -> T {
+        let _running = self.begin(call);
+        work()
+    }
+
+    /// Runs the blocking work of a read. It counts until its thread returns, even if the caller goes away.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        executor: Executor,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        self.simulate(Call::Read).await;
+        let watch = self.clone();
+        executor.run(move || watch.time(Call::Read, work)).await
+    }
+
+    /// Waits for work that a report can do without, unless the disk hangs.
+    pub(crate) async fn unless_hung<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        loop {
+            let times = self.times();
+            if times.small.max(times.read) >= SUSPECT {
+                return None;
+            }
+            if let Ok(done) = timeout(LONGEST_STEP, &mut work).await {
+                return Some(done);
+            }
+        }
+    }
+
+    /// The times as of the last look.
+    pub(crate) fn times(&self) -> Times {
+        let state = self.state();
+        let (mut times, mut behind) = (Times::default(), Duration::ZERO);
+        for ((call, _), entry) in &state.running {
+            let longest = match call {
+                Call::Sync | Call::File => &mut times.small,
+                Call::Metadata => &mut times.metadata,
+                Call::Bulk if entry.is_behind => continue,
+                Call::Bulk => &mut times.bulk,
+                Call::Read if !entry.is_behind => &mut times.read,
+                Call::Read | Call::BehindFold => &mut behind,
+                Call::Admission => &mut times.blocked_read,
+            };
+            *longest = entry.waited.max(*longest);
+        }
+        times.small = times.small.max(times.metadata);
+        // A read behind a thread that computes only waits for its turn.
+        times.blocked_read = times.blocked_read.max(times.read).max(behind.min(times.bulk));
+        let recent = state.syncs.iter().filter(|(ended, _)| ended.elapsed() < REMEMBERED);
+        times.sync = recent.map(|(_, took)| *took).min().unwrap_or_default().max(times.small);
+        times
+    }
+
+    /// Looks at the running calls, until it is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            self.0.begun.notified().await;
+            let mut last = Instant::now();
+            loop {
+                sleep(LOOK).await;
+                let now = Instant::now();
+                if !self.look(now - std::mem::replace(&mut last, now)) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Ages the calls that have not advanced in the time that has `passed`. Returns whether any call runs.
+    fn look(&self, passed: Duration) -> bool {
+        let step = |entry: &Entry| passed.min(LONGEST_STEP).min(entry.began.elapsed());
+        let mut threads = Vec::new();
+        for call in [Call::Bulk, Call::Read] {
+            let state = self.state();
+            let oldest = state.running.range((call, 0)..=(call, u64::MAX)).take(INSPECTED);
+            let long = oldest.filter(|(_, entry)| entry.began.elapsed() >= LOOK / 2);
+            threads.extend(long.filter_map(|(key, entry)| Some((*key, entry.thread.clone()?))));
+        }
+        for (key, thread) in threads {
+            let Some((activity, progress)) = thread.inspect() else { continue };
+            let mut state = self.state();
+            let Some(entry) = state.running.get_mut(&key) else { continue };
+            let has_advanced = entry.progress.replace(progress).is_some_and(|it| it != progress);
+            let is_behind = activity == Activity::WaitsForThread;
+            if has_advanced || std::mem::replace(&mut entry.is_behind, is_behind) != is_behind {
+                entry.waited = Duration::ZERO;
+            } else if activity != Activity::Runnable {
+                entry.waited += step(entry);
+            }
+        }
+        let mut state = self.state();
+        for entry in state.running.values_mut().filter(|entry| entry.thread.is_none()) {
+            entry.waited += step(entry);
+        }
+        state.is_looking = !state.running.is_empty();
+        state.is_looking
+    }
+}

@@ -1,0 +1,73 @@
+//! Makes the disk of a simulated node slow, hung or failing.
+//!
+//! A simulated node does its disk work in the calling task, where no time can pass. So the task waits here first, as a call
+//! of the watch. Invariant: without a fault, nothing here waits or yields.
+
+use std::{io, time::Duration};
+
+use tokio::time::timeout;
+
+use super::{Call, DiskWatch};
+
+/// What is wrong with a simulated disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFault {
+    /// Each sync takes this long.
+    SlowSyncs(Duration),
+    /// No sync returns.
+    HungSyncs,
+    /// Each sync fails.
+    FailedSyncs,
+    /// No read of a shard returns.
+    HungReads,
+}
+
+/// The number of a call that hangs. Like a thread, it stays when its caller goes away.
+const HUNG: u64 = 0;
+
+impl DiskWatch {
+    /// Begins or ends a fault. The calls that wait for the former one go on.
+    pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
+        let mut state = self.state();
+        state.fault = fault;
+        state.running.retain(|(_, number), _| *number != HUNG);
+        self.0.fault_changed.notify_waiters();
+    }
+
+    /// Takes the time that the fault adds to a small sync.
+    pub(crate) async fn simulate_sync(&self) {
+        self.simulate(Call::Sync).await;
+    }
+
+    /// Takes the time that the fault adds to a call.
+    pub(crate) async fn simulate(&self, call: Call) {
+        let fault = self.state().fault;
+        if let Some(fault) = fault {
+            // The box keeps the futures of real nodes small.
+            Box::pin(self.suffer(fault, call)).await;
+        }
+    }
+
+    async fn suffer(&self, fault: DiskFault, call: Call) {
+        let changed = self.0.fault_changed.notified();
+        match (fault, call == Call::Read) {
+            (DiskFault::SlowSyncs(time), false) => {
+                let _running = self.begin_on(call, None);
+                let _ = timeout(time, changed).await;
+            }
+            (DiskFault::HungSyncs, false) | (DiskFault::HungReads, true) => {
+                self.insert(&mut self.state(), (call, HUNG), None);
+                changed.await;
+            }
+            _ => {}
+        }
+    }
+
+    /// Fails if the fault lets syncs fail.
+    pub(crate) fn simulate_failure(&self) -> io::Result<()> {
+        match self.state().fault {
+            Some(DiskFault::FailedSyncs) => Err(io::Error::other("a simulated sync has failed")),
+            _ => Ok(()),
+        }
+    }
+}

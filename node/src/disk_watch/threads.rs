@@ -1,0 +1,53 @@
+//! Asks the kernel what another thread of this process is doing.
+//!
+//! A read of a mapped file makes no call that could be timed, so only the scheduler can tell its waiting from its work.
+//! Invariants: only files of `/proc` are read, which wait for no disk. Without them, no thread counts as blocked.
+
+use std::{fs, path::Path, sync::Arc};
+
+/// A thread that has computed for this many nanoseconds has advanced. One that only wakes up to retry takes far less.
+const WORK_NS: u64 = 2_000_000;
+
+/// A thread's directory in `/proc`.
+#[derive(Clone, Debug)]
+pub(super) struct Thread(Option<Arc<Path>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// The thread computes, or waits for a processor.
+    Runnable,
+    /// It waits for a lock or a channel.
+    WaitsForThread,
+    /// It sleeps in a page fault or a call.
+    Sleeps,
+}
+
+impl Thread {
+    pub(super) fn current() -> Self {
+        thread_local! {
+            static OWN: Thread = {
+                let link = fs::read_link("/proc/thread-self").ok();
+                Thread(link.map(|it| Path::new("/proc").join(it).into()))
+            };
+        }
+        OWN.with(Self::clone)
+    }
+
+    /// The thread's activity, and a number that grows when it computes or gets a page from the disk.
+    pub(super) fn inspect(&self) -> Option<(Activity, u64)> {
+        let read = |name| fs::read_to_string(self.0.as_ref()?.join(name)).ok();
+        let number = |text: &str, at| text.split(' ').nth(at)?.parse::<u64>().ok();
+        // The channel is read on both sides of the state, because the thread may wake up or fall asleep meanwhile.
+        let is_locked = || read("wchan").is_some_and(|it| it.contains("futex"));
+        let (was_locked, stat) = (is_locked(), read("stat")?);
+        let (_, fields) = stat.rsplit_once(") ")?;
+        let activity = match fields.chars().next()? {
+            'S' if was_locked || is_locked() => Activity::WaitsForThread,
+            'S' | 'D' => Activity::Sleeps,
+            _ => Activity::Runnable,
+        };
+        let (faults, ticks) = (number(fields, 9)?, number(fields, 11)? + number(fields, 12)?);
+        let computed_ns = read("schedstat").and_then(|it| number(&it, 0)).unwrap_or(0);
+        Some((activity, faults + ticks + computed_ns / WORK_NS))
+    }
+}

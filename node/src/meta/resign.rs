@@ -1,0 +1,78 @@
+//! Lets a node that is sick or slow give up the lead. `service/withdrawal.rs` decides when.
+//!
+//! Invariants: a node that has resigned sends no heartbeats, appends no proposal and does not campaign. None of that needs
+//! its disk. It still follows and votes as far as its disk lets it, so resigning takes nothing from a majority.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_protocol::id::NodeId;
+
+use super::{Meta, handover::Handover};
+use crate::disk_watch::{DiskWatch, SUSPECT, Times};
+
+/// A slow leader gets this many times `handover_ms`, because its pending proposals and its messages are slow too.
+const PATIENCE: u32 = 5;
+/// A node that some shard needs waits for its map as usual, until a commit has taken this long.
+const HUNG: Duration = Duration::from_secs(30);
+
+impl Meta {
+    /// Puts the commits under a watch. This must come before the start.
+    pub(crate) fn watched_by(self, disk: DiskWatch) -> Self {
+        if let Some(store) = &mut *self.lock_store() {
+            store.disk = disk;
+        }
+        self
+    }
+
+    /// Sets whether this node leaves the lead to the others, and whether it leaves them its shards too.
+    pub(crate) fn set_resigned(&self, has_resigned: bool, is_withdrawn: bool) {
+        self.heard.resign(has_resigned);
+        self.stall.set_resigned(has_resigned, is_withdrawn);
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.stall.has_resigned()
+    }
+
+    /// Waits until this node has resigned.
+    pub(crate) async fn resigned(&self) {
+        self.stall.resigned().await;
+    }
+
+    /// Whether the disk keeps this node from storing newer maps, so that requests and Raft's messages would only queue up.
+    pub(crate) fn is_stuck(&self) -> bool {
+        let hangs = |times: Times| match self.stall.is_withdrawn() {
+            true => times.sync >= SUSPECT,
+            false => times.metadata >= HUNG,
+        };
+        self.stall.is_on()
+            || self.has_resigned() && self.store().is_ok_and(|it| hangs(it.disk.times()))
+    }
+
+    /// For how long no majority has answered this leader within a heartbeat.
+    pub(crate) fn unconfirmed_for(&self) -> Duration {
+        let ms = self.raft.get().and_then(|(_, it)| it.metrics().borrow().millis_since_quorum_ack);
+        ms.map_or_else(|| self.heard.silence(), Duration::from_millis)
+    }
+
+    /// Hands the lead to one of these voters, if this node has it. Returns whether it has seen another node lead.
+    pub(crate) async fn hand_over_to(&self, successors: &BTreeSet<NodeId>) -> bool {
+        let Some((id, raft)) = self.raft.get() else { return false };
+        let control = self.control(id.0, raft.clone());
+        let limit = Duration::from_millis(self.config.handover_ms) * PATIENCE;
+        let up = successors.iter().map(|node| node.0).collect();
+        control.hand_over_within(&self.map(), &up, limit).await == Handover::Done
+    }
+
+    /// Waits until this node knows that a node other than `old` leads.
+    pub(crate) async fn succeeded(&self, old: NodeId) {
+        if let Some((_, raft)) = self.raft.get() {
+            let mut metrics = raft.metrics();
+            let other = metrics.wait_for(|now| now.current_leader.is_some_and(|it| it != old.0));
+            if other.await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}

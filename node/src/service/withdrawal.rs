@@ -1,0 +1,211 @@
+//! Withdraws a node whose disk has failed or stalled, and brings it back.
+//!
+//! A sick node *resigns* if a majority of the voters is well without it, and is *withdrawn* if each of its shards also has a
+//! quorum of owners that are well. `diagnosis` says whether the disk is sick, `probe` tries a disk that gets no writes, and
+//! `slow_leader` hands over a lead that is merely slow.
+//!
+//! Invariants: a node refuses only what the others can do without it, and keeps asking them for as long as it does. A node
+//! whose disk is well asks nobody and writes nothing for this. Every answer here comes from memory.
+
+mod diagnosis;
+pub(crate) mod probe;
+pub(crate) mod slow_leader;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_protocol::{
+    code::Code,
+    frame::Message,
+    id::NodeId,
+    message::{
+        Aggregate, CheckPassword, Compare, Deliver, Digest, Failure, Gather, Ingest, List,
+        ListDefinitions, Mark, Measure, Notice, Pull, Scan, Select, Span, Tokens, Vitals, Write,
+    },
+};
+use tokio::time::{Instant, sleep};
+
+use self::{
+    diagnosis::{Diagnosis, Symptoms},
+    probe::Probe,
+};
+use super::{Core, delete::meets_every_quorum};
+use crate::{context::Context, disk_watch::SUSPECT, notice::notice};
+
+/// The pause between two rounds while the disk is well, and otherwise.
+const REST: Duration = Duration::from_secs(1);
+const ROUND: Duration = Duration::from_millis(250);
+/// How long a member may take to report its vitals.
+const ANSWER: Duration = Duration::from_secs(1);
+/// How long a member must have been well before this node relies on it. By then, its probe shows a store that they share.
+const PROOF: Duration = Duration::from_millis(1_500);
+/// The same for a member that was seen to be unwell, so that a shaky member does not make this node flap.
+const PROOF_AFTER_FAULT: Duration = Duration::from_secs(5);
+
+/// What this node has found out about its disk.
+#[derive(Default)]
+pub(crate) struct Withdrawal {
+    verdict: Mutex<Verdict>,
+    probe: Probe,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Verdict {
+    symptoms: Symptoms,
+    is_withdrawn: bool,
+}
+
+impl Withdrawal {
+    fn verdict(&self) -> MutexGuard<'_, Verdict> {
+        self.verdict.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.verdict().is_withdrawn
+    }
+}
+
+impl Core {
+    /// Answers `ReadVitals`.
+    pub(super) fn vitals(&self, asker: NodeId) -> Vitals {
+        if asker != NodeId(0) {
+            self.withdrawal.probe.note_comparison();
+        }
+        let times = self.cx.disk.times();
+        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        Vitals {
+            meta_index: self.cx.routing.index(),
+            is_withdrawn: self.withdrawal.is_on() || self.has_failed() || self.cx.meta.is_stuck(),
+            sync_ms: ms(times.sync),
+            blocked_read_ms: ms(times.blocked_read),
+        }
+    }
+
+    /// Refuses a request that this node's disk would hold up, if the other nodes can serve it.
+    pub(super) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
+        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
+        let cause = symptoms.cause()?;
+        let is_refused = match op {
+            Write::OP | Deliver::OP | Mark::OP | Ingest::OP => {
+                is_withdrawn && (symptoms.syncs_stall || symptoms.has_failed)
+            }
+            Scan::OP
+            | Select::OP
+            | List::OP
+            | Gather::OP
+            | Aggregate::OP
+            | Measure::OP
+            | Digest::OP
+            | Compare::OP
+            | Pull::OP
+            | Span::OP => is_withdrawn && symptoms.reads_stall,
+            // A gateway that polls an old map would never hear of a revocation.
+            Tokens::OP | ListDefinitions::OP | CheckPassword::OP => self.cx.meta.has_resigned(),
+            _ => false,
+        };
+        let code = if self.replicas.journal.poison().is_set() { Code::Poisoned } else { Code::Io };
+        is_refused.then(|| self.cx.failure(code, format!("{cause}; see 'quorate status'")))
+    }
+
+    /// Reports a withdrawal, or a stall in spite of which the node serves. A failure has the notice of its store too.
+    pub(super) fn withdrawal_notice(&self) -> Option<Notice> {
+        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
+        let (cause, path) = (symptoms.cause()?, self.cx.config.data.display());
+        if is_withdrawn {
+            let next = match self.replicas.journal.poison().is_set() {
+                true => "then restart the node",
+                false => "and the node returns by itself",
+            };
+            let detail = format!(
+                "{cause}, so it leaves its work to the other nodes: mend the disk of {path}, {next}"
+            );
+            return Some(notice("withdrawn", true, detail));
+        }
+        let detail = format!(
+            "{cause}, but it goes on serving, because no other nodes can stand in for it: check the disk of {path}"
+        );
+        (!symptoms.has_failed).then(|| notice("disk_slow", false, detail))
+    }
+
+    /// The cause for which this node is withdrawn, if it is.
+    pub(super) fn withdrawn_for(&self) -> Option<&'static str> {
+        let verdict = *self.withdrawal.verdict();
+        verdict.symptoms.cause().filter(|_| verdict.is_withdrawn)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.replicas.journal.poison().is_set()
+            || self.cx.meta.trouble().is_some_and(|trouble| trouble.stops && !trouble.full)
+    }
+
+    /// Gives up as much of its work as the members that are `well` can do, or takes it back.
+    fn stand_back(&self, symptoms: Symptoms, well: BTreeSet<NodeId>) {
+        let (cx, map) = (Arc::clone(&self.cx), self.cx.meta.map());
+        let resigns = symptoms.cause().is_some() && is_majority(&cx, &well);
+        let with_room = well.iter().copied().filter(|it| !map.is_nearly_full(*it)).collect();
+        let mut own = map.shards().map(|it| it.shard).filter(|it| it.owners.contains(&cx.node));
+        let is_withdrawn = resigns && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
+        *self.withdrawal.verdict() = Verdict { symptoms, is_withdrawn };
+        let has_led = cx.meta.leads().is_some();
+        cx.meta.set_resigned(resigns, is_withdrawn);
+        if resigns && has_led {
+            // If this fails, the others miss the heartbeats and hold an election.
+            self.cx.spawn(async move {
+                cx.meta.hand_over_to(&well).await;
+            });
+        }
+    }
+}
+
+/// Judges the disk for as long as the node runs.
+pub(crate) async fn run(core: Arc<Core>) {
+    let mut diagnosis = Diagnosis::default();
+    // From when on this node may rely on each member.
+    let mut proved: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    loop {
+        let times = core.cx.disk.times();
+        let symptoms = diagnosis.update(&times, core.has_failed(), Instant::now());
+        // A small sync tells a long compaction from a disk that hangs, and shows when a stall is over.
+        if symptoms.syncs_stall || times.bulk >= 2 * SUSPECT {
+            core.withdrawal.probe.request();
+        }
+        if symptoms.cause().is_none() && times.small.max(times.read) < SUSPECT {
+            proved.clear();
+            core.stand_back(symptoms, BTreeSet::new());
+            sleep(REST).await;
+            continue;
+        }
+        let (answers, mut well) = (vitals_of_others(&core.cx, ANSWER).await, BTreeSet::new());
+        let now = Instant::now();
+        for (node, vitals) in answers {
+            let from = proved.entry(node).or_insert(now + PROOF);
+            if !vitals.is_some_and(|vitals| can_stand_in(&vitals, symptoms)) {
+                *from = now + PROOF_AFTER_FAULT;
+            }
+            well.extend((*from <= now).then_some(node));
+        }
+        core.stand_back(symptoms, well);
+        sleep(ROUND).await;
+    }
+}
+
+fn can_stand_in(other: &Vitals, own: Symptoms) -> bool {
+    let read_ms = if own.reads_stall { other.blocked_read_ms } else { 0 };
+    !other.is_withdrawn && Duration::from_millis(other.sync_ms.max(read_ms).into()) < SUSPECT
+}
+
+fn is_majority(cx: &Context, nodes: &BTreeSet<NodeId>) -> bool {
+    cx.meta.position().is_ok_and(|position| position.is_majority(nodes.iter().copied()))
+}
+
+/// All other members, each with its vitals if it answers within `limit`.
+async fn vitals_of_others(cx: &Context, limit: Duration) -> Vec<(NodeId, Option<Vitals>)> {
+    let (map, deadline) = (cx.meta.map(), Instant::now() + limit);
+    let others = Vec::from_iter(map.active_nodes().map(|it| it.id).filter(|it| *it != cx.node));
+    let ask = |node| async move { (node, cx.read_vitals(node, deadline).await) };
+    join_all(others.into_iter().map(ask)).await
+}

@@ -1,0 +1,63 @@
+//! Syncs a small file, to time a disk that may get no other writes.
+//!
+//! Invariants: only a doubt about this node's disk or another's causes a probe, so an idle cluster writes nothing. One probe
+//! runs at a time.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use crate::{disk::Open, service::Core};
+
+/// The file in the data directory. It exists only during a probe.
+const FILE: &str = "probe";
+/// The least pause between two probes.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Questions of members that follow each other this closely belong to one comparison.
+const COMPARISON: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Probe {
+    wanted: Notify,
+    compared: Mutex<Option<Instant>>,
+}
+
+impl Probe {
+    pub(super) fn request(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Probes when a member begins to compare its disk with this one. A disk without writes would otherwise look well,
+    /// although it may be the same store.
+    pub(super) fn note_comparison(&self) {
+        let mut compared = self.compared.lock().unwrap_or_else(PoisonError::into_inner);
+        if compared.replace(Instant::now()).is_none_or(|last| last.elapsed() >= COMPARISON) {
+            self.request();
+        }
+    }
+}
+
+/// Probes on request, for as long as the node runs.
+pub(crate) async fn run(core: Arc<Core>) {
+    loop {
+        core.withdrawal.probe.wanted.notified().await;
+        core.cx.disk.simulate_sync().await;
+        let (disk, path) = (core.data.disk(), core.data.join(FILE));
+        let probe = move || {
+            let file = disk.open(&path, Open::Create)?;
+            let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());
+            disk.remove(&path).and(synced)
+        };
+        // The watch has the time. The stores report a disk that is full or fails when they meet it.
+        if let Ok(Err(error)) = core.replicas.executor.run(probe).await {
+            tracing::debug!(%error, "the disk could not be probed");
+        }
+        sleep(PAUSE).await;
+    }
+}

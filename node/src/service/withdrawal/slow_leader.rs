@@ -1,0 +1,124 @@
+//! Hands the lead over when this node's disk, link or process holds up the metadata, and other voters would not.
+//!
+//! Invariants: the successor has shown that it is quick with a majority that does not include this node, so equally slow
+//! nodes keep their leader. Each handover doubles the time until this node's next one. A leader that is not slow asks nobody.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_protocol::{id::NodeId, message::Probe};
+use quorate_transport::backoff::Backoff;
+use tokio::time::{Instant, sleep};
+
+use super::{is_majority, vitals_of_others};
+use crate::context::Context;
+
+/// The time between two looks of a leader, and of any other node.
+const LOOK: Duration = Duration::from_millis(250);
+const REST: Duration = Duration::from_secs(1);
+/// A change needs several syncs and round trips of the leader, so syncs of this length cost it most of a second.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+/// The syncs and round trips of a successor take at most this many milliseconds.
+const QUICK_MS: u32 = 100;
+/// A leader looks for a successor when it has been slow for this long. Good time makes up for a tenth as much bad time.
+const TOLERATED: Duration = Duration::from_secs(1);
+/// How long an answer may take over this node's link, which may be the slow part.
+const ANSWER: Duration = Duration::from_secs(3);
+/// The shortest time between two handovers of this node, and the longest pause of any kind.
+const TENURE: Duration = Duration::from_secs(15);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
+
+/// For how long something has been slow lately.
+#[derive(Default)]
+struct Slowness(Duration);
+
+impl Slowness {
+    /// Counts time, and returns whether the slowness is too much.
+    fn count(&mut self, passed: Duration, is_slow: bool) -> bool {
+        self.0 = match is_slow {
+            true => (self.0 + passed).min(2 * TOLERATED),
+            false => self.0.saturating_sub(passed / 10),
+        };
+        self.0 >= TOLERATED
+    }
+}
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(cx: Arc<Context>) {
+    let mut tenure = Backoff::new(TENURE, LONGEST_PAUSE);
+    loop {
+        let began = Instant::now();
+        while !lead(&cx).await {
+            sleep(REST).await;
+        }
+        if began.elapsed() >= LONGEST_PAUSE {
+            tenure.reset();
+        }
+        sleep(tenure.step()).await;
+    }
+}
+
+/// Watches this node for as long as it leads. Returns whether it has handed over.
+async fn lead(cx: &Context) -> bool {
+    // The library sends a heartbeat every one and a half intervals, and waits one interval for the answer.
+    let overdue = Duration::from_millis(cx.config.meta.heartbeat_ms).max(LOOK) * 5 / 2;
+    let (mut disk, mut link) = (Slowness::default(), Slowness::default());
+    let mut pauses = Backoff::new(LOOK, LONGEST_PAUSE);
+    let (mut next, mut known) = (Instant::now(), (false, false, 0));
+    while cx.meta.leads().is_some() && cx.meta.members().len() > 2 {
+        let before = Instant::now();
+        sleep(LOOK).await;
+        let passed = before.elapsed();
+        let slow_disk = disk.count(LOOK, cx.disk.times().sync >= SLOW_SYNC);
+        // To the others, a process that was suspended is like a link that was down.
+        let slow_link = link.count(passed, cx.meta.unconfirmed_for().max(passed / 2) >= overdue);
+        let situation = (slow_disk, slow_link, cx.pool.up().len());
+        if std::mem::replace(&mut known, situation) != situation {
+            pauses.reset();
+            next = before;
+        }
+        if !(slow_disk || slow_link) || Instant::now() < next {
+            continue;
+        }
+        let successors = successors(cx, slow_disk).await;
+        let is_due = !successors.is_empty() && cx.meta.leads().is_some();
+        if is_due && cx.meta.hand_over_to(&successors).await {
+            let cause = if slow_disk { "disk" } else { "link" };
+            tracing::warn!(cause, "this node is far slower than the others, and no longer leads");
+            metrics::counter!("quorate_meta_slow_handovers_total", "cause" => cause).increment(1);
+            return true;
+        }
+        next = Instant::now() + pauses.step();
+    }
+    false
+}
+
+/// The members that could commit quickly without this node.
+async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
+    if slow_disk {
+        // The first question makes a member try its disk.
+        vitals_of_others(cx, ANSWER).await;
+        sleep(SLOW_SYNC).await;
+    }
+    let others = Vec::from_iter(cx.meta.members().into_iter().filter(|it| *it != cx.node));
+    let reaches = join_all(others.iter().map(|node| quickly_reached(cx, *node, &others)));
+    let (vitals, reaches) = tokio::join!(biased; vitals_of_others(cx, ANSWER), reaches);
+    let quick = vitals.into_iter().filter_map(|(node, vitals)| {
+        vitals.filter(|it| !it.is_withdrawn && it.sync_ms <= QUICK_MS).map(|_| node)
+    });
+    let quick: BTreeSet<NodeId> = quick.collect();
+    let able = others.iter().zip(reaches).filter_map(|(node, reached)| {
+        (quick.contains(node) && is_majority(cx, &(&reached? & &quick))).then_some(*node)
+    });
+    able.collect()
+}
+
+/// Those of some members that answer `from` quickly, with `from` itself.
+async fn quickly_reached(cx: &Context, from: NodeId, to: &[NodeId]) -> Option<BTreeSet<NodeId>> {
+    let request = Probe { from, forwarded: true, deadline_ms: QUICK_MS, to: to.to_vec() };
+    let (connection, deadline) = (cx.connection(from)?, Instant::now() + ANSWER);
+    let (probed, _) = connection.exchange(&request, Bytes::new(), deadline, 0).await.ok()?;
+    let is_missed = |node| probed.unreached.iter().any(|it| it.node == node && !it.by_gateway);
+    Some(to.iter().copied().filter(|node| !is_missed(*node)).collect())
+}
