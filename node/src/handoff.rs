@@ -11,6 +11,7 @@
 //! `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node.
 
 mod accounts;
+mod ages;
 mod config;
 mod discard;
 pub mod drain;
@@ -25,6 +26,7 @@ mod quarantine;
 mod queue;
 mod reading;
 mod record_outcome;
+mod remaining;
 mod retry;
 mod stats;
 mod stopped;
@@ -88,6 +90,8 @@ pub struct Handoff {
     disk: Arc<dyn Disk>,
     executor: Executor,
     config: HandoffConfig,
+    /// See [`ages`].
+    reading_ages: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Handoff {
@@ -130,7 +134,18 @@ impl Handoff {
         };
         let report = log.recover()?;
         let committer = Committer::start(log, executor, "handoff", limits)?;
-        Ok((Self { committer, shared, directory, disk, executor, config }, report))
+        Ok((
+            Self {
+                committer,
+                shared,
+                directory,
+                disk,
+                executor,
+                config,
+                reading_ages: Arc::default(),
+            },
+            report,
+        ))
     }
 
     /// Keeps a batch for `target`; answers when it is durable. `any_ack` says that an `any`

@@ -110,7 +110,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
     }
     push_missing::before_leaving(&departure.repairs).await;
     departure.membership.bring_revocations_before_leaving().await;
-    match departure.data.save_left() {
+    match departure.data.run(DataDir::save_left).await {
         Ok(()) => tracing::warn!("this node has left the cluster; it will not start again"),
         // After a restart, the node would learn of its removal again.
         Err(error) => {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::{
     context::Context,
+    data::DataDir,
     handoff::Handoff,
     marks::Marks,
     meta::Gap,
@@ -30,6 +31,8 @@ use crate::{
 const LINGER: Duration = Duration::from_millis(500);
 /// How often the node checks whether a clock is due to be read.
 const CLOCK_POLL: Duration = Duration::from_secs(1);
+/// How often the node measures its free space.
+const SPACE_POLL: Duration = Duration::from_secs(1);
 
 /// Installs every new map of the metadata, for requests and for the connections to members.
 pub(crate) async fn follow_map(cx: Arc<Context>) {
@@ -58,6 +61,14 @@ pub(crate) async fn follow_clocks(cx: &Context) {
             _ = changes.changed() => {}
             () = sleep(CLOCK_POLL) => {}
         }
+    }
+}
+
+/// Keeps the free space current that notices and metrics report.
+pub(crate) async fn follow_space(data: Arc<DataDir>) {
+    loop {
+        sleep(SPACE_POLL).await;
+        data.measure_free_bytes().await;
     }
 }
 
@@ -94,7 +105,9 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
         // The highest version must outlive the records that are released.
         let highest = replicas.highest_version();
         if highest > saved {
-            if let Err(error) = replicas.data.save_highest_version(highest) {
+            if let Err(error) =
+                replicas.data.run(move |data| data.save_highest_version(highest)).await
+            {
                 tracing::warn!(%error, "the highest version could not be saved");
                 continue;
             }

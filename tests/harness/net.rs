@@ -8,6 +8,7 @@
 //! datagram waits in its receiver's inbox until its time has come. Used through [`SimNet::env`],
 //! which is an [`Env`] for one host.
 
+mod faults;
 mod gates;
 mod uplink;
 
@@ -30,8 +31,11 @@ use quinn::{
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
 use tokio::time::{Instant, Sleep};
 
-pub use self::uplink::{Meter, Uplink};
-use self::{gates::Gates, uplink::Uplinks};
+use self::{faults::Faults, gates::Gates, uplink::Uplinks};
+pub use self::{
+    faults::LinkFault,
+    uplink::{Meter, Uplink},
+};
 use super::seams::Seeded;
 
 /// How the network treats datagrams.
@@ -109,6 +113,7 @@ struct State {
     inboxes: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
     /// One-way: (from, to).
     blocked: BTreeSet<(IpAddr, IpAddr)>,
+    faults: Faults,
     gates: Gates,
     uplinks: Uplinks,
     names: BTreeMap<String, IpAddr>,
@@ -146,6 +151,7 @@ impl SimNet {
                 link: Link::default(),
                 inboxes: BTreeMap::new(),
                 blocked: BTreeSet::new(),
+                faults: Faults::default(),
                 gates: Gates::default(),
                 uplinks: Uplinks::default(),
                 names: BTreeMap::new(),
@@ -265,6 +271,8 @@ impl SimNet {
         let fits = datagram.len() <= state.link.mtu;
         let passed =
             if fits { state.uplinks.pass([from.ip(), to.ip()], datagram.len(), ecn) } else { None };
+        let held = state.faults.pass([from.ip(), to.ip()], datagram.len(), &random);
+        let passed = passed.zip(held).map(|((delay, ecn), held)| (delay + held, ecn));
         let lost = lost || queued > Link::QUEUE || passed.is_none();
         let (delay, ecn) = passed.unwrap_or_default();
         let twice = chance(&random, state.link.duplicate);

@@ -392,7 +392,7 @@ fn run(seed: u64, rounds: u64, priorities: Priorities) {
 }
 
 /// The numbers in a variable of the environment: `7`, or `1-30`.
-fn numbers(name: &str) -> Option<(u64, u64)> {
+pub(super) fn numbers(name: &str) -> Option<(u64, u64)> {
     let text = env::var(name).ok()?;
     let (first, last) = text.split_once('-').unwrap_or((&text, &text));
     let numbers = first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last);

@@ -12,6 +12,7 @@
 mod damage;
 mod device;
 mod draw;
+mod sickness;
 mod visitors;
 
 use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, time::Duration};
@@ -25,7 +26,7 @@ use quorate_protocol::{
     message::{MemberReport, RaftRole},
 };
 use quorate_tests::harness::{
-    cluster::{Cluster, Image, Plan},
+    cluster::{Cluster, Image, Plan, host},
     dice::{Dice, Story},
     disk::Keep,
     limit::{simulated, soak_or},
@@ -44,6 +45,8 @@ const HEALTHY: Duration = Duration::from_secs(30);
 const TELLING: [u64; 2] = [3_000_760, 4_000_256];
 /// Seeds are grouped in parts of a million. The sequences of this part include a lost disk.
 const WIPES: u64 = 5;
+/// The sequences of this part have sick disks and links.
+const SICKNESS: u64 = 0;
 /// The sequences of this part restore a directory from an old copy.
 const COPIES: u64 = 6;
 /// The first of two parts whose nodes lose data again and again, and whose clients are killed.
@@ -179,6 +182,13 @@ impl World {
             Event::Clocks(nodes, wrong) => {
                 nodes.iter().for_each(|node| self.cluster.set_clock(*node, wrong));
             }
+            Event::SickDisks(nodes, fault) => {
+                nodes.iter().for_each(|node| self.cluster.spoil_disk(*node, fault));
+            }
+            Event::SickLinks(nodes, fault) => {
+                nodes.iter().for_each(|node| self.cluster.net().spoil_link(host(*node), fault));
+            }
+            Event::Cure => self.cure().await,
             // A node that fails to start is started again later.
             Event::Join => drop(self.cluster.try_join().await),
             Event::Leave(node) => {
@@ -391,6 +401,10 @@ impl World {
         // Only one disk is lost or restored, because a write may have been on two disks alone.
         let losing = [WIPES, COPIES].contains(&part).then(|| self.dice.below(EVENTS));
         for at in 0..if part >= DAMAGE { 2 * EVENTS } else { EVENTS } {
+            if part == SICKNESS {
+                self.change_sickness().await;
+                self.send_reader(at);
+            }
             let loss = if losing == Some(at) { self.loss() } else { None };
             let event = match loss.filter(|_| self.can_lose_one()) {
                 Some(loss) => loss,
@@ -407,6 +421,9 @@ impl World {
             }
             sleep(Duration::from_millis(self.dice.below(4_000))).await;
             self.load.check();
+        }
+        if part == SICKNESS {
+            self.happen(Event::Cure).await;
         }
     }
 
@@ -467,7 +484,7 @@ fn sequences(part: u64) {
         };
     }
     let count = match part {
-        WIPES | COPIES => soak_or(4, 400),
+        SICKNESS | WIPES | COPIES => soak_or(4, 400),
         DAMAGE.. => soak_or(1, 75),
         _ => soak_or(4, 1_250),
     };
@@ -496,6 +513,11 @@ fn whatever_happens_the_cluster_is_whole_afterwards_3() {
 #[test]
 fn whatever_happens_the_cluster_is_whole_afterwards_4() {
     sequences(4);
+}
+
+#[test]
+fn whatever_happens_beside_sick_disks_and_links_the_cluster_is_whole_afterwards() {
+    sequences(SICKNESS);
 }
 
 #[test]

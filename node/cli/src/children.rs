@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
 
 use crate::fail::Fail;
@@ -26,7 +26,7 @@ use crate::fail::Fail;
 pub(crate) const PKI: &str = "pki";
 /// How long a node may take until it serves.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node may take to stop.
+/// How long the nodes may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The name of the node at this index: n1, n2 and so on. Its data directory has the same name.
@@ -183,9 +183,9 @@ impl Cluster {
                 stopping.push((member.name.clone(), child));
             }
         }
-        let mut ended = Ok(());
+        let (mut ended, deadline) = (Ok(()), Instant::now() + STOP_TIMEOUT);
         for (name, mut child) in stopping {
-            let status = timeout(STOP_TIMEOUT, child.wait()).await;
+            let status = timeout_at(deadline, child.wait()).await;
             if !matches!(status, Ok(Ok(status)) if status.success()) {
                 let how = match status {
                     Ok(Ok(status)) => status.to_string(),

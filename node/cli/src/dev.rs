@@ -31,7 +31,7 @@ use crate::{
     files,
     http::{Http, Subject},
     output::announce,
-    signals::stop_signal,
+    stop::{Stop, USUAL_LIMIT},
     tell,
 };
 
@@ -106,7 +106,7 @@ impl Dev {
 pub(crate) async fn run(args: Dev, env: Env) -> Result<(), Fail> {
     files::raise();
     let config = args.gateway_config()?;
-    let mut stop = Box::pin(stop_signal(false)?);
+    let stop = Stop::within(USUAL_LIMIT, false)?;
     let dir = DevDir::lock(args.dir.as_deref())?;
     let addresses = nodes::plan(&dir, args.nodes, args.listen == DEFAULT_LISTEN)?;
     // The port is reserved before the nodes start, so that a conflict is reported at once.
@@ -120,24 +120,27 @@ pub(crate) async fn run(args: Dev, env: Env) -> Result<(), Fail> {
     };
     let started = tokio::select! {
         biased;
-        () = &mut stop => Ok(None),
+        () = stop.wanted() => Ok(None),
         started = start => started.map(Some),
     };
     let ended = match started {
         Ok(Some((gateway, client, _metrics))) => {
+            stop.waits_for("its directory");
             let serve = async {
                 report_ready(&args, &dir, &cluster, &gateway, &client).await?;
                 supervise(&mut cluster, &dir, addresses.len(), &env).await
             };
             let ended = tokio::select! {
-                () = stop => Ok(()),
+                () = stop.wanted() => Ok(()),
                 ended = serve => ended,
             };
+            stop.waits_for("the gateway");
             gateway.close().await;
             ended
         }
         other => other.map(drop),
     };
+    stop.waits_for("its nodes");
     ended.and(cluster.stop().await)
 }
 

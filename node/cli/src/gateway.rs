@@ -23,12 +23,14 @@ use crate::{
     node::{notify, print::print_gateway, settings},
     output::{Output, announce},
     serving::Serving,
-    signals::stop_signal,
+    stop::Stop,
     time::parse_duration,
 };
 
 /// How long the line on standard output waits for a first node, so that it can say whether there is one.
 const FIRST_NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for a stop, beside that for requests and their copies.
+const STOP_MARGIN: Duration = Duration::from_secs(2);
 /// A timeout that stands for waiting without a limit.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 
@@ -200,7 +202,10 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let hangups = signal(SignalKind::hangup());
     let mut hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
-    let stop = stop_signal(args.serving.exit_with_stdin)?;
+    // Subscriptions may take a fifth more than the requests. With the defaults, the sum is 28 s.
+    let requests = Duration::from_millis(config.stop_timeout_ms) * 6 / 5;
+    let limit = requests + config.client_config().close_timeout + STOP_MARGIN;
+    let stop = Stop::within(limit, args.serving.exit_with_stdin)?;
     // The metrics recorder starts before the client, so that it counts from the beginning.
     let http = Http::start(args.http, HttpConfig::default()).await.map_err(Fail::failed)?;
     let client = args.cluster.open_lazy(&env, config.client_config())?;
@@ -214,11 +219,12 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     }
     let ended = tokio::select! {
         biased;
-        () = stop => Ok(()),
+        () = stop.wanted() => Ok(()),
         Err(why) = serve(&gateway, &client, ready, &mut hangups) => Err(why),
     };
     notify::tell(notify::ServiceState::Stopping);
     tracing::info!("stopping");
+    stop.waits_for("the gateway");
     gateway.close().await;
     ended
 }

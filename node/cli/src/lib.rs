@@ -32,6 +32,7 @@ mod import;
 #[doc(hidden)]
 pub mod in_process;
 mod legacy;
+mod log_queue;
 mod manual;
 mod memory;
 mod node;
@@ -52,6 +53,7 @@ mod serving;
 mod shard;
 mod signals;
 mod status;
+mod stop;
 mod style;
 mod table;
 mod time;
@@ -188,7 +190,13 @@ pub fn main() -> ExitCode {
         Command::Dev(_) => "warn,quorate::audit=info",
         _ => "error",
     };
-    exit_code(start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command)))
+    if matches!(cli.command, Command::Node(_) | Command::Gateway(_) | Command::Dev(_)) {
+        log_queue::STDERR.start(std::io::stderr());
+    }
+    let code =
+        exit_code(start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command)));
+    log_queue::STDERR.finish();
+    code
 }
 
 /// Prints the failure, if there is one.
@@ -282,7 +290,7 @@ fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
     };
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| &log_queue::STDERR)
         .with_ansi(style::has_colour(&std::io::stderr()));
     // This fails only if the process has a subscriber already, which then does the logging.
     let _ = logs.try_init();
@@ -292,12 +300,12 @@ fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
 /// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal.
 fn tell(line: &str) {
     use std::io::Write as _;
-    let (mut stderr, mut line) = (std::io::stderr(), table::printable_lines(line));
-    if style::has_colour(&stderr) {
+    let mut line = table::printable_lines(line);
+    if style::has_colour(&std::io::stderr()) {
         line = style::paint_label(&line).into();
     }
     // If standard error is closed, there is nowhere to report that.
-    let _ = writeln!(stderr, "{line}");
+    let _ = (&log_queue::STDERR).write_all(format!("{line}\n").as_bytes());
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `quorate node`: runs a node until it is told to stop.
 //!
 //! Invariants: standard output has exactly one line, when the node is ready. The first SIGTERM or SIGINT stops
-//! the node properly with exit code 0, even while it still waits to join.
+//! the node properly with exit code 0, even while it still waits to join. A stop that misses its deadline ends with 1.
 
 pub(crate) mod directories;
 pub(crate) mod hosted;
@@ -11,7 +11,7 @@ mod reference;
 pub(crate) mod settings;
 mod variables;
 
-use std::{future::Future, net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::Args;
 use quorate_certs::Folder;
@@ -22,7 +22,7 @@ use super::{
     connect::{is_host_port, unix_time},
     fail::Fail,
     output::{Output, announce},
-    signals::stop_signal,
+    stop::Stop,
 };
 use crate::{
     files,
@@ -35,6 +35,9 @@ use quorate_gateway::Gateway;
 use quorate_memory::Machine;
 use quorate_node::{Node, NodeEnv, StartMode, tools::CLUSTER_FILE};
 use settings::Settings;
+
+/// The time for a stop, beside the two settings that say how long requests may take. Their defaults make it 25 s.
+const STOP_TIME: Duration = Duration::from_secs(15);
 
 const EXAMPLES: &str = "\
 The first node creates the cluster, the others join it:
@@ -197,8 +200,9 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     settings.hosted.try_port()?;
     let gateway = settings.hosted.gateway.map(|_| &settings.hosted.gateway_settings);
     settings.memory.install(Some(&settings.node), gateway);
-    let stop = stop_signal(args.serving.exit_with_stdin)?;
-    tokio::pin!(stop);
+    let limit = STOP_TIME + Duration::from_millis(settings.hosted.gateway_settings.stop_timeout_ms);
+    let limit = limit.saturating_add(settings.node.transport.drain_timeout);
+    let stop = Stop::within(limit, args.serving.exit_with_stdin)?;
     // The metrics recorder starts before the node, so that it counts from the beginning.
     let mut http = None;
     if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
@@ -207,7 +211,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     }
     let mut is_first = true;
     while let Some(again) =
-        run_once(&args, &settings, http.as_ref(), (stop.as_mut(), &mut hangups), is_first).await?
+        run_once(&args, &settings, http.as_ref(), (&stop, &mut hangups), is_first).await?
     {
         // A restart keeps the ports that peers and senders know, also if the flags said port 0.
         (settings.node.listen, settings.hosted.gateway) = (again.node, again.gateway);
@@ -227,9 +231,10 @@ async fn run_once(
     args: &NodeArgs,
     settings: &Settings,
     http: Option<&Http>,
-    (mut stop, hangups): (Pin<&mut impl Future<Output = ()>>, &mut Signal),
+    (stop, hangups): (&Stop, &mut Signal),
     is_first: bool,
 ) -> Result<Option<Addresses>, Fail> {
+    stop.waits_for("its start");
     let env = settings.hosted.env();
     let plain_cubic = settings.node.transport.plain_cubic;
     let world = NodeEnv { env: env.clone(), writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
@@ -242,7 +247,7 @@ async fn run_once(
     let start = Node::start(settings.node.clone(), credentials, world, args.mode());
     let node = tokio::select! {
         biased;
-        () = &mut stop => return Ok(None),
+        () = stop.wanted() => return Ok(None),
         started = start => started.map_err(Fail::failed)?,
     };
     if let Some(http) = http {
@@ -263,9 +268,10 @@ async fn run_once(
     }
     node.follow_certificates(watched);
     notify::tell(notify::ServiceState::Ready);
+    stop.waits_for("its configuration file");
     let (mut again, mut broken) = (false, None);
     tokio::select! {
-        () = &mut stop => {}
+        () = stop.wanted() => {}
         () = node.left() => {}
         () = node.outlived() => again = true,
         why = node.broken() => broken = Some(why),
@@ -275,12 +281,15 @@ async fn run_once(
     if again {
         tracing::info!("starting again");
     } else {
+        stop.begin();
         notify::tell(notify::ServiceState::Stopping);
         tracing::info!("stopping");
     }
     if let Some(gateway) = gateway {
+        stop.waits_for("the gateway");
         gateway.close().await;
     }
+    stop.waits_for("the node");
     node.shutdown().await;
     broken.map_or(Ok(again.then_some(addresses)), |why| {
         Err(Fail::failed(format!("metadata has stopped on this node ({why}); start it again")))

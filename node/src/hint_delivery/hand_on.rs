@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{Deliveries, retarget, send::finish};
 use crate::{
-    context::Context,
+    context::{Context, peer_health::Condition},
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
 };
 
@@ -41,7 +41,7 @@ impl Deliveries {
                 some += hand_on(self, target, deadline).await;
             }
             moved += some;
-            let pending = self.handoff.totals().pending;
+            let pending = self.handoff.all_pending();
             if pending == 0 || Instant::now() >= deadline || self.cx.cancel.is_cancelled() {
                 return HandedOn { moved, pending };
             }
@@ -103,7 +103,10 @@ async fn give(
             any: record.any_ack,
             hint_for: vec![target],
         };
-        let written = match holder.request(&request, record.bytes.clone(), deadline).await {
+        let answer = holder.request(&request, record.bytes.clone(), deadline);
+        let answer = cx.unless_peer_is(Condition::Withdrawn, holder.node(), answer).await;
+        let Some(answer) = answer else { continue };
+        let written = match answer {
             Ok((written, _)) => written,
             // The hint breaks a rule that an earlier release did not check, so no owner will ever accept it.
             Err(RequestError::Failure(failure))
@@ -130,11 +133,12 @@ async fn give(
 }
 
 /// The connections to the nodes that may hold a hint. The owners of its shard come first, because they have its data.
+/// Sick nodes come last.
 fn holders(cx: &Context, target: NodeId, record: &HintRecord) -> Vec<Arc<Connection>> {
     let snapshot = cx.routing.current();
     let owners = snapshot.shard(record.shard).map(|place| place.owners.clone()).unwrap_or_default();
     let mut nodes: Vec<NodeId> = snapshot.map.active_nodes().map(|node| node.id).collect();
     nodes.retain(|node| *node != target && *node != cx.node);
-    nodes.sort_by_key(|node| (!owners.contains(node), *node));
+    nodes.sort_by_cached_key(|node| (cx.is_sick(*node), !owners.contains(node), *node));
     nodes.into_iter().filter_map(|node| cx.pool.peer(node)?.connection()).collect()
 }

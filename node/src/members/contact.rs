@@ -60,7 +60,6 @@ pub(crate) async fn run(membership: Arc<Membership>) {
             },
             _ = timer.tick() => {
                 membership.judge_freshness();
-                membership.save_extents(false);
                 directions::allow_relays(&membership.cx);
             }
             changed = changes.changed() => if changed.is_err() { return },
@@ -91,7 +90,6 @@ pub(crate) async fn farewell(membership: &Membership) {
         asked.spawn(async move { tell(&connection, extent, FAREWELL_TIMEOUT).await });
     }
     asked.join_all().await;
-    membership.save_extents(true);
 }
 
 /// One connection to each member that supports `Contact`.

@@ -10,7 +10,7 @@
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -33,6 +33,7 @@ use tokio::{
 use super::{Membership, succession::FORMER};
 use crate::{
     context::Context,
+    data::DataDir,
     disk::{self, SystemDisk},
     meta::{Former, Withdrawn, withdraw},
     notice::notice,
@@ -101,20 +102,22 @@ impl Membership {
 /// Runs until all revocations are brought, and no doubt is left.
 pub(crate) async fn run(membership: Arc<Membership>) {
     let stage = &membership.lost_revocations.stage;
-    let entries = fs::read_dir(membership.data.join(FORMER)).into_iter().flatten().flatten();
-    let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
-    directories.sort();
-    for directory in &directories {
-        if directory.join(SETTLED).exists() {
-            continue;
-        }
+    let unsettled = membership.data.run(|data| {
+        Ok(Vec::from_iter(directories(data).into_iter().filter(|it| !it.join(SETTLED).exists())))
+    });
+    // This work fails only if the runtime is ending.
+    let Ok(unsettled) = unsettled.await else { return };
+    for directory in &unsettled {
         while let Err(why) = settle(&membership, directory).await {
             stage.send_replace(Stage::Waiting(why));
             sleep(PAUSE).await;
         }
     }
     loop {
-        let doubts = directories.iter().find_map(|it| doubts_in(&it.join(UNDECIDED)));
+        let doubts = membership
+            .data
+            .run(|data| Ok(directories(data).iter().find_map(|it| doubts_in(&it.join(UNDECIDED)))));
+        let Ok(doubts) = doubts.await else { return };
         let is_over = doubts.is_none();
         stage.send_replace(Stage::Brought(doubts));
         if is_over {
@@ -122,6 +125,14 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         }
         sleep(PAUSE).await;
     }
+}
+
+/// The directories of old metadata, in order.
+fn directories(data: &DataDir) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data.join(FORMER)).into_iter().flatten().flatten();
+    let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
+    directories.sort();
+    directories
 }
 
 /// The text of the notice about a file of doubts, if that exists.
@@ -141,13 +152,22 @@ fn doubts_in(file: &Path) -> Option<String> {
 
 /// Brings the revocations of one directory, and records that.
 async fn settle(membership: &Membership, directory: &Path) -> Result<(), String> {
-    let doubts = match Former::read(directory) {
+    let path = directory.to_owned();
+    let former = membership.data.run(move |_| Ok(Former::read(&path))).await;
+    let doubts = match former.map_err(|error| error.to_string())? {
         Ok(Some(former)) => bring(membership, &former).await?,
         Ok(None) => Vec::new(),
         Err(error) => vec![format!(
             "its old metadata cannot be read ({error}), so any certificate, token, user or grant may have been revoked there"
         )],
     };
+    let path = directory.to_owned();
+    let recorded = membership.data.run(move |_| Ok(record(&path, &doubts))).await;
+    recorded.map_err(|error| error.to_string())?
+}
+
+/// Writes the doubts of a directory down, and marks it as settled. This call blocks.
+fn record(directory: &Path, doubts: &[String]) -> Result<(), String> {
     let write = |name: &str, text: String| {
         let file = directory.join(name);
         disk::replace(&SystemDisk, &file, text.as_bytes())

@@ -21,7 +21,7 @@ use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
     id::NodeId,
-    map::Node,
+    map::{ClusterMap, Node},
     message::Join,
 };
 use quorate_transport::connection::RequestError;
@@ -70,10 +70,7 @@ async fn take_place(
     let own = own.ok_or("this node has not got the cluster's map yet")?;
     let instance = match *instance {
         Some(drawn) => drawn,
-        None => {
-            let drawn = membership.data.next_instance(&map, || membership.cx.env.next_u128());
-            *instance.insert(drawn.map_err(|error| error.to_string())?)
-        }
+        None => *instance.insert(next_instance(membership, &map).await?),
     };
     let change = Change::Replace {
         old: membership.cx.node,
@@ -93,6 +90,13 @@ async fn take_place(
     }
 }
 
+/// The saved instance for the node's next id.
+async fn next_instance(membership: &Membership, map: &Arc<ClusterMap>) -> Result<u128, String> {
+    let (map, env) = (Arc::clone(map), membership.cx.env.clone());
+    let drawn = membership.data.run(move |data| data.next_instance(&map, || env.next_u128()));
+    drawn.await.map_err(|error| error.to_string())
+}
+
 /// For a node that is no longer a member: asks to replace the member that has this node's name. Returns the new id, or
 /// `None` if the node must leave.
 ///
@@ -110,8 +114,7 @@ pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>,
     {
         return Ok(None);
     }
-    let instance = membership.data.next_instance(&map, || membership.cx.env.next_u128());
-    let instance = instance.map_err(|error| error.to_string())?;
+    let instance = next_instance(membership, &map).await?;
     let zone = membership.cx.config.zone.clone().or_else(|| holder.zone.clone());
     let request = Join { addr, zone, instance, forwarded_for: None, deadline_ms: COMMAND_MS };
     let mut why = "no other member answers".to_owned();
@@ -131,7 +134,7 @@ pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>,
 /// The node's new id, if it has asked for one and the map has it.
 pub(crate) async fn next_id(membership: &Membership) -> Option<NodeId> {
     let instance = loop {
-        match membership.data.wanted_instance() {
+        match membership.data.run(|data| data.wanted_instance()).await {
             Ok(instance) => break instance?,
             Err(error) => {
                 tracing::error!(%error, "this node does not know yet whether it has asked for a new id");
@@ -146,7 +149,7 @@ pub(crate) async fn next_id(membership: &Membership) -> Option<NodeId> {
 
 /// Records the new id for the next start, and stops answering requests.
 pub(crate) async fn go_on(membership: &Membership, node: NodeId) {
-    while let Err(error) = membership.go_on_as(node) {
+    while let Err(error) = membership.go_on_as(node).await {
         tracing::error!(%error, "this node cannot take its new id yet");
         sleep(RETRY_PAUSE).await;
     }

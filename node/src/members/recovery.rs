@@ -66,7 +66,7 @@ impl Membership {
         let mut cluster = ClusterId(0);
         if request.step == RecoverStep::Begin && refused.is_none() {
             if newest == self.cx.node {
-                cluster = self.go_on_alone()?;
+                cluster = self.go_on_alone().await?;
             } else {
                 refused = Some(format!("{} has newer metadata: ask that node", name(&map, newest)));
             }
@@ -164,12 +164,12 @@ impl Membership {
     }
 
     /// Decides for good that this node founds a successor cluster. The next start carries that out.
-    fn go_on_alone(&self) -> Result<ClusterId, Failure> {
+    async fn go_on_alone(&self) -> Result<ClusterId, Failure> {
         let seconds = self.cx.env.clock.wall_ns() / 1_000_000_000;
         let since = u32::try_from(seconds).unwrap_or(u32::MAX);
         let tail = self.cx.cluster.successor(since, 0).founder_tail(self.cx.node);
         let cluster = self.cx.cluster.successor(since, tail);
-        let begun = self.found_successor(cluster);
+        let begun = self.found_successor(cluster).await;
         begun.map_err(|error| self.cx.failure(Code::Io, error.to_string()))?;
         tracing::warn!(
             "this node goes on without a majority, as cluster {:032x}; those that were lost may join it",

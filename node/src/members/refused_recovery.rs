@@ -84,7 +84,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
             "this cluster was recovered from an old data directory, and the real one runs at {addr}; the node goes \
              back to it with all its data"
         );
-        if let Err(error) = membership.go_back(map.cluster, addr) {
+        if let Err(error) = membership.go_back(map.cluster, addr).await {
             tracing::error!(%error, "this node cannot go back to its cluster yet");
         }
     }

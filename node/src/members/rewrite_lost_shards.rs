@@ -161,20 +161,23 @@ impl Membership {
 }
 
 /// The maps that this node had in earlier clusters.
-fn former_maps(membership: &Membership) -> Result<Vec<ClusterMap>, WriterError> {
-    let directories = fs::read_dir(membership.data.join(FORMER))?;
-    directories.map(|directory| Ok(former_map(&directory?.path())?)).collect()
+async fn former_maps(membership: &Membership) -> Result<Vec<ClusterMap>, WriterError> {
+    let path = membership.data.join(FORMER);
+    let read = move || -> Result<Vec<ClusterMap>, WriterError> {
+        fs::read_dir(path)?.map(|directory| Ok(former_map(&directory?.path())?)).collect()
+    };
+    membership.data.run(|_| Ok(read())).await?
 }
 
 /// Records the deletions of lost clusters that the recovered one lacks. A dropped field keeps the type that it has now,
 /// because the recovered cluster may have acknowledged later values of it.
 async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
-    if !membership.data.join(FORMER).exists() {
+    if !membership.data.run(|data| Ok(data.join(FORMER).exists())).await? {
         return Ok(());
     }
     let cx = &membership.cx;
     cx.meta.watch().wait_for(|map| map.index.0 > 0).await.map(drop)?;
-    let (mut former, gaps) = (former_maps(membership)?, cx.meta.gaps());
+    let (mut former, gaps) = (former_maps(membership).await?, cx.meta.gaps());
     former.retain(|map| gaps.iter().any(|gap| gap.cluster == map.cluster));
     let (map, sets) = (cx.meta.map(), former.iter().flat_map(|map| &map.deletions));
     let missing: Vec<&Deletion> =
@@ -198,7 +201,7 @@ fn is_missing(map: &ClusterMap, deletion: &Deletion) -> bool {
 }
 
 async fn adopt(membership: &Membership, kept: &[ShardId]) -> Result<(), WriterError> {
-    let former = former_maps(membership)?;
+    let former = former_maps(membership).await?;
     let client = membership.connect_writer().await?;
     let adopted = write_all(membership, &*client, &former, kept).await;
     client.close().await;

@@ -18,7 +18,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -32,7 +32,7 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -112,6 +112,8 @@ pub(crate) struct Freshness {
     saved: Mutex<Saved>,
     /// Since when `saved` has differed from the file.
     unwritten: Mutex<Option<Instant>>,
+    /// Asks for the file to be written at once.
+    urgent: Notify,
     opinions: watch::Sender<BTreeMap<NodeId, Opinion>>,
     verdict: watch::Sender<Verdict>,
     /// Why the node has no new id yet, if its directory is old.
@@ -182,6 +184,7 @@ impl Freshness {
             opened: Sequence::default(),
             saved: Mutex::new(saved),
             unwritten: Mutex::default(),
+            urgent: Notify::new(),
             opinions: watch::Sender::default(),
             verdict: watch::Sender::new(before),
             waits: Mutex::default(),
@@ -240,13 +243,16 @@ impl Freshness {
     fn lacking(&self) -> Option<ShardId> {
         locked(&self.saved).lacks.map(|lacks| lacks.shards)
     }
+}
 
-    fn write(&self, data: &DataDir) {
-        let saved = locked(&self.saved).clone();
-        *locked(&self.unwritten) = None;
-        if let Err(error) = data.write_json(FILE, &saved) {
-            tracing::warn!(%error, "what is known of other members could not be written down");
-            locked(&self.unwritten).get_or_insert_with(Instant::now);
+/// Writes the file for as long as the node runs. It is a task of its own, so that no contact waits for the disk.
+pub(crate) async fn keep_saved(membership: Arc<Membership>) {
+    let Freshness { unwritten, urgent, .. } = &membership.freshness;
+    loop {
+        let since = *locked(unwritten);
+        let due = since.unwrap_or_else(Instant::now) + WRITE_AFTER;
+        if timeout_at(due, urgent.notified()).await.is_ok() || since.is_some() {
+            membership.save_extents().await;
         }
     }
 }
@@ -319,7 +325,8 @@ impl Membership {
         let changed = saved.lacks != before;
         drop(saved);
         if changed {
-            self.freshness.write(&self.data);
+            locked(&self.freshness.unwritten).get_or_insert_with(Instant::now);
+            self.freshness.urgent.notify_one();
         }
         let mut was = verdict;
         self.freshness.verdict.send_if_modified(|now| {
@@ -331,11 +338,15 @@ impl Membership {
         }
     }
 
-    /// Saves the extents if they changed some time ago, or at once with `all`.
-    pub(crate) fn save_extents(&self, all: bool) {
-        let since = *locked(&self.freshness.unwritten);
-        if since.is_some_and(|since| all || since.elapsed() >= WRITE_AFTER) {
-            self.freshness.write(&self.data);
+    /// Writes the file if it is outdated. Calls must not overlap.
+    pub(crate) async fn save_extents(&self) {
+        if locked(&self.freshness.unwritten).take().is_none() {
+            return;
+        }
+        let saved = locked(&self.freshness.saved).clone();
+        if let Err(error) = self.data.run(move |data| data.write_json(FILE, &saved)).await {
+            tracing::warn!(%error, "what is known of other members could not be written down");
+            locked(&self.freshness.unwritten).get_or_insert_with(Instant::now);
         }
     }
 

@@ -20,39 +20,55 @@ pub(crate) const FORMER: &str = "former";
 
 impl Membership {
     /// Records that this node founds `cluster` alone, and stops answering.
-    pub(crate) fn found_successor(&self, cluster: ClusterId) -> Result<(), DataError> {
-        self.outlive(Succession { recovers: true, ..Succession::to(cluster, self.cx.node) })
+    pub(crate) async fn found_successor(&self, cluster: ClusterId) -> Result<(), DataError> {
+        self.outlive(Succession { recovers: true, ..Succession::to(cluster, self.cx.node) }, None)
+            .await
     }
 
     /// Records that this node belongs to `cluster` under the id `node`, and stops answering.
-    pub(crate) fn go_over(&self, cluster: ClusterId, node: NodeId) -> Result<(), DataError> {
-        self.outlive(Succession::to(cluster, node))
+    pub(crate) async fn go_over(&self, cluster: ClusterId, node: NodeId) -> Result<(), DataError> {
+        self.outlive(Succession::to(cluster, node), None).await
     }
 
     /// Records that this node returns to a predecessor, which has a node at `addr`, and stops answering.
-    pub(crate) fn go_back(&self, cluster: ClusterId, addr: SocketAddr) -> Result<(), DataError> {
-        self.go_over(cluster, self.cx.node)?;
-        self.data.update_identity(|identity| identity.members.push(addr.to_string()))
+    pub(crate) async fn go_back(
+        &self,
+        cluster: ClusterId,
+        addr: SocketAddr,
+    ) -> Result<(), DataError> {
+        self.outlive(Succession::to(cluster, self.cx.node), Some(addr)).await
     }
 
     /// Records that this old directory continues under another id in the same cluster, and stops answering.
-    pub(crate) fn go_on_as(&self, node: NodeId) -> Result<(), DataError> {
-        self.outlive(Succession { is_old: true, ..Succession::to(self.cx.cluster, node) })
+    pub(crate) async fn go_on_as(&self, node: NodeId) -> Result<(), DataError> {
+        self.outlive(Succession { is_old: true, ..Succession::to(self.cx.cluster, node) }, None)
+            .await
     }
 
-    fn outlive(&self, succession: Succession) -> Result<(), DataError> {
+    /// `further` is one more address at which the next start looks for members.
+    async fn outlive(
+        &self,
+        succession: Succession,
+        further: Option<SocketAddr>,
+    ) -> Result<(), DataError> {
         // A node that was replaced has its newest map from a peer, not from its log.
-        let map = &self.cx.routing.current().map;
+        let map = Arc::clone(&self.cx.routing.current().map);
         let others = map.active_nodes().filter(|other| other.id != self.cx.node);
         let others: Vec<String> = others.map(|other| other.addr.clone()).collect();
-        self.data.update_identity(|identity| {
-            identity.succession = Some(succession);
-            if !others.is_empty() {
-                identity.members = others;
-            }
-        })?;
-        self.outlived.send_replace(true);
-        Ok(())
+        let outlived = self.outlived.clone();
+        // Both steps are one job, because the caller may be cancelled between them.
+        let saved = self.data.run(move |data| {
+            data.update_identity(|identity| {
+                identity.succession = Some(succession);
+                if !others.is_empty() {
+                    identity.members = others;
+                }
+                identity.members.extend(further.map(|addr| addr.to_string()));
+            })?;
+            outlived.send_replace(true);
+            Ok(())
+        });
+        saved.await
     }
 
     /// Whether this node must restart before it answers again.
@@ -70,7 +86,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
     };
     let Ok(Some(cluster)) = told.wait_for(is_rightful).await.map(|told| *told) else { return };
     while !membership.is_outlived() {
-        match membership.go_over(cluster, membership.cx.node) {
+        match membership.go_over(cluster, membership.cx.node).await {
             Ok(()) => tracing::warn!(
                 "this node's cluster has lost its majority and was recovered as {:032x}: the node joins that \
                  one, with all data that it has",

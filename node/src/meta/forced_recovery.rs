@@ -27,7 +27,7 @@ use super::{
     error::StoreError,
     former::last_entry,
     inspect,
-    log::{Log, PURGED, VOTE},
+    log::{PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP, Machine},
     rows, state,
     store::{Tables, unseal},
@@ -86,7 +86,7 @@ impl Meta {
         let (_, raft) = self.raft.get()?;
         let now = raft.metrics().borrow().clone();
         now.running_state.ok()?;
-        let last = Log::new(self.store().ok()?, 0).last().ok()?.last_log_id;
+        let last = self.store().ok()?.resident.get().last?;
         Some(End {
             term: last.map_or(0, |id| id.leader_id.term),
             author: NodeId(last.map_or(0, |id| id.leader_id.node_id)),
@@ -107,9 +107,7 @@ impl Meta {
 
     /// The ids that lost nodes may have assigned, one gap for each recovery of this cluster.
     pub(crate) fn gaps(&self) -> Vec<Gap> {
-        let gaps = self.store().and_then(|store| Ok(store.get(GAPS)?));
-        // A failure to read the metadata is reported elsewhere.
-        gaps.ok().flatten().unwrap_or_default()
+        self.store().map(|store| store.resident.get().gaps.clone()).unwrap_or_default()
     }
 
     /// Makes this node's metadata that of `cluster`, with `node` as its only voter. Nothing happens if it
@@ -280,7 +278,7 @@ mod tests {
         meta.bootstrap(lost, "test", me, soon()).await.unwrap();
         // Half way from one voter to three, the two others are lost, with a command behind it.
         let store = meta.store().unwrap();
-        let last = Log::new(store.clone(), 0).last().unwrap().last_log_id.unwrap();
+        let last = store.resident.get().last.unwrap().unwrap();
         let (one, three) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3]));
         let joint = openraft::Membership::new(vec![one, three], BTreeMap::<u64, BasicNode>::new());
         let command = Command { at_ns: 1, change: database("late") };

@@ -78,9 +78,8 @@ fn pending(all: &[Inherited], map: &ClusterMap, now_ns: u64) -> Vec<Draining> {
 impl Meta {
     /// The drains that members of this map have inherited, and that the map does not list yet.
     pub(crate) fn inherited_drains(&self, map: &ClusterMap) -> Vec<Wish> {
-        let all = self.store().and_then(|store| Ok(store.get::<Vec<Inherited>>(INHERITED)?));
-        // A failure to read the metadata is reported elsewhere.
-        let drains = pending(&all.ok().flatten().unwrap_or_default(), map, (self.clock)());
+        let Ok(store) = self.store() else { return Vec::new() };
+        let drains = pending(&store.resident.get().inherited, map, (self.clock)());
         drains.into_iter().map(|Draining { node, leave }| Wish::Drain { node, leave }).collect()
     }
 }

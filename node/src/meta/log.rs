@@ -81,8 +81,8 @@ impl Log {
 
     /// Entries of `range` in order until `limit` bytes are reached; at least one if there is one.
     async fn read(&self, range: Range, limit: usize) -> Result<Vec<Entry>, StorageError> {
-        let read = || self.store.read(|store, txn| entries(store, txn, &range, limit));
-        self.store.look(read).await.map_err(read_error)
+        let read = self.store.look(move |store, txn| entries(store, txn, &range, limit));
+        read.await.map_err(read_error)
     }
 
     pub(super) fn last(&self) -> Result<LogState<Types>, StoreError> {

@@ -64,10 +64,10 @@ impl Meta {
     }
 
     /// The end of this node's log. The library's metrics may lag behind what the node has acknowledged and published,
-    /// so this reads the disk and the map.
+    /// so this asks the store and the map.
     pub(crate) fn durable_end(&self) -> Result<MetaLogEnd, MetaError> {
-        let store = self.store()?;
-        let last = store.read(|store, txn| Ok(store.log.last(txn)?.map(|(index, _)| index)))?;
+        let unreadable = || MetaError::Stopped("its log cannot be read".to_owned());
+        let last = self.store()?.resident.get().last.ok_or_else(unreadable)?.map(|id| id.index);
         let applied = self.position()?.applied.max(self.map().index.0);
         Ok(MetaLogEnd { last: last.unwrap_or(0).max(applied), applied })
     }

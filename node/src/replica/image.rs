@@ -29,16 +29,16 @@ impl Replicas {
         if self.shards.has_runs(shard) {
             return Ok(None);
         }
-        self.check_room(shard, bytes)?;
+        self.check_room(shard, bytes).await?;
         let incoming = self.shards.receive_image(shard, bytes).await;
         incoming.map(Some).map_err(|error| self.shard_failure(&error))
     }
 
     /// Checks that the disk has room for `bytes` of a shard, and for live writes after that.
-    pub(super) fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), Failure> {
+    pub(super) async fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), Failure> {
         // The journal refuses writes without room for its next segment.
         let needed = bytes.saturating_add(self.cx.config.journal.segment_bytes.saturating_mul(2));
-        if let Some(free) = self.data.free_bytes().ok().filter(|free| *free < needed) {
+        if let Some(free) = self.data.measure_free_bytes().await.filter(|free| *free < needed) {
             let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
             let detail = format!(
                 "shard {shard} needs {needed} MiB, and {free} MiB are free; make room and try again"

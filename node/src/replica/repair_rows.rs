@@ -79,7 +79,7 @@ impl Replicas {
         let taken = Taken::of(&rows);
         // Nothing depends on a copy that does not count yet, so it must not take the last room from live writes.
         if snapshot.map.filling(shard) == Some(self.cx.node) {
-            self.check_room(shard, taken.bytes)?;
+            self.check_room(shard, taken.bytes).await?;
         }
         self.enter(shard, times, highest, self.shards.ingest(shard, rows)).await.map(|()| taken)
     }

@@ -86,7 +86,7 @@ impl Core {
     pub(crate) async fn load(&self) -> Load {
         let sizes = self.shards.sizes_on_disk().await.into_iter();
         Load {
-            free_bytes: self.free_bytes(),
+            free_bytes: self.data.measure_free_bytes().await,
             reserved_bytes: self.cx.config.low_space_bytes,
             shards: sizes.map(|(size, bytes)| (size.shard, bytes + size.fresh_bytes)).collect(),
             moves: self.repairs.move_progress(),

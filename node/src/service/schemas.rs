@@ -110,7 +110,7 @@ impl Core {
             let is_due = !has_searched(node) || map.active_nodes().all(|it| has_searched(it.id));
             if !inventory.settled.contains(&node) {
                 self.repairs.fence(inventory.index).await?;
-                if self.handoff.totals().pending == 0 {
+                if self.handoff.all_pending() == 0 {
                     propose(cx, Change::ReportInventory { node, policy, searched: None }).await?;
                 }
             } else if is_due && map.active_nodes().all(|it| inventory.settled.contains(&it.id)) {

@@ -5,7 +5,7 @@ use quorate_protocol::message::{NodeStatus, QueueStatus, ShardState};
 use super::Core;
 
 impl Core {
-    pub(crate) fn status(&self) -> NodeStatus {
+    pub(crate) async fn status(&self) -> NodeStatus {
         let log = self.cx.meta.log();
         let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         NodeStatus {
@@ -16,7 +16,7 @@ impl Core {
             poisoned: self.replicas.journal.poison().is_set(),
             fresh_bytes: self.shards.stats().fresh_bytes,
             journal_bytes: self.replicas.journal.stats().bytes,
-            queues: self.queues(),
+            queues: self.queues().await,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             sync_interval_ms: self.cx.config.durability.interval_ms(),
             log_index: log.last,
@@ -43,8 +43,8 @@ impl Core {
         self.shards.sizes_on_disk().await.into_iter().map(state).collect()
     }
 
-    fn queues(&self) -> Vec<QueueStatus> {
-        let stats = self.handoff.stats();
+    async fn queues(&self) -> Vec<QueueStatus> {
+        let stats = self.handoff.stats_soon().await;
         stats
             .iter()
             .map(|(target, queue)| QueueStatus {

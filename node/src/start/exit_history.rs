@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::data::DataDir;
+use crate::data::{DataDir, DataError};
 
 const FILE: &str = "running";
 /// The file that records when the node last stopped in order to be restarted.
@@ -25,6 +25,9 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
             return true;
         }
     };
+    if before.is_some() {
+        tracing::info!("the last process of this node crashed, or its stop was cut short");
+    }
     let found = found(before.as_deref(), now);
     let lines: String = found.iter().map(|at| format!("{at}\n")).collect();
     if let Err(error) = data.replace(&data.join(FILE), lines.as_bytes()) {
@@ -34,10 +37,8 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
 }
 
 /// Records a clean stop.
-pub(crate) fn end(data: &DataDir) {
-    if let Err(error) = data.remove(FILE) {
-        tracing::warn!(%error, "the stop was not written down");
-    }
+pub(crate) fn end(data: &DataDir) -> Result<(), DataError> {
+    data.remove(FILE)
 }
 
 /// Whether the node may stop at `now` in order to be restarted. It may do so once in ten minutes, and only if it can
@@ -77,7 +78,7 @@ mod tests {
         assert!(!begin(&data, 16 * MINUTE), "the other was long ago");
         assert!(begin(&data, 20 * MINUTE));
         assert!(begin(&data, 21 * MINUTE));
-        end(&data);
+        end(&data).unwrap();
         assert!(!begin(&data, 22 * MINUTE), "it was stopped");
         assert!(!begin(&data, 23 * MINUTE));
     }

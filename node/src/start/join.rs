@@ -94,7 +94,7 @@ pub(super) async fn join_again(
         match joined {
             Ok(joined) if joined.node == core.cx.node => return,
             Ok(joined) => {
-                if let Err(error) = core.membership.go_over(joined.cluster, joined.node) {
+                if let Err(error) = core.membership.go_over(joined.cluster, joined.node).await {
                     tracing::error!(%error, "this node cannot take its new id; restart it");
                 }
                 return;

@@ -11,10 +11,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 /// How long a worker waits for its next job before it returns its free memory.
 const REST: Duration = Duration::from_secs(3);
+
+/// The jobs that may have one of tokio's 512 blocking threads. A hung disk keeps every thread that it gets, even if the
+/// caller has gone. The runtime needs the rest to replace a thread that commits in place, and a gateway to unpack bodies.
+static THREADS: Semaphore = Semaphore::const_new(384);
 
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +59,7 @@ impl Executor {
             Self::Thread => {
                 // As a job, so that tokio's code for a task is compiled once and not for each caller.
                 let (job, result) = job(work);
-                start(job);
+                start(job).await;
                 result.await.map_err(|_| Stopped)
             }
         }
@@ -107,8 +111,16 @@ fn job<T: Send + 'static>(
     (Box::new(move || drop(done.send(work()))), result)
 }
 
-fn start(job: Job) {
-    tokio::task::spawn_blocking(job);
+async fn start(job: Job) {
+    // While a thread is free, the job starts at the first poll. The semaphore is never closed.
+    let thread = match THREADS.try_acquire() {
+        Ok(thread) => Ok(thread),
+        Err(_) => THREADS.acquire().await,
+    };
+    tokio::task::spawn_blocking(move || {
+        job();
+        drop(thread);
+    });
 }
 
 /// Does one piece of work at a time. Its thread ends with it, or when the work panics.
@@ -170,6 +182,22 @@ mod tests {
 
     thread_local! {
         static OVER: std::cell::OnceCell<Over> = const { std::cell::OnceCell::new() };
+    }
+
+    #[tokio::test]
+    async fn hung_jobs_leave_blocking_threads_for_others() {
+        let disk = Arc::new(tokio::sync::RwLock::new(()));
+        let _hung = disk.write().await;
+        for _ in 0..600 {
+            let disk = Arc::clone(&disk);
+            tokio::select! {
+                biased;
+                _ = Executor::Thread.run(move || drop(disk.blocking_read())) => unreachable!(),
+                () = std::future::ready(()) => {}
+            }
+        }
+        let other = tokio::task::spawn_blocking(|| ());
+        assert!(tokio::time::timeout(Duration::from_secs(60), other).await.is_ok());
     }
 
     #[tokio::test]

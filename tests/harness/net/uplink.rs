@@ -68,6 +68,10 @@ impl SimNet {
 }
 
 impl Uplinks {
+    pub(super) fn remove(&mut self, host: IpAddr) {
+        self.0.remove(&host);
+    }
+
     /// The delay of a datagram and its ECN bits on arrival, or `None` if it is lost.
     pub(super) fn pass(
         &mut self,

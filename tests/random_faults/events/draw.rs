@@ -1,7 +1,7 @@
 //! What can happen to the nodes of a cluster.
 
 use quorate_protocol::id::NodeId;
-use quorate_tests::harness::damage::Harm;
+use quorate_tests::harness::{cluster::DiskFault, damage::Harm, net::LinkFault};
 
 /// What can happen.
 #[derive(Clone, Debug)]
@@ -24,6 +24,12 @@ pub(super) enum Event {
     Move(Vec<NodeId>),
     /// The clocks of nodes go wrong by this many milliseconds.
     Clocks(Vec<NodeId>, i64),
+    /// The disks of nodes get a fault.
+    SickDisks(Vec<NodeId>, DiskFault),
+    /// The links of nodes get a fault, at their first addresses.
+    SickLinks(Vec<NodeId>, LinkFault),
+    /// All those faults end.
+    Cure,
     /// A node joins.
     Join,
     /// An operator has a node leave, up or not.

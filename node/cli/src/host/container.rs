@@ -35,7 +35,7 @@ use crate::{
     fail::Fail,
     memory::Memory,
     node::settings::{self, Settings},
-    signals::stop_signal,
+    stop::{Stop, USUAL_LIMIT},
     tell,
 };
 
@@ -90,8 +90,9 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
         next.args(command_line()?.iter().skip(1)).env(volume::WAS_ROOT, "1").uid(uid).gid(uid);
     } else {
         // The first process of a container ignores the signals that it does not handle.
+        let stop = Stop::within(USUAL_LIMIT, false)?;
         let record = tokio::select! {
-            () = stop_signal(false)? => return Ok(()),
+            () = stop.wanted() => return Ok(()),
             record = prepare(&args, &host, &env) => record?,
         };
         next.arg("node")

@@ -11,9 +11,9 @@ use crate::{notice::notice, service::Core};
 const DAYS_AHEAD: u64 = 7;
 
 impl Core {
-    /// Bytes that this node may still write; none if the system does not say.
+    /// Bytes that this node may still write, as of a moment ago; none if the system does not say.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.data.free_bytes().ok()
+        self.data.free_bytes()
     }
 
     /// Reports low free space. Without room for another journal segment, the node refuses writes.

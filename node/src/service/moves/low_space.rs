@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 pub(crate) async fn run(core: Arc<Core>) {
     loop {
         sleep(PAUSE).await;
-        let Some(free) = core.free_bytes() else { continue };
+        let Some(free) = core.data.measure_free_bytes().await else { continue };
         core.growth.note(Instant::now(), free);
         if let Err(failure) = attend(&core, free).await {
             tracing::debug!(why = failure.detail, "new data could not be kept off this node yet");

@@ -1,0 +1,157 @@
+//! Standard error of a process that serves, which may be a file on a hung disk or a pipe that nobody reads.
+//!
+//! Invariants: only one thread of its own writes the lines, in order. A caller waits for its line, so that a crash loses none,
+//! but all callers together wait only [`PATIENCE`] in each [`PERIOD`]. Lines beyond [`MAX_BYTES`] are dropped, and the log says
+//! how many.
+
+use std::{
+    io::{self, Write},
+    mem::take,
+    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+const MAX_BYTES: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_millis(100);
+const PERIOD: Duration = Duration::from_secs(5);
+/// How long an ending process waits for its last lines.
+const FLUSH: Duration = Duration::from_secs(1);
+
+/// The queue of standard error.
+pub(crate) static STDERR: LogQueue = LogQueue::new();
+
+/// See the module. Until it is started, lines go straight to standard error.
+pub(crate) struct LogQueue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+struct State {
+    bytes: Vec<u8>,
+    queued: u64,
+    written: u64,
+    dropped: u64,
+    /// The beginning of the present period; `None` without a thread.
+    period: Option<Instant>,
+    waited: Duration,
+}
+
+impl LogQueue {
+    const fn new() -> Self {
+        let state = State {
+            bytes: Vec::new(),
+            queued: 0,
+            written: 0,
+            dropped: 0,
+            period: None,
+            waited: Duration::ZERO,
+        };
+        Self { state: Mutex::new(state), changed: Condvar::new() }
+    }
+
+    /// Starts the thread that writes to `out`.
+    pub(crate) fn start(&'static self, out: impl Write + Send + 'static) {
+        let thread = thread::Builder::new().name("log".to_owned()).spawn(move || self.drain(out));
+        self.lock().period = thread.ok().map(|_| Instant::now());
+    }
+
+    /// Gives the queued lines a moment before the process ends.
+    pub(crate) fn finish(&self) {
+        drop(self.wait_until_written(self.lock(), FLUSH));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_until_written<'a>(
+        &self,
+        state: MutexGuard<'a, State>,
+        limit: Duration,
+    ) -> MutexGuard<'a, State> {
+        let last = state.queued;
+        let waited = self.changed.wait_timeout_while(state, limit, |it| it.written < last);
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn drain(&self, mut out: impl Write) {
+        loop {
+            let state = self.changed.wait_while(self.lock(), |it| it.written == it.queued);
+            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            let (bytes, dropped, last) =
+                (take(&mut state.bytes), take(&mut state.dropped), state.queued);
+            drop(state);
+            // If standard error fails, there is nowhere to report that.
+            let _ = out.write_all(&bytes);
+            if dropped > 0 {
+                let _ = writeln!(
+                    out,
+                    "warning: {dropped} lines of the log were dropped, because standard error was too slow"
+                );
+            }
+            self.lock().written = last;
+            self.changed.notify_all();
+        }
+    }
+}
+
+/// Each call of `write` must bring whole lines.
+impl Write for &LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (mut state, now) = (self.lock(), Instant::now());
+        match state.period {
+            None => return io::stderr().write_all(line).map(|()| line.len()),
+            Some(begun) if now >= begun + PERIOD => {
+                (state.period, state.waited) = (Some(now), Duration::ZERO)
+            }
+            Some(_) => {}
+        }
+        if state.bytes.len() >= MAX_BYTES {
+            state.dropped += 1;
+            return Ok(line.len());
+        }
+        state.bytes.extend_from_slice(line);
+        state.queued += 1;
+        self.changed.notify_all();
+        if let Some(left) = PATIENCE.checked_sub(state.waited) {
+            let mut state = self.wait_until_written(state, left);
+            state.waited += now.elapsed();
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn a_pipe_that_nobody_reads_holds_nobody_up_and_dropped_lines_are_counted() {
+        static QUEUE: LogQueue = LogQueue::new();
+        const LINES: usize = 5_000;
+        let (reader, writer) = io::pipe().unwrap();
+        QUEUE.start(writer);
+        for n in 0..LINES {
+            (&QUEUE).write_all(format!("{n:01000}\n").as_bytes()).unwrap();
+        }
+        let (mut lines, mut next, mut dropped) = (BufReader::new(reader).lines(), 0, 0);
+        while next < LINES {
+            let line = lines.next().unwrap().unwrap();
+            if let Some(count) = line.split(' ').nth(1) {
+                dropped = count.parse().unwrap();
+                next += dropped;
+            } else {
+                assert_eq!(line.parse(), Ok(next));
+                next += 1;
+            }
+        }
+        assert!(next == LINES && dropped > 0);
+    }
+}

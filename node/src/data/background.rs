@@ -1,0 +1,65 @@
+//! Moves the work on the small files of a running node off the threads that serve the network.
+//!
+//! Invariants: once a node serves, its tasks touch these files only within [`DataDir::run`]. Work that has begun ends even if
+//! its task is cancelled, and a stop waits for it. Health checks get the free space from memory.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio_util::task::TaskTracker;
+
+use super::{DataDir, DataError};
+use crate::executor::Executor;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Background {
+    executor: Executor,
+    running: TaskTracker,
+    free_bytes: Mutex<Option<u64>>,
+}
+
+impl DataDir {
+    /// Prepares the directory for the tasks of a node. This call blocks.
+    pub(crate) fn share(mut self, executor: Executor) -> Arc<Self> {
+        self.background.executor = executor;
+        self.note_free_bytes();
+        Arc::new(self)
+    }
+
+    /// Runs `work` on a thread that may block.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, DataError> + Send + 'static,
+    ) -> Result<T, DataError> {
+        let (data, token) = (Arc::clone(self), self.background.running.token());
+        let done = self.background.executor.run(move || {
+            let done = work(&data);
+            // The handle goes first, because it keeps the directory locked.
+            drop((data, token));
+            done
+        });
+        done.await.map_err(|stopped| self.failed(stopped.into()))?
+    }
+
+    /// Waits for the work that cancelled tasks have left behind.
+    pub(crate) async fn settle(&self) {
+        self.background.running.close();
+        self.background.running.wait().await;
+    }
+
+    /// Asks the system how many bytes may still be written here.
+    pub(crate) async fn measure_free_bytes(self: &Arc<Self>) -> Option<u64> {
+        self.run(|data| Ok(data.note_free_bytes())).await.ok()?
+    }
+
+    /// The result of the last measurement.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_free_bytes(&self) -> Option<u64> {
+        let free = self.disk.available(&self.path).ok();
+        *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free;
+        free
+    }
+}

@@ -1,0 +1,52 @@
+//! The stored records of the metadata that requests and notices need at once.
+//!
+//! A read of LMDB waits for the disk if its page is not in memory, or while the file is opened again after a failed sync.
+//! Invariant: the copies here are renewed before a commit is reported, so they cover all that the node has acknowledged.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwap;
+
+use super::{
+    command::LogId,
+    forced_recovery::{GAPS, Gap},
+    inherited_drains::{INHERITED, Inherited},
+    log::Log,
+    store::Store,
+};
+
+/// The copies.
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) gaps: Vec<Gap>,
+    pub(super) inherited: Vec<Inherited>,
+    /// The id of the log's last entry, if it has had one. The outer value is `None` while the log cannot be read.
+    pub(super) last: Option<Option<LogId>>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Resident {
+    records: ArcSwap<Records>,
+    /// Keeps an earlier reading from replacing a later one.
+    renewal: Mutex<()>,
+}
+
+impl Resident {
+    pub(super) fn get(&self) -> Arc<Records> {
+        self.records.load_full()
+    }
+
+    /// Reads the records again. This call blocks. Raft's own reads report a store that cannot be read.
+    pub(super) fn renew(&self, store: &Store) {
+        let _turn = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        let old = self.get();
+        self.records.store(Arc::new(Records {
+            gaps: store.get(GAPS).map_or_else(|_| old.gaps.clone(), Option::unwrap_or_default),
+            inherited: store
+                .get(INHERITED)
+                .map_or_else(|_| old.inherited.clone(), Option::unwrap_or_default),
+            last: Log::new(store.clone(), 0).last().ok().map(|state| state.last_log_id),
+        }));
+    }
+}

@@ -1,0 +1,71 @@
+//! Stops a node, part by part.
+//!
+//! Invariants: the stop is recorded last, so a process that ends at any earlier moment has crashed as far as the next start can
+//! tell. That loses no synced write. The log names each part that holds the stop up.
+
+use std::{pin::pin, time::Duration};
+
+use quorate_transport::env::BoxFuture;
+use tokio::time::timeout;
+
+use super::{Node, exit_history};
+use crate::members::contact;
+
+/// How long a part may take before the log names it.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+impl Node {
+    /// Hands over the lead of the metadata, stops answering, gives running requests a moment to finish, and closes
+    /// everything. Afterwards a node can start on the same files and at the same address at once.
+    ///
+    /// This waits for as long as the disk does. A program may give up and exit, which the next start treats as a crash.
+    pub async fn shutdown(self) {
+        self.stopping().await;
+    }
+
+    /// The future is boxed for the same reason as in [`Self::starting`].
+    #[inline(never)]
+    fn stopping(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.stop_parts())
+    }
+
+    async fn stop_parts(self) {
+        let (core, cx) = (&self.core, &self.core.cx);
+        wait_for("another leader", cx.meta.hand_over()).await;
+        wait_for("running requests", self.server.shutdown()).await;
+        contact::farewell(&core.membership).await;
+        cx.cancel.cancel();
+        cx.tasks.close();
+        wait_for("the metadata", cx.meta.shutdown()).await;
+        wait_for("writes and background tasks", cx.tasks.wait()).await;
+        cx.pool.shutdown().await;
+        wait_for("the hint queues", core.handoff.close()).await;
+        wait_for("the repair marks", core.marks.close()).await;
+        wait_for("the journal", core.replicas.journal.close()).await;
+        // These come before the shards, which can take long.
+        wait_for("the files of the data directory", async {
+            core.data.settle().await;
+            core.membership.save_extents().await;
+        })
+        .await;
+        wait_for("the shards", core.shards.close()).await;
+        wait_for("the record of comparisons", core.replicas.save_ledger()).await;
+        wait_for("the record of the stop", async {
+            if let Err(error) = core.data.run(exit_history::end).await {
+                tracing::warn!(%error, "the stop was not written down");
+            }
+        })
+        .await;
+        let endpoint = cx.pool.dialer().endpoint().clone();
+        drop((self.core, self.server));
+        self.port.release(endpoint).await;
+    }
+}
+
+async fn wait_for(part: &str, stop: impl Future) {
+    let mut stop = pin!(stop);
+    if timeout(PATIENCE, &mut stop).await.is_err() {
+        tracing::info!("the stop is waiting for {part}");
+        stop.await;
+    }
+}
