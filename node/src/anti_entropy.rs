@@ -28,6 +28,7 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
     message::{ArrivalList, Arrivals, Failure},
 };
+use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::Instant};
 
 use self::backlog::Backlog;
@@ -35,7 +36,10 @@ use crate::{
     arrivals::Ledger,
     context::Context,
     handoff::Handoff,
-    repair::Repairs,
+    repair::{
+        Repairs,
+        hint_limit::{self, Held},
+    },
     replica::{Replicas, hint_admission::Intake},
     shard::ShardStore,
 };
@@ -93,6 +97,15 @@ fn is_on(cx: &Context) -> bool {
     cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
 }
 
+/// Stands behind the list in the answer to [`Arrivals`], from [`hint_limit::MINOR`] on.
+#[derive(Debug, Serialize, Deserialize)]
+struct HintReport {
+    /// The hints that the answering node keeps for the asker.
+    held: Held,
+    /// The listed shards in which the answering node itself waits for limited hints.
+    awaited: BTreeSet<ShardId>,
+}
+
 /// Answers [`Arrivals`]. This needs no metadata majority, and does not wait for a map.
 pub(crate) fn answer(
     anti_entropy: &AntiEntropy,
@@ -109,6 +122,16 @@ pub(crate) fn answer(
         is_behind || snapshot.shard(shard).is_none_or(|place| place.owners.contains(&asker))
     };
     let (position, list) = anti_entropy.ledger.since(&cursors.into_iter().collect(), may_own);
-    let payload = postcard::to_stdvec(&list).map_err(malformed)?;
+    let mut payload = postcard::to_stdvec(&list).map_err(malformed)?;
+    if anti_entropy.cx.pool.dialer().local().minor >= hint_limit::MINOR {
+        let limit = &anti_entropy.repairs.hint_limit;
+        let (bytes, shards) = anti_entropy.handoff.remaining(asker);
+        let listed = list.iter().map(|(shard, _)| *shard);
+        let report = HintReport {
+            held: Held { rate_limit: limit.own_limit(), bytes, shards },
+            awaited: listed.filter(|shard| limit.pacing(*shard).is_none()).collect(),
+        };
+        payload = postcard::to_extend(&report, payload).map_err(malformed)?;
+    }
     Ok((ArrivalList { position, hints: anti_entropy.handoff.pending(asker) }, payload.into()))
 }

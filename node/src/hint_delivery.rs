@@ -70,6 +70,11 @@ impl Deliveries {
         }
     }
 
+    /// The most bytes per second for one target; 0 for no limit.
+    pub(crate) fn rate_limit(&self) -> u64 {
+        self.config.borrow().rate_limit
+    }
+
     /// Applies new settings to all deliveries.
     pub(crate) fn reconfigure(&self, new: &DrainConfig) {
         self.config.send_if_modified(|config| std::mem::replace(config, new.clone()) != *new);

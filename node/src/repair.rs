@@ -12,6 +12,7 @@
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`rebuild`] refills shards, beginning with [`bulk`].
+//! - [`hint_limit`] keeps repairs from overtaking hints that have a rate limit.
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`before_leaving`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
@@ -24,6 +25,7 @@ mod bulk;
 pub(crate) mod compressed;
 pub(crate) mod damage;
 mod fetch;
+pub(crate) mod hint_limit;
 mod image;
 mod ingest;
 pub(crate) mod lost;
@@ -53,18 +55,24 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, ShardId, Version},
     message::{Failure, Fenced, Repair, RepairMode, Repaired},
 };
-use quorate_transport::connection::RequestError;
+use quorate_transport::connection::Connection;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
     time::{Instant, timeout},
 };
 
 use self::{
-    before_leaving::Spreads, moves::Fills, narrow::Region, refill::Refill, surplus::Kept,
+    before_leaving::Spreads,
+    hint_limit::{HintLimit, Pacing},
+    moves::Fills,
+    narrow::Region,
+    reconcile::AgreeError,
+    refill::Refill,
+    surplus::Kept,
     verify_remaining::Readings,
 };
 use crate::{
-    context::Context,
+    context::{Context, peer_health::Condition},
     marks::{Mark, MarkReason, Marks},
     members::Membership,
     replica::{Replicas, pace::Pace},
@@ -90,6 +98,7 @@ pub(crate) struct Task {
     /// The owner to compare with, rather than all others.
     pub(crate) with: Option<NodeId>,
     pub(crate) dry_run: bool,
+    pub(crate) pacing: Pacing,
 }
 
 /// Owners whose copies could not be compared, and why.
@@ -105,6 +114,9 @@ pub(crate) struct Repairs {
     membership: Arc<Membership>,
     /// Limits the repairs that run at once.
     permits: Semaphore,
+    /// The one further place for a repair that runs at the rate limit of hints.
+    limited_permit: Semaphore,
+    pub(crate) hint_limit: HintLimit,
     pub(crate) pace: Pace,
     refill: Refill,
     fills: Fills,
@@ -122,12 +134,29 @@ pub(crate) async fn ask_for_repair(
     owner: NodeId,
     task: Task,
 ) -> Result<(Repaired, Unheard), String> {
-    let connection = cx.connection(owner);
-    let connection = connection.ok_or("it is not connected")?;
+    request_repair(cx, owner, task).await.map_err(|error| error.to_string())
+}
+
+/// As [`ask_for_repair`], with an error that tells a postponed repair from a failed one.
+async fn request_repair(
+    cx: &Context,
+    owner: NodeId,
+    task: Task,
+) -> Result<(Repaired, Unheard), AgreeError> {
+    let connection = cx.connection(owner).ok_or(AgreeError::Down)?;
     if connection.welcome().minor < Repair::MINOR {
-        return Err("it runs a version that cannot repair".to_owned());
+        return Err(AgreeError::Old);
     }
-    let failed = |error: RequestError| error.to_string();
+    // An owner whose disk hangs goes on reporting its progress.
+    let repaired = follow_repair(cx, &connection, task);
+    cx.unless_peer_is(Condition::Withdrawn, owner, repaired).await.ok_or(AgreeError::Sick)?
+}
+
+async fn follow_repair(
+    cx: &Context,
+    connection: &Arc<Connection>,
+    task: Task,
+) -> Result<(Repaired, Unheard), AgreeError> {
     let request = Repair {
         shard: task.shard,
         meta_index: cx.routing.index(),
@@ -138,16 +167,23 @@ pub(crate) async fn ask_for_repair(
         mode: RepairMode::Now,
     };
     let deadline = Instant::now() + IDLE_TIMEOUT;
-    let stream = connection.open_stream(&request, Bytes::new(), deadline).await;
-    let mut stream = stream.map_err(failed)?;
+    let can_wait = task.pacing != Pacing::Exempt;
+    let mut stream = if connection.welcome().minor >= hint_limit::MINOR {
+        connection.open_stream_with(&request, &can_wait, deadline).await?
+    } else {
+        connection.open_stream(&request, Bytes::new(), deadline).await?
+    };
     let mut last = (Repaired::default(), Bytes::new());
     while let Some(frame) =
-        timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| "it was silent")?.map_err(failed)?
+        timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| AgreeError::Silent)??
     {
         last = frame;
     }
     let (far, unheard) = last;
-    Ok((far, postcard::from_bytes(&unheard).map_err(|error| error.to_string())?))
+    Ok((
+        far,
+        postcard::from_bytes(&unheard).map_err(|_| AgreeError::Malformed("it lists no owners"))?,
+    ))
 }
 
 impl Repairs {
@@ -156,6 +192,7 @@ impl Repairs {
         marks: Arc<Marks>,
         membership: Arc<Membership>,
         pace: Pace,
+        hint_limit: HintLimit,
     ) -> Self {
         Self {
             cx: Arc::clone(&replicas.cx),
@@ -164,6 +201,8 @@ impl Repairs {
             marks,
             membership,
             permits: Semaphore::new(AT_ONCE),
+            limited_permit: Semaphore::new(1),
+            hint_limit,
             pace,
             refill: Refill::default(),
             fills: Fills::default(),
@@ -206,12 +245,22 @@ impl Repairs {
     }
 
     /// Pulls the rows that this node lacks from the other owners of a shard, one owner after the other.
+    ///
+    /// # Errors
+    /// `Busy` if the task is not exempt from the rate limit of hints, and has to wait for them.
     pub(crate) async fn pull_missing(
         self: &Arc<Self>,
-        task: Task,
+        mut task: Task,
         progress: &watch::Sender<Repaired>,
     ) -> Result<Unheard, Failure> {
-        let _permit = self.take_permit().await;
+        let postponed = || self.cx.failure(Code::Busy, AgreeError::Postponed.to_string());
+        if task.pacing != Pacing::Exempt {
+            task.pacing = self.hint_limit.pacing(task.shard).ok_or_else(postponed)?;
+        }
+        let _permit = match task.pacing {
+            Pacing::Limited => Some(self.limited_permit.try_acquire().map_err(|_| postponed())?),
+            Pacing::Exempt | Pacing::Full => self.take_permit().await,
+        };
         self.cx.owned(task.shard, self.cx.routing.index()).await?;
         let snapshot = self.cx.routing.current();
         let Some(place) = snapshot.shard(task.shard) else {
@@ -226,9 +275,15 @@ impl Repairs {
         // A former owner is asked only by name.
         let former = task.with.filter(|with| snapshot.map.releasing(task.shard) == Some(*with));
         let others = place.owners.iter().copied().chain(former).filter(|it| *it != self.cx.node);
-        for owner in others.filter(|owner| task.with.is_none_or(|with| with == *owner)) {
-            if let Err(why) = reconcile::agree(self, owner, task, region, progress).await {
-                unheard.push((owner, why.to_string()));
+        let mut others =
+            Vec::from_iter(others.filter(|it| task.with.is_none_or(|with| with == *it)));
+        // The first owner supplies most of the rows.
+        others.sort_by_cached_key(|owner| self.cx.condition_of(*owner));
+        for owner in others {
+            match reconcile::agree(self, owner, task, region, progress).await {
+                Ok(()) => {}
+                Err(AgreeError::Postponed) => return Err(postponed()),
+                Err(why) => unheard.push((owner, why.to_string())),
             }
         }
         Ok(unheard)

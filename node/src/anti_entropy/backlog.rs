@@ -3,7 +3,10 @@
 //! Invariants: a cursor passes an arrival only if its sum has matched or its values were compared. An arrival that does not
 //! match is left alone while its batches may still be on their way, unless it is from before a start. This file does no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use quorate_protocol::{
     id::{ShardId, Version},
@@ -17,7 +20,7 @@ use crate::arrivals::ShardArrivals;
 /// Batches that are younger than this may still be on their way to this node.
 const SETTLE_MS: u32 = 8_000;
 /// How long a comparison lets pending hints go first: in general, after a start, and when a read waits for it. Hints
-/// usually bring everything, and then no row is pulled.
+/// usually bring everything, and then no row is pulled. [`crate::repair::hint_limit`] may make it wait for longer.
 const HINTS_FIRST: Duration = Duration::from_secs(60);
 const HINTS_FIRST_AFTER_START: Duration = Duration::from_secs(4);
 const HINTS_FIRST_FOR_READ: Duration = Duration::from_millis(500);
@@ -146,6 +149,9 @@ pub(super) struct Backlog {
     pub(super) refuses: bool,
     /// The co-owner keeps hints for this node.
     pub(super) has_hints: bool,
+    /// The shards in which the co-owner waits for limited hints. Its sums differ until then, and a routine comparison would only
+    /// pull the delivered rows back.
+    pub(super) awaited: BTreeSet<ShardId>,
     pub(super) cursors: BTreeMap<ShardId, u64>,
     /// The stored and the fresh bytes of each shard on a co-owner without a log, at the last round.
     pub(super) sizes: BTreeMap<ShardId, (u64, u64)>,
@@ -242,6 +248,8 @@ impl Backlog {
         may: impl Fn(ShardId, Cause, bool) -> bool,
     ) -> Option<Job> {
         let ready = self.pending.iter().filter(|(_, comparison)| comparison.is_ready(hints_come));
+        let ready =
+            ready.filter(|(id, it)| it.cause != Cause::Routine || !self.awaited.contains(id));
         // Arrivals are compared by themselves first, so that they never wait for a whole shard's turn.
         let ready =
             ready.map(|(id, it)| (id, it, it.arrivals.is_empty() && it.cause == Cause::Routine));
@@ -311,8 +319,9 @@ impl Backlog {
     /// Whether a comparison is outstanding that follows a start, that has failed, or that is overdue.
     pub(super) fn is_pending(&self, shard: ShardId) -> bool {
         let counts = |comparison: &PendingComparison| {
-            let is_overdue =
-                !comparison.arrivals.is_empty() && comparison.since.elapsed() >= OVERDUE;
+            let is_overdue = !comparison.arrivals.is_empty()
+                && comparison.since.elapsed() >= OVERDUE
+                && !self.awaited.contains(&shard);
             comparison.cause != Cause::Routine || comparison.last_failure.is_some() || is_overdue
         };
         self.pending

@@ -1,12 +1,14 @@
 //! Tells readers and operators how far the replicas of this node are proved.
 //!
 //! Invariants: a replica counts for a read at quorum only if, since the node started, the times of the read were compared
-//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down.
+//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down or sick,
+//! nor for a rate limit: it is refused at once, or it lifts the limit.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{
     code::Code,
+    consistency::Level,
     id::{NodeId, ShardId},
     message::{Arrivals, Comparisons, Failure, Notice, ShardProof},
 };
@@ -14,7 +16,7 @@ use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
 use super::{AntiEntropy, backlog::Times, is_on, locked, rounds::comparable};
-use crate::notice::notice;
+use crate::{context::peer_health::Condition, notice::notice, repair::hint_limit};
 
 /// For this long after the start, a member whose first dial is still open may be up. A dial whose first packet is lost
 /// takes half of it.
@@ -29,7 +31,7 @@ const RETRY_MS: u32 = 200;
 /// A comparison that fails for this long becomes a notice.
 const STUCK: Duration = Duration::from_secs(60);
 
-/// Whether a member can be compared with, or may be in a moment.
+/// Whether a member can be compared with, or may be in a moment. A sick one gets as long as a dead one.
 pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId) -> bool {
     let is_dialling = || {
         anti_entropy
@@ -38,8 +40,11 @@ pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId) -> bool {
             .peer(node)
             .is_none_or(|peer| matches!(peer.state(), PeerState::Connecting))
     };
-    comparable(&anti_entropy.cx, node).is_some()
-        || anti_entropy.started.elapsed() < FIRST_DIAL && is_dialling()
+    let has_just_started = anti_entropy.started.elapsed() < FIRST_DIAL;
+    match comparable(&anti_entropy.cx, node) {
+        Some(_) => !anti_entropy.cx.is_sick(node) || has_just_started,
+        None => has_just_started && is_dialling(),
+    }
 }
 
 impl AntiEntropy {
@@ -53,7 +58,12 @@ impl AntiEntropy {
         let wait = if reader_minor >= Arrivals::MINOR { WAIT } else { WAIT_OF_RELEASED };
         let deadline = Instant::now() + wait;
         while self.is_uncompared(shard, times) {
-            if Instant::now() >= deadline {
+            // An earlier client cannot say whether it has another owner to ask.
+            let is_needed = reader_minor < hint_limit::MINOR || !self.has_quorum_elsewhere(shard);
+            if is_needed {
+                self.hurry(shard);
+            }
+            if Instant::now() >= deadline || !is_needed && self.repairs.hint_limit.covers(shard) {
                 let detail = format!(
                     "shard {shard}: this node has started, and is still comparing its copy with the other owners"
                 );
@@ -64,6 +74,19 @@ impl AntiEntropy {
             sleep(POLL).await;
         }
         self.is_undamaged(shard, times)
+    }
+
+    /// Lets the comparisons of a shard run at full speed, because a read cannot do without this replica.
+    pub(crate) fn hurry(&self, shard: ShardId) {
+        self.repairs.hint_limit.lift(shard);
+        self.wake.notify_one();
+    }
+
+    /// Whether the other owners can answer a read at quorum, as far as this node sees. A reader that knows better says so.
+    fn has_quorum_elsewhere(&self, shard: ShardId) -> bool {
+        let others = self.co_owners(shard);
+        let well = others.iter().filter(|owner| is_awaited(self, **owner));
+        well.count() >= Level::Quorum.required(others.len() + 1)
     }
 
     fn co_owners(&self, shard: ShardId) -> Vec<NodeId> {
@@ -78,12 +101,11 @@ impl AntiEntropy {
             return false;
         }
         let mut owners = self.co_owners(shard);
-        // An owner that is being refilled counts too, because it acknowledges writes.
-        owners.retain(|owner| is_awaited(self, *owner));
         let mut backlogs = self.backlogs();
         // Every backlog hears of the read, so `any` would end too early.
         owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));
-        !owners.is_empty()
+        // An owner that is being refilled counts too, because it acknowledges writes.
+        owners.iter().any(|owner| is_awaited(self, *owner))
     }
 
     /// An only owner answers with what it has.
@@ -96,7 +118,7 @@ impl AntiEntropy {
             return Ok(());
         }
         let is_up =
-            |it: &NodeId| self.cx.pool.peer(*it).is_some_and(|it| it.connection().is_some());
+            |it: &NodeId| self.cx.is_up(*it) && self.cx.condition_of(*it) < Condition::Withdrawn;
         let (next, retry_after_ms) = match owners.iter().all(is_up) {
             true => ("it is being repaired", RETRY_MS),
             false => ("it is repaired once all owners are up", 0),

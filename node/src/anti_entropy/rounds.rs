@@ -1,11 +1,12 @@
 //! The task that asks co-owners for their arrivals, and runs the comparisons that follow.
 //!
 //! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`, however long comparisons take.
-//! A shard is compared with one co-owner at a time, so that missing rows are pulled once. Replicas that are being refilled
-//! are left to [`crate::repair::rebuild`], except that a node which has started fetches the writes that they have
-//! acknowledged.
+//! A shard is compared with one co-owner at a time, so that missing rows are pulled once, but no comparison waits for one
+//! with a sick co-owner. Replicas that are being refilled are left to [`crate::repair::rebuild`], except that a node which has
+//! started fetches the writes that they have acknowledged.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
@@ -24,7 +25,7 @@ use tokio::{
 };
 
 use super::{
-    AntiEntropy,
+    AntiEntropy, HintReport,
     backlog::{Cause, Job},
     is_on,
     readiness::is_awaited,
@@ -33,7 +34,7 @@ use super::{
 use crate::{
     arrivals::ShardArrivals,
     context::Context,
-    repair::{self, Task, pull_if_different::Incomplete},
+    repair::{self, Task, hint_limit::Pacing, pull_if_different::Incomplete},
     routing::Snapshot,
 };
 
@@ -41,6 +42,8 @@ use crate::{
 const TICK: Duration = Duration::from_millis(250);
 /// How soon a co-owner is asked again after a failure, or while comparisons wait for its hints.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The longest such pause. Answers grow long while limited hints drain, so their holder is asked when they should have ended.
+const LIMITED_PAUSE: Duration = Duration::from_secs(10);
 /// How often an owner without a log is compared. That reads values, so it is as seldom as it may be.
 const RELEASED_INTERVAL: Duration = Duration::from_secs(45);
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,8 +61,12 @@ const DUE_AT_ONCE: usize = 32;
 /// The comparison of a whole shard leaves out versions younger than this, in ns, because they may be on their way.
 const UNDER_WAY: u64 = 60_000_000_000;
 
+type Answer = (ArrivalList, ShardArrivals, Option<HintReport>);
+/// The kind of a comparison: its cause, whether it covers the whole shard, and its speed.
+type Kind = (Cause, bool, Pacing);
+
 enum Event {
-    Answered(Arc<Connection>, Result<(ArrivalList, ShardArrivals), RequestError>),
+    Answered(Arc<Connection>, Result<Answer, RequestError>),
     /// A comparison has ended. Its result lists the times at which the copies differed.
     Compared(NodeId, Job, Result<Vec<Task>, Incomplete>),
     /// A co-owner has answered the request to pull from this node.
@@ -78,8 +85,8 @@ struct Rounds {
     anti_entropy: Arc<AntiEntropy>,
     running: JoinSet<Event>,
     asked: BTreeMap<NodeId, Asked>,
-    /// The running comparisons, each with its cause and whether it covers the whole shard.
-    comparing: BTreeMap<ShardId, (Cause, bool)>,
+    /// The running comparisons, by shard and co-owner.
+    comparing: BTreeMap<(ShardId, NodeId), Kind>,
     planned: Instant,
 }
 
@@ -163,7 +170,11 @@ impl Rounds {
             let backlog = backlogs.entry(node).or_default();
             let is_due = self.asked.get(&node).is_none_or(|asked| {
                 let pause = match has_log(&connection) {
-                    _ if asked.has_failed || has_pending && backlog.has_hints => RETRY_PAUSE,
+                    _ if asked.has_failed => RETRY_PAUSE,
+                    _ if has_pending && backlog.has_hints => {
+                        let left = anti_entropy.repairs.hint_limit.time_left(node);
+                        left.clamp(RETRY_PAUSE, LIMITED_PAUSE).min(period)
+                    }
                     true => period,
                     false => RELEASED_INTERVAL,
                 };
@@ -188,18 +199,14 @@ impl Rounds {
         }
     }
 
-    fn answered(
-        &mut self,
-        connection: &Connection,
-        answer: Result<(ArrivalList, ShardArrivals), RequestError>,
-    ) {
+    fn answered(&mut self, connection: &Connection, answer: Result<Answer, RequestError>) {
         let (anti_entropy, node) = (&self.anti_entropy, connection.node());
         if let Some(asked) = self.asked.get_mut(&node) {
             (asked.is_open, asked.has_failed) = (false, answer.is_err());
         }
         let mut backlogs = anti_entropy.backlogs();
         let backlog = backlogs.entry(node).or_default();
-        let (head, mut list) = match answer {
+        let (head, mut list, report) = match answer {
             Ok(answer) => answer,
             Err(error) => {
                 backlog.refuses = matches!(error, RequestError::Failure(_));
@@ -222,6 +229,9 @@ impl Rounds {
             let listed: BTreeSet<ShardId> = list.iter().map(|(shard, _)| *shard).collect();
             backlog.retain(|shard| listed.contains(&shard) || is_shared(&snapshot, shard, pair));
         }
+        let (held, awaited) = report.map(|report| (report.held, report.awaited)).unzip();
+        anti_entropy.repairs.hint_limit.heard(connection, head.hints, held);
+        backlog.awaited = awaited.unwrap_or_default();
         anti_entropy.ledger.keep_unmatched(&mut list);
         (backlog.connection, backlog.has_hints) = (connection.stable_id(), head.hints > 0);
         for (shard, cursor) in backlog.take(process(connection), head.position, list, self.now_ms())
@@ -242,10 +252,14 @@ impl Rounds {
     /// Begins the most urgent comparisons.
     fn compare(&mut self) {
         while let Some((connection, job)) = self.next_job() {
-            self.comparing.insert(job.shard, (job.cause, job.is_whole));
+            let Some(pacing) = self.anti_entropy.repairs.hint_limit.pacing(job.shard) else {
+                return;
+            };
+            self.comparing
+                .insert((job.shard, connection.node()), (job.cause, job.is_whole, pacing));
             let anti_entropy = Arc::clone(&self.anti_entropy);
             self.running.spawn(async move {
-                let result = compare(&anti_entropy, &connection, &job).await;
+                let result = compare(&anti_entropy, &connection, &job, pacing).await;
                 Event::Compared(connection.node(), job, result)
             });
         }
@@ -262,29 +276,51 @@ impl Rounds {
             let backlog = backlogs.get(&peer.node());
             let has_hints =
                 |it: &super::Backlog| it.has_hints || it.process.is_none() && !it.refuses;
-            is_awaited(anti_entropy, peer.node()) && backlog.is_none_or(has_hints)
+            backlog.is_none_or(has_hints) && is_awaited(anti_entropy, peer.node())
         });
         let snapshot = anti_entropy.cx.routing.current();
+        // This is computed only if there is work, because it makes the node probe its peers.
+        let sick = LazyCell::new(|| {
+            BTreeSet::from_iter(backlogs.keys().copied().filter(|it| anti_entropy.cx.is_sick(*it)))
+        });
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
             let connection = comparable(&anti_entropy.cx, *node)?;
             let may = |shard, cause, is_whole| {
                 let is_lacking = |owner| snapshot.map.is_lacking(shard, owner);
-                let alike = self.comparing.values().filter(|kind| **kind == (cause, is_whole));
-                alike.count() < AT_ONCE
-                    && !self.comparing.contains_key(&shard)
-                    && snapshot.shard(shard).is_some()
+                let has_place =
+                    |pacing| self.has_place((shard, *node), (cause, is_whole, pacing), &sick);
+                snapshot.shard(shard).is_some()
                     && is_shared(&snapshot, shard, [anti_entropy.cx.node, *node])
                     && !is_lacking(anti_entropy.cx.node)
                     && (cause == Cause::OwnStart || !is_lacking(*node))
+                    && anti_entropy.repairs.hint_limit.pacing(shard).is_some_and(has_place)
             };
             let is_answered = backlog.process == Some(process(&connection));
             Some((connection, backlog.next(hints_come, may).filter(|_| is_answered)?))
         });
-        jobs.min_by_key(|(_, job)| (job.cause, job.is_whole))
+        jobs.min_by_key(|(owner, job)| (sick.contains(&owner.node()), job.cause, job.is_whole))
+    }
+
+    /// Whether a comparison may run beside the others. One with a sick co-owner takes no place from those with well ones, and
+    /// runs alone in its kind.
+    fn has_place(
+        &self,
+        (shard, owner): (ShardId, NodeId),
+        kind: Kind,
+        sick: &BTreeSet<NodeId>,
+    ) -> bool {
+        let is_sick = sick.contains(&owner);
+        let mut running =
+            self.comparing.iter().filter(|((_, it), _)| is_sick || !sick.contains(it));
+        let alike = running.clone().filter(|(_, other)| **other == kind).count();
+        alike < if is_sick { 1 } else { AT_ONCE } && running.all(|((other, _), _)| *other != shard)
     }
 
     fn compared(&mut self, owner: NodeId, job: &Job, result: Result<Vec<Task>, Incomplete>) {
-        self.comparing.remove(&job.shard);
+        self.comparing.remove(&(job.shard, owner));
+        if result.as_ref().is_err_and(|incomplete| incomplete.is_postponed) {
+            return;
+        }
         let outcome = if result.is_ok() { "ok" } else { "failed" };
         let cause = if job.is_whole { "whole" } else { job.cause.name() };
         metrics::counter!("quorate_compare_values_total", "cause" => cause, "outcome" => outcome)
@@ -293,7 +329,7 @@ impl Rounds {
         let backlog = backlogs.entry(owner).or_default();
         let differing = match result {
             Ok(differing) => differing,
-            Err(Incomplete { reason, is_theirs }) => {
+            Err(Incomplete { reason, is_theirs, .. }) => {
                 tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
                 return backlog.failed(job.shard, reason, is_theirs);
             }
@@ -359,10 +395,11 @@ async fn arrivals(
     anti_entropy: &AntiEntropy,
     connection: &Arc<Connection>,
     cursors: BTreeMap<ShardId, u64>,
-) -> Result<(ArrivalList, ShardArrivals), RequestError> {
+) -> Result<Answer, RequestError> {
     let deadline = Instant::now() + TIMEOUT;
     if !has_log(connection) {
-        return released::arrivals(anti_entropy, connection, deadline).await;
+        let (head, list) = released::arrivals(anti_entropy, connection, deadline).await?;
+        return Ok((head, list, None));
     }
     // A map travels as a list of pairs.
     let payload =
@@ -370,7 +407,10 @@ async fn arrivals(
     let request = Arrivals { meta_index: anti_entropy.cx.routing.index() };
     let (head, list) =
         connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER).await?;
-    Ok((head, postcard::from_bytes(&list).map_err(|error| malformed(&anti_entropy.cx, &error))?))
+    let unreadable = |error| malformed(&anti_entropy.cx, &error);
+    let (list, rest) = postcard::take_from_bytes(&list).map_err(unreadable)?;
+    let report = (!rest.is_empty()).then(|| postcard::from_bytes(rest));
+    Ok((head, list, report.transpose().map_err(unreadable)?))
 }
 
 pub(super) fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
@@ -381,15 +421,17 @@ async fn compare(
     anti_entropy: &Arc<AntiEntropy>,
     connection: &Connection,
     job: &Job,
+    pacing: Pacing,
 ) -> Result<Vec<Task>, Incomplete> {
     let settled = Version(anti_entropy.cx.clocks.now().saturating_sub(UNDER_WAY));
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
     // Reads wait for the comparisons after a start, and missing writes are due within minutes. So only the comparison of a
     // whole shard queues behind repairs.
-    let _permit = if job.is_whole { Some(anti_entropy.repairs.take_permit().await) } else { None };
+    let queues = job.is_whole && pacing != Pacing::Limited;
+    let _permit = if queues { Some(anti_entropy.repairs.take_permit().await) } else { None };
     let (mut differing, mut unreadable) = (Vec::new(), None);
     for (from, to) in job.ranges.iter().copied() {
-        let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };
+        let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false, pacing };
         match repair::pull_if_different::include(&anti_entropy.repairs, connection.node(), task)
             .await
         {

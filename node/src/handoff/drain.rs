@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
     /// Most bytes of hints per second to one target; 0 for no limit. Default 64 MiB/s. A lower limit protects
-    /// a node that comes back under load, but that node lags for longer.
+    /// a node that comes back under load, but that node lags for longer. It also covers the repair of the same
+    /// rows, unless a read needs them.
     pub rate_limit: u64,
     /// Lowest rate to which a delivery slows down while its target answers "busy", in bytes per second. Default
     /// 256 KiB/s; never more than `rate_limit`. A lower rate helps a node that is overloaded for long.

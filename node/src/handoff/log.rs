@@ -228,6 +228,7 @@ impl HandoffLog {
             tail.next_sequence += 1;
             writer.push(&meta, batch);
             tail.pushed.push(index);
+            tail.queue.state().last_hints.note(ShardId(meta.shard), meta.sequence);
         }
         Ok(())
     }

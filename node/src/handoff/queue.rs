@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::accounts::Accounts;
+use super::remaining::LastHints;
 use super::stats::QueueStats;
 use crate::disk::{Disk, DiskFile, Open};
 use crate::segment::header::{self, Header};
@@ -93,6 +94,7 @@ pub(super) struct QueueState {
     pub(super) lost: Vec<Lost>,
     /// Reads that failed in a row at the cursor.
     pub(super) read_failures: u32,
+    pub(super) last_hints: LastHints,
 }
 
 /// One target's queue.
@@ -250,6 +252,7 @@ impl QueueState {
             returned: BTreeMap::new(),
             lost: Vec::new(),
             read_failures: 0,
+            last_hints: LastHints::default(),
         }
     }
 
@@ -309,7 +312,7 @@ impl QueueState {
         }
     }
 
-    fn pending_bytes(&self) -> u64 {
+    pub(super) fn pending_bytes(&self) -> u64 {
         if self.accounts.pending() == 0 {
             return 0;
         }

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Repairs, Task, ask_for_repair, verify_remaining::Unsound};
+use super::{Repairs, Task, ask_for_repair, hint_limit::Pacing, verify_remaining::Unsound};
 use crate::{context::reach, members::duplicates::answers_late};
 
 /// How often the other owners of a shard are asked, and the pause in between.
@@ -204,7 +204,15 @@ impl Repairs {
             return Err("no other owner of it is up".to_owned());
         }
         let (up_to, with) = (Version(u64::MAX), Some(from));
-        let task = Task { shard, from: i64::MIN, to: i64::MAX, up_to, with, dry_run: false };
+        let task = Task {
+            shard,
+            from: i64::MIN,
+            to: i64::MAX,
+            up_to,
+            with,
+            dry_run: false,
+            pacing: Pacing::Exempt,
+        };
         let mut why = String::new();
         for attempt in 0..TRIES {
             if attempt > 0 {

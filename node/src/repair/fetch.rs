@@ -20,8 +20,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Repairs, compressed, narrow::Region, reconcile::AgreeError};
-use crate::shard::SeriesRows;
+use super::{Repairs, compressed, hint_limit::Pacing, narrow::Region, reconcile::AgreeError};
+use crate::{context::peer_health::Condition, shard::SeriesRows};
 
 /// How long the other owner may be silent while it sends rows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,6 +40,7 @@ pub(super) struct Source<'a> {
     pub(super) progress: &'a watch::Sender<Repaired>,
     /// Payload bytes of a page.
     pub(super) page_bytes: u32,
+    pub(super) pacing: Pacing,
 }
 
 /// The payloads of frames, none of them empty.
@@ -63,6 +64,18 @@ enum End {
 }
 
 impl Source<'_> {
+    /// Waits for an answer of the owner, unless its reads hang. Other repairs need this one's place.
+    pub(super) async fn answer<T>(&self, answer: impl Future<Output = T>) -> Result<T, AgreeError> {
+        let owner = self.connection.node();
+        self.repairs.cx.unless_peer_is(Condition::Hung, owner, answer).await.ok_or(AgreeError::Sick)
+    }
+
+    /// Counts bytes that have come from the owner.
+    pub(super) fn count(&self, bytes: usize) {
+        self.progress.send_modify(|so_far| so_far.bytes += bytes as u64);
+        self.repairs.hint_limit.charge(self.shard, self.pacing, bytes);
+    }
+
     /// Ingests all rows that the source has in a region. Returns the number of rows left out because they are ahead of
     /// this node's clock.
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
@@ -89,6 +102,7 @@ impl Source<'_> {
     /// Reads one page without decoding it. After a failure, `frames` has the frames that arrived whole.
     async fn page(&self, stretch: &Stretch, frames: &mut Page) -> Result<End, AgreeError> {
         let Region { from, to, slice } = stretch.region;
+        let allowed = self.repairs.hint_limit.admit(self.shard, self.pacing).await?;
         let request = Pull {
             shard: self.shard,
             meta_index: self.repairs.cx.routing.index(),
@@ -96,7 +110,7 @@ impl Source<'_> {
             to,
             slice,
             after: stretch.after.clone(),
-            limit: self.page_bytes,
+            limit: self.page_bytes.min(allowed),
         };
         let deadline = Instant::now() + IDLE_TIMEOUT;
         let mut stream = if self.connection.welcome().minor >= compressed::MINOR {
@@ -105,10 +119,12 @@ impl Source<'_> {
             self.connection.open_stream(&request, Bytes::new(), deadline).await?
         };
         let (mut bytes, mut end) = (0, End::Series);
-        while let Some((Pulled { complete, .. }, payload)) =
-            timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| AgreeError::Silent)??
+        while let Some((Pulled { complete, .. }, payload)) = self
+            .answer(timeout(IDLE_TIMEOUT, stream.next()))
+            .await?
+            .map_err(|_| AgreeError::Silent)??
         {
-            self.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
+            self.count(payload.len());
             let payload = compressed::expand(payload)
                 .ok_or(AgreeError::Malformed("it does not decompress"))?;
             bytes += payload.len();

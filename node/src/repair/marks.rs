@@ -9,10 +9,16 @@
 //!   unless an operator accepts the loss.
 //! - A failed attempt is repeated only after an owner has come or gone, or after a backoff, because a digest reads the
 //!   whole shard.
+//! - The marks of each owner are worked off separately, so that a sick owner delays no repair of another.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
@@ -25,9 +31,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, ask_for_repair};
+use super::{Repairs, Task, hint_limit::Pacing, reconcile::AgreeError, request_repair};
 use crate::{
-    context::Context,
+    context::{Context, peer_health::Condition},
     marks::{Mark, MarkReason, SeenMark},
 };
 
@@ -56,16 +62,44 @@ struct Attempt {
     is_left: bool,
 }
 
+/// How an attempt has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    /// The mark may end.
+    Settled,
+    Unsettled,
+    /// The marked owner waits for hints. Asking it again is cheap, so the pause does not grow.
+    Postponed,
+}
+
 /// Works marks off for as long as the node runs.
 pub(crate) async fn work_off(repairs: Arc<Repairs>) {
+    let (mut owners, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        for SeenMark { mark: Mark { owner, .. }, .. } in repairs.marks.seen() {
+            if owners.insert(owner) {
+                running.push(work_off_for(Arc::clone(&repairs), owner).map(move |()| owner));
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(owner) = running.next() => drop(owners.remove(&owner)),
+            () = repairs.marks.added() => {}
+        }
+    }
+}
+
+/// Works the marks of one owner off, until none is left.
+async fn work_off_for(repairs: Arc<Repairs>, owner: NodeId) {
     let mut tried: BTreeMap<(ShardId, NodeId, MarkReason), Attempt> = BTreeMap::new();
     loop {
-        let marks = repairs.marks.seen();
+        sleep(POLL_INTERVAL).await;
+        let mut marks = repairs.marks.seen();
+        marks.retain(|seen| seen.mark.owner == owner);
         tried.retain(|key, _| marks.iter().any(|seen| seen.mark.key() == *key));
         if marks.is_empty() {
-            repairs.marks.added().await;
+            return;
         }
-        sleep(POLL_INTERVAL).await;
         for seen in marks {
             let up = up(&repairs.cx, seen.mark.shard);
             if is_gathered(&repairs.cx, &seen.mark, &up) {
@@ -86,12 +120,13 @@ pub(crate) async fn work_off(repairs: Arc<Repairs>) {
                 same.map_or(Backoff::new(MIN_BACKOFF, MAX_BACKOFF), |last| last.backoff);
             let known = last.filter(|last| last.added == seen.added);
             let since = known.map_or_else(|| repairs.cx.highest_credible(), |last| last.since);
-            if is_settled(&repairs, &seen.mark, since).await
-                && !is_left_to_whole(&repairs, &seen.mark)
-            {
+            let outcome = settle(&repairs, &seen.mark, since).await;
+            if outcome == Outcome::Settled && !is_left_to_whole(&repairs, &seen.mark) {
                 end(&repairs, seen).await;
             } else {
-                let (added, next) = (seen.added, Instant::now() + backoff.step());
+                let pause =
+                    if outcome == Outcome::Postponed { MIN_BACKOFF } else { backoff.step() };
+                let (added, next) = (seen.added, Instant::now() + pause);
                 tried.insert(seen.mark.key(), Attempt { added, up, next, backoff, since, is_left });
             }
         }
@@ -118,10 +153,10 @@ fn is_gathered(cx: &Context, mark: &Mark, up: &[NodeId]) -> bool {
     map.is_lacking(mark.shard, mark.owner) && map.shard(mark.shard).is_some_and(is_enough)
 }
 
-/// The owners of a shard that are up.
+/// The owners of a shard that are up, and can store rows.
 fn up(cx: &Context, shard: ShardId) -> Vec<NodeId> {
     let snapshot = cx.routing.current();
-    let is_up = |owner: &NodeId| cx.is_up(*owner);
+    let is_up = |owner: &NodeId| cx.is_up(*owner) && cx.condition_of(*owner) < Condition::Withdrawn;
     let place = snapshot.shard(shard);
     place.map(|place| place.owners.iter().copied().filter(is_up).collect()).unwrap_or_default()
 }
@@ -186,28 +221,31 @@ fn is_over(answers: &[Option<Code>]) -> bool {
     answers.contains(&None) || !answers.is_empty() && answers.iter().all(needs_none)
 }
 
-/// Asks the owners to repair the marked times until they agree. Returns whether the mark may end.
-async fn is_settled(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> bool {
+/// Asks the owners to repair the marked times until they agree.
+async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome {
     let snapshot = repairs.cx.routing.current();
     // A node that rebuilds its metadata sees maps from before it joined.
     if snapshot.map.node(repairs.cx.node).is_none() {
-        return false;
+        return Outcome::Unsettled;
     }
     let Some(place) = snapshot.shard(mark.shard) else {
-        return mark.shard.0 < snapshot.map.next.shard;
+        let is_gone = mark.shard.0 < snapshot.map.next.shard;
+        return if is_gone { Outcome::Settled } else { Outcome::Unsettled };
     };
     if !place.owners.contains(&mark.owner) {
-        return true;
+        return Outcome::Settled;
     }
     let up = up(&repairs.cx, mark.shard);
     if place.owners.len() < 2 || !up.contains(&mark.owner) {
-        return false;
+        return Outcome::Unsettled;
     }
-    let others = up.iter().copied().filter(|owner| *owner != mark.owner);
+    // A slow owner is not waited for. Its own comparisons bring it what it lacks.
+    let others = up.iter().copied().filter(|it| *it != mark.owner && !repairs.cx.is_sick(*it));
     let mut waits = false;
     for owner in std::iter::once(mark.owner).chain(others) {
         match repair(repairs, owner, mark).await {
             Ok(done) => waits |= owner == mark.owner && done.early > 0,
+            Err(why) if owner == mark.owner && is_busy(&why) => return Outcome::Postponed,
             Err(why) => {
                 // An owner of an earlier version cannot be asked, and relies on hints.
                 waits |= owner == mark.owner && can_repair(&repairs.cx, owner);
@@ -215,10 +253,18 @@ async fn is_settled(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> bool
             }
         }
         if !waits && agree(repairs, mark, &place.owners, since).await {
-            return true;
+            return Outcome::Settled;
         }
     }
-    false
+    Outcome::Unsettled
+}
+
+fn is_busy(error: &AgreeError) -> bool {
+    match error {
+        AgreeError::Here(failure) => failure.code == Code::Busy,
+        AgreeError::There(error) => error.code() == Code::Busy,
+        _ => false,
+    }
 }
 
 /// Whether an owner runs a version that repairs its copy when it is asked to.
@@ -254,12 +300,18 @@ async fn digest(repairs: &Repairs, owner: NodeId, request: Digest) -> Option<Byt
     }
     let connection = repairs.cx.pool.peer(owner)?.connection()?;
     let deadline = Instant::now() + DIGEST_TIMEOUT;
-    let answer = connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES).await;
+    let answer = connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES);
+    let answer = repairs.cx.unless_peer_is(Condition::Hung, owner, answer).await?;
     answer.ok().map(|(Digested { .. }, payload)| payload)
 }
 
 /// Has an owner repair the marked times of its copy. Returns its final progress.
-async fn repair(repairs: &Arc<Repairs>, owner: NodeId, mark: &Mark) -> Result<Repaired, String> {
+async fn repair(
+    repairs: &Arc<Repairs>,
+    owner: NodeId,
+    mark: &Mark,
+) -> Result<Repaired, AgreeError> {
+    let is_exempt = matches!(mark.reason, MarkReason::Damaged | MarkReason::Asked);
     let task = Task {
         shard: mark.shard,
         from: mark.from,
@@ -267,12 +319,13 @@ async fn repair(repairs: &Arc<Repairs>, owner: NodeId, mark: &Mark) -> Result<Re
         up_to: Version(u64::MAX),
         with: None,
         dry_run: false,
+        pacing: if is_exempt { Pacing::Exempt } else { Pacing::Full },
     };
     if owner != repairs.cx.node {
-        return ask_for_repair(&repairs.cx, owner, task).await.map(|(done, _)| done);
+        return request_repair(&repairs.cx, owner, task).await.map(|(done, _)| done);
     }
     let (progress, seen) = watch::channel(Repaired::default());
-    repairs.pull_missing(task, &progress).await.map_err(|failure| failure.detail)?;
+    repairs.pull_missing(task, &progress).await.map_err(AgreeError::Here)?;
     let done = *seen.borrow();
     Ok(done)
 }

@@ -25,6 +25,8 @@ pub(crate) struct Incomplete {
     pub(crate) reason: String,
     /// The other owner cannot give its rows: they are damaged there, or from a clock that is ahead.
     pub(crate) is_theirs: bool,
+    /// Nothing has failed, but the comparison has given way to hints.
+    pub(crate) is_postponed: bool,
 }
 
 impl From<AgreeError> for Incomplete {
@@ -34,7 +36,8 @@ impl From<AgreeError> for Incomplete {
             AgreeError::Early(_) => true,
             _ => false,
         };
-        Self { reason: error.to_string(), is_theirs }
+        let is_postponed = matches!(error, AgreeError::Postponed);
+        Self { reason: error.to_string(), is_theirs, is_postponed }
     }
 }
 

@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, ask_for_repair, bulk, image};
+use super::{Repairs, Task, ask_for_repair, bulk, hint_limit::Pacing, image};
 use crate::{
     context::{Context, reach},
     marks::{Mark, MarkReason},
@@ -395,6 +395,7 @@ impl Round<'_> {
             up_to: Version(u64::MAX),
             with: Some(with),
             dry_run: false,
+            pacing: Pacing::Exempt,
         }
     }
 

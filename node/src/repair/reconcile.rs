@@ -19,9 +19,10 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     IDLE_TIMEOUT, Repairs, Task,
     fetch::Source,
+    hint_limit::Pacing,
     narrow::{Grid, Region},
 };
-use crate::{executor::Stopped, shard::BucketDigest};
+use crate::{context::peer_health::Condition, executor::Stopped, shard::BucketDigest};
 
 /// The timeout of one comparison, for which the owner reads a whole region.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,6 +39,10 @@ const TRIES: u32 = 3;
 pub(super) enum AgreeError {
     #[error("it is not connected")]
     Down,
+    #[error("its disk has failed or hangs; see 'quorate status'")]
+    Sick,
+    #[error("the repair waits for hints that have a rate limit")]
+    Postponed,
     #[error("it runs a version that cannot be compared with; upgrade it")]
     Old,
     #[error("{0}")]
@@ -70,7 +75,9 @@ pub(super) async fn agree(
     region: Region,
     progress: &watch::Sender<Repaired>,
 ) -> Result<(), AgreeError> {
+    let _claim = repairs.hint_limit.claim(task.shard, task.pacing).await;
     let source = Source::reach(repairs, owner, task.shard, progress).await?;
+    let source = Source { pacing: task.pacing, ..source };
     match region.within(source.span) {
         Some(region) => agree_with(&source, task, region).await,
         None => Ok(()),
@@ -92,17 +99,21 @@ impl<'a> Source<'a> {
             minor if minor < Span::MINOR => Spanned::UNKNOWN,
             _ => {
                 let request = Span { shard, meta_index: repairs.cx.routing.index() };
-                connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT).await?.0
+                let span =
+                    connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT);
+                let span = repairs.cx.unless_peer_is(Condition::Hung, owner, span).await;
+                span.ok_or(AgreeError::Sick)??.0
             }
         };
         let page_bytes = repairs.cx.config.shard.repair_page_bytes();
-        Ok(Self { repairs, connection, shard, span, progress, page_bytes })
+        Ok(Self { repairs, connection, shard, span, progress, page_bytes, pacing: Pacing::Exempt })
     }
 }
 
 async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(), AgreeError> {
     let (mut open, mut is_whole, mut early) = (vec![region], true, 0);
     while let Some(region) = open.pop() {
+        source.repairs.hint_limit.admit(source.shard, source.pacing).await?;
         let grid = Grid::over(region);
         let request = digests(source, region, (grid.bucket, grid.parts), task.up_to);
         let here =
@@ -165,12 +176,12 @@ pub(super) async fn ask(
 ) -> Result<Vec<BucketDigest>, AgreeError> {
     let deadline =
         Instant::now() + COMPARE_TIMEOUT + Duration::from_secs(source.span.rows / ROWS_A_SECOND);
-    let answer = source.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await?;
-    let (Compared { cells }, mut payload) = answer;
+    let answer = source.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER);
+    let (Compared { cells }, mut payload) = source.answer(answer).await??;
     if payload.len() != cells as usize * CELL_BYTES {
         return Err(AgreeError::Malformed("digests of another length"));
     }
-    source.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
+    source.count(payload.len());
     let mut all = Vec::with_capacity(cells as usize);
     while payload.has_remaining() {
         all.push(BucketDigest {

@@ -7,13 +7,15 @@
 //! is larger than a limit takes all of it.
 
 use std::{
+    collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use quorate_protocol::id::NodeId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep},
@@ -40,6 +42,8 @@ pub(crate) struct Intake {
     live_until: AtomicU64,
     /// Milliseconds from `start` to the end of the time in which more hints are expected.
     hints_until: AtomicU64,
+    /// When hints of each holder were last stored, and the bytes of that message.
+    deliveries: Mutex<BTreeMap<NodeId, (Instant, u32)>>,
 }
 
 struct Limit {
@@ -76,6 +80,7 @@ impl Intake {
             start: Instant::now(),
             live_until: AtomicU64::new(0),
             hints_until: AtomicU64::new(0),
+            deliveries: Mutex::default(),
         }
     }
 
@@ -96,6 +101,17 @@ impl Intake {
     /// Whether hints have arrived recently, so that the next ones may bring what this node lacks.
     pub(crate) fn has_hints(&self) -> bool {
         self.at(Duration::ZERO) < self.hints_until.load(Ordering::Relaxed)
+    }
+
+    /// Records a message of which some hints were stored.
+    pub(crate) fn note_delivery(&self, holder: NodeId, bytes: u32) {
+        let mut deliveries = self.deliveries.lock().unwrap_or_else(PoisonError::into_inner);
+        deliveries.insert(holder, (Instant::now(), bytes));
+    }
+
+    /// When hints of a holder were last stored, and the bytes of that message.
+    pub(crate) fn last_delivery(&self, holder: NodeId) -> Option<(Instant, u32)> {
+        self.deliveries.lock().unwrap_or_else(PoisonError::into_inner).get(&holder).copied()
     }
 
     /// Reserves room for hints that have arrived. Returns `None` at the limit.

@@ -1,4 +1,4 @@
-//! Answers `Repair`: runs a repair and streams its progress.
+//! Answers `Repair`: runs a repair and streams its progress. Also answers `Recheck`.
 //!
 //! Invariant: the repair runs as a task of the node, so it continues when the requester disconnects.
 
@@ -8,13 +8,17 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::NodeId,
-    message::{Repair, RepairMode, Repaired},
+    message::{Failure, Recheck, Rechecked, Repair, RepairMode, Repaired},
 };
 use tokio::{sync::watch, time::sleep};
 
 use super::Core;
 use crate::{
-    repair::{Task, Unheard, rebuild},
+    repair::{
+        Task, Unheard,
+        hint_limit::{self, Pacing},
+        rebuild,
+    },
     session::{Peer, ReplySink},
 };
 
@@ -22,11 +26,26 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Core {
+    /// Answers [`Recheck`], with which a reader says that it cannot do without this replica.
+    pub(crate) async fn recheck(
+        &self,
+        peer: &Peer,
+        request: Recheck,
+    ) -> Result<Rechecked, Failure> {
+        self.cx.owned(request.shard, request.meta_index).await?;
+        // Earlier clients report what a read has missed. The comparisons find that without them.
+        if peer.minor >= hint_limit::MINOR {
+            self.anti_entropy.hurry(request.shard);
+        }
+        Ok(Rechecked {})
+    }
+
     /// Answers [`Repair`]: how far it is, and what it came to. The work goes on when the asker goes away.
     pub(crate) async fn repair(
         self: &Arc<Self>,
         peer: &Peer,
         request: Repair,
+        can_wait: Option<bool>,
         mut reply: ReplySink,
     ) {
         if let Err(code) = self.cx.snapshot_for(request.meta_index).await {
@@ -40,7 +59,8 @@ impl Core {
             };
         }
         let with = Some(with).filter(|with| *with != NodeId(0));
-        let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look };
+        let pacing = if can_wait == Some(true) { Pacing::Full } else { Pacing::Exempt };
+        let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look, pacing };
         let (progress, seen) = watch::channel(Repaired::default());
         let core = Arc::clone(self);
         let work = async move {

@@ -58,6 +58,7 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
         span: Spanned::UNKNOWN,
         progress: &progress,
         page_bytes: 500,
+        pacing: Pacing::Exempt,
     };
     let region = Region { from: START, to: START + MANY, slice: Slice::ALL };
     assert_eq!(source.fetch(region).await.unwrap(), 0);
@@ -85,8 +86,15 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
 
     let (progress, mut seen) = watch::channel(Repaired::default());
     let (span, progress) = (Spanned::UNKNOWN, &progress);
-    let source =
-        Source { repairs: &core.repairs, connection, shard: OWN, span, progress, page_bytes: 100 };
+    let source = Source {
+        repairs: &core.repairs,
+        connection,
+        shard: OWN,
+        span,
+        progress,
+        page_bytes: 100,
+        pacing: Pacing::Exempt,
+    };
     let region = Region { from: START, to: START + 1, slice: Slice::ALL };
     let (fetched, ()) = tokio::join!(source.fetch(region), async {
         drop(seen.wait_for(|so_far| so_far.bytes > 0).await);
@@ -123,6 +131,7 @@ async fn what_short_series_have_in_common_does_not_come_with_each() {
         span,
         progress,
         page_bytes: 10_000,
+        pacing: Pacing::Exempt,
     };
     source.fetch(Region { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
     let done = *seen.borrow();

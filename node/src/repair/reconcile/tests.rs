@@ -88,10 +88,12 @@ async fn what_was_fetched_is_compared_again() {
         span: Spanned::UNKNOWN,
         progress: &progress,
         page_bytes,
+        pacing: Pacing::Exempt,
     };
     let region = Region { from: START, to: START + 9, slice: Slice::ALL };
     let (from, to, up_to) = (region.from, region.to, Version(u64::MAX));
-    let task = Task { shard: OWN, from, to, up_to, with: None, dry_run: false };
+    let task =
+        Task { shard: OWN, from, to, up_to, with: None, dry_run: false, pacing: Pacing::Exempt };
     let lacking = agree_with(&source, task, region).await;
     assert!(matches!(lacking, Err(AgreeError::Lacking)), "{lacking:?}");
     // From now on it gives what it has.

@@ -1,0 +1,160 @@
+//! Tells which members are connected but sick, so that work between the others does not wait for them.
+//!
+//! Invariants: peers are probed only while something asks about them, and no caller waits for a probe. A peer counts as well
+//! until recent probes show otherwise. It is slow only beside a peer that is quick, so this node's own overload or narrow
+//! link makes no peer look sick.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::NodeId,
+    message::{Ping, ReadVitals, Vitals},
+};
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, sleep};
+
+use super::Context;
+
+/// The shortest pause between two probes of a peer.
+const INTERVAL: Duration = Duration::from_millis(400);
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// An answer that is older than this says nothing about the present.
+const OUTDATED: Duration = Duration::from_secs(3);
+/// A peer is slow if its answers take this long, and this many times as long as those of another peer.
+const SLOW_ANSWER: Duration = Duration::from_millis(500);
+const SLOW_FACTOR: u32 = 8;
+/// A peer is slow, or hangs, if one of its reads has been blocked for this long. Both exceed the wait for a map.
+const SLOW_READ_MS: u32 = 2_500;
+const HUNG_READ_MS: u32 = 10_000;
+
+/// The condition of a connected member, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Condition {
+    Well,
+    /// Its link or its disk is much slower than that of another member, but it may finish what it is asked.
+    Slow,
+    /// It stores nothing, but it may still give its rows.
+    Withdrawn,
+    /// Its reads hang.
+    Hung,
+}
+
+/// The latest probes of all peers.
+#[derive(Clone, Default)]
+pub(crate) struct PeerHealth(Arc<Mutex<BTreeMap<NodeId, Probes>>>);
+
+impl PeerHealth {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Probes>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The probes over one connection.
+#[derive(Default)]
+struct Probes {
+    connection: u64,
+    open_since: Option<Instant>,
+    ended: Option<Instant>,
+    /// How long the last probe took, and the one before it.
+    took: [Duration; 2],
+    vitals: Vitals,
+}
+
+impl Probes {
+    /// The time of the last probe, or of the open one if that is longer.
+    fn latest(&self) -> Duration {
+        self.open_since.map_or(self.took[0], |since| since.elapsed().max(self.took[0]))
+    }
+
+    /// How long answers take. A single probe counts for less than two in a row, because its packet may have been lost.
+    fn delay(&self) -> Duration {
+        self.took[0].min(self.took[1]).max(self.latest() / 3)
+    }
+
+    fn is_slower_than(&self, other: &Self) -> bool {
+        let is_blocked = |probes: &Self| probes.vitals.blocked_read_ms >= SLOW_READ_MS;
+        let is_late = self.delay() >= SLOW_ANSWER.max(other.latest() * SLOW_FACTOR);
+        other.ended.is_some() && !is_blocked(other) && (is_late || is_blocked(self))
+    }
+
+    fn has_rested(&self, time: Duration) -> bool {
+        self.open_since.is_none() && self.ended.is_none_or(|ended| ended.elapsed() >= time)
+    }
+}
+
+impl Context {
+    /// The condition of a member as far as it is known. The call begins the probes that are due, so callers ask repeatedly.
+    pub(crate) fn condition_of(&self, node: NodeId) -> Condition {
+        let mut all = self.peer_health.lock();
+        self.probe_peers(&mut all);
+        match all.get(&node) {
+            Some(peer) if peer.vitals.blocked_read_ms >= HUNG_READ_MS => Condition::Hung,
+            Some(peer) if peer.vitals.is_withdrawn => Condition::Withdrawn,
+            Some(peer) if all.values().any(|other| peer.is_slower_than(other)) => Condition::Slow,
+            _ => Condition::Well,
+        }
+    }
+
+    /// Whether a member is connected, and known to be unwell.
+    pub(crate) fn is_sick(&self, node: NodeId) -> bool {
+        self.condition_of(node) > Condition::Well
+    }
+
+    /// Waits for an answer of a member. Returns `None` if it is still missing when the member is in this condition or worse.
+    pub(crate) async fn unless_peer_is<T>(
+        &self,
+        condition: Condition,
+        node: NodeId,
+        answer: impl Future<Output = T>,
+    ) -> Option<T> {
+        let given_up = async {
+            sleep(INTERVAL).await;
+            while self.condition_of(node) < condition {
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = answer => Some(answer),
+            () = given_up => None,
+        }
+    }
+
+    fn probe_peers(&self, all: &mut BTreeMap<NodeId, Probes>) {
+        all.retain(|node, probes| {
+            let is_same = |it: Arc<Connection>| it.stable_id() == probes.connection;
+            self.connection(*node).is_some_and(is_same) && !probes.has_rested(OUTDATED)
+        });
+        for connection in self.pool.peers().iter().filter_map(|peer| peer.connection()) {
+            let probes = all.entry(connection.node()).or_default();
+            if probes.has_rested(INTERVAL) {
+                probes.connection = connection.stable_id();
+                probes.open_since = Some(Instant::now());
+                self.spawn(probe(self.peer_health.clone(), connection));
+            }
+        }
+    }
+}
+
+async fn probe(health: PeerHealth, connection: Arc<Connection>) {
+    let begun = Instant::now();
+    let vitals = if connection.welcome().minor >= ReadVitals::MINOR {
+        let answer = connection.request(&ReadVitals {}, Bytes::new(), begun + TIMEOUT).await;
+        answer.map(|(vitals, _)| vitals).unwrap_or_default()
+    } else {
+        // An earlier version says nothing about its disk, so only its link is measured.
+        let _ = connection.request(&Ping {}, Bytes::new(), begun + TIMEOUT).await;
+        Vitals::default()
+    };
+    if let Some(probes) = health.lock().get_mut(&connection.node())
+        && probes.connection == connection.stable_id()
+    {
+        (probes.open_since, probes.ended) = (None, Some(Instant::now()));
+        (probes.took, probes.vitals) = ([begun.elapsed(), probes.took[0]], vitals);
+    }
+}

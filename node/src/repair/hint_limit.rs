@@ -1,0 +1,253 @@
+//! Applies the rate limit of hints to the repairs that would pull the same rows.
+//!
+//! Holders say in every round of [`crate::anti_entropy`] what they keep for this node. Invariants: while limited hints arrive,
+//! the repairs of their shards wait, so that the rows travel once. While none arrive, these repairs together run at one
+//! holder's limit, so that a dead or sick holder neither stops them nor lifts the limit. Only a read that cannot do without this
+//! replica lifts it, for one shard and for as long as the read asks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::id::{NodeId, ShardId};
+use quorate_transport::{connection::Connection, rate_limit::RateLimiter};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::reconcile::AgreeError;
+use crate::{
+    context::Context, handoff::DrainConfig, hint_delivery::Deliveries,
+    replica::hint_admission::Intake,
+};
+
+/// The minor version from which holders report their queues, and readers and repairs say whether they can wait.
+pub(crate) const MINOR: u16 = 6;
+/// Hints have stopped when the next message is this much later than the limit explains.
+const OVERDUE: Duration = Duration::from_secs(5);
+/// A queue stays limited for this long after it has become short, so that repair does not overtake its last hints.
+const LAST_HINTS: Duration = Duration::from_secs(4);
+/// How long the limit stays lifted after a read has needed the replica. A waiting reader asks more often than that.
+const NEEDED_FOR: Duration = Duration::from_secs(3);
+/// How often a repair that waits for the limit looks whether it still has to.
+const POLL: Duration = Duration::from_millis(100);
+/// A limited repair asks for this many pages a second.
+const PAGES_A_SECOND: u64 = 4;
+
+/// What a holder keeps for a target. This is part of the answer to `Arrivals`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Held {
+    /// In bytes per second; 0 for no limit.
+    pub(crate) rate_limit: u64,
+    pub(crate) bytes: u64,
+    /// `None` if the hints may be of any shard.
+    pub(crate) shards: Option<BTreeSet<ShardId>>,
+}
+
+/// How the limit applies to one repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pacing {
+    /// The repair has limits of its own: it refills, moves or mends a copy, or an operator has asked for it.
+    Exempt,
+    /// The repair runs at full speed, and ends early if a limit begins to apply.
+    Full,
+    /// The repair runs at the limit. It may take hours, so it must not take the place of a faster one.
+    Limited,
+}
+
+/// What hints demand of the repairs of a shard. The strictest demand is the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Demand {
+    Wait,
+    /// At most this many bytes per second.
+    Rate(u64),
+}
+
+/// The last answer of a member.
+struct Report {
+    connection: u64,
+    /// Its queue, if the limit holds that back.
+    limited: Option<Held>,
+    /// Since when the queue has less than the limit allows in a second.
+    short_since: Option<Instant>,
+    /// This node's own limit at that time.
+    own_limit: u64,
+}
+
+#[derive(Default)]
+struct State {
+    reports: BTreeMap<NodeId, Report>,
+    /// Until when a read needs each shard.
+    needed: BTreeMap<ShardId, Instant>,
+    /// The shards that a limited repair is working on.
+    claimed: BTreeSet<ShardId>,
+    /// The limiter that all repairs share, and the rate at which it was last used.
+    limiter: Option<(RateLimiter, u64)>,
+}
+
+/// See the module.
+pub(crate) struct HintLimit {
+    cx: Arc<Context>,
+    intake: Arc<Intake>,
+    deliveries: Arc<Deliveries>,
+    state: Mutex<State>,
+}
+
+/// Keeps other limited repairs off a shard until it is dropped.
+pub(super) struct Claim<'a>(&'a HintLimit, ShardId);
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.state().claimed.remove(&self.1);
+    }
+}
+
+impl HintLimit {
+    pub(crate) fn new(cx: Arc<Context>, intake: Arc<Intake>, deliveries: Arc<Deliveries>) -> Self {
+        Self { cx, intake, deliveries, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The limit of this node's own deliveries.
+    pub(crate) fn own_limit(&self) -> u64 {
+        self.deliveries.rate_limit()
+    }
+
+    /// The limit of a member that has not named one: that of this node, if an operator has lowered it.
+    fn assumed_limit(&self) -> Option<u64> {
+        Some(self.own_limit()).filter(|it| (1..DrainConfig::default().rate_limit).contains(it))
+    }
+
+    /// Takes note of a member's answer. An earlier version gives only the number of its hints.
+    pub(crate) fn heard(&self, connection: &Connection, hints: u64, held: Option<Held>) {
+        let assumed = |rate_limit| Held { rate_limit, bytes: u64::MAX, shards: None };
+        let held = held.or_else(|| self.assumed_limit().map(assumed));
+        let held = held.filter(|held| hints > 0 && held.rate_limit > 0);
+        let is_long = held.as_ref().is_some_and(|held| held.bytes > held.rate_limit);
+        let (node, own_limit, mut state) = (connection.node(), self.own_limit(), self.state());
+        let before = state.reports.get(&node).filter(|it| it.limited.is_some() && !is_long);
+        let short_since = before.map(|before| before.short_since.unwrap_or_else(Instant::now));
+        let is_ending = short_since.is_some_and(|since| since.elapsed() < LAST_HINTS);
+        let (connection, limited) = (connection.stable_id(), held.filter(|_| is_long || is_ending));
+        state.reports.insert(node, Report { connection, limited, short_since, own_limit });
+    }
+
+    /// How long the limit made a holder's delivery last, when it last answered.
+    pub(crate) fn time_left(&self, holder: NodeId) -> Duration {
+        let state = self.state();
+        let held = state.reports.get(&holder).and_then(|report| report.limited.as_ref());
+        held.map_or(Duration::ZERO, |held| time_for(held.bytes, held.rate_limit))
+    }
+
+    /// Lifts the limit of a shard for a moment, because a read cannot do without this replica.
+    pub(crate) fn lift(&self, shard: ShardId) {
+        let (mut state, now) = (self.state(), Instant::now());
+        state.needed.retain(|_, until| *until > now);
+        state.needed.insert(shard, now + NEEDED_FOR);
+    }
+
+    /// Whether a limit holds this replica back, or would if no read needed it.
+    pub(crate) fn covers(&self, shard: ShardId) -> bool {
+        self.demand(shard).is_some()
+    }
+
+    /// How a repair of the shard may run; `None` while it has to wait for hints.
+    pub(crate) fn pacing(&self, shard: ShardId) -> Option<Pacing> {
+        match self.demand_on_repairs(shard) {
+            None => Some(Pacing::Full),
+            Some(Demand::Rate(_)) => Some(Pacing::Limited),
+            Some(Demand::Wait) => None,
+        }
+    }
+
+    fn demand_on_repairs(&self, shard: ShardId) -> Option<Demand> {
+        let is_needed = self.state().needed.get(&shard).is_some_and(|it| *it > Instant::now());
+        self.demand(shard).filter(|_| !is_needed)
+    }
+
+    fn demand(&self, shard: ShardId) -> Option<Demand> {
+        let (snapshot, state) = (self.cx.routing.current(), self.state());
+        let others = snapshot.map.active_nodes().filter(|node| node.id != self.cx.node);
+        others.filter_map(|node| self.demand_of(node.id, state.reports.get(&node.id), shard)).min()
+    }
+
+    fn demand_of(&self, member: NodeId, report: Option<&Report>, shard: ShardId) -> Option<Demand> {
+        let connection = self.cx.connection(member).map(|connection| connection.stable_id());
+        let Some(current) = report.filter(|report| Some(report.connection) == connection) else {
+            // A member that has not answered may hold any hints. The settings of a dead one cannot change, so a change of this
+            // node's limit replaces its last word.
+            let last = report.filter(|report| report.own_limit == self.own_limit());
+            let limit = last.and_then(|last| last.limited.as_ref()).map(|held| held.rate_limit);
+            return limit.or_else(|| self.assumed_limit()).map(Demand::Rate);
+        };
+        let has_shard = |held: &&Held| held.shards.as_ref().is_none_or(|all| all.contains(&shard));
+        let limit = current.limited.as_ref().filter(has_shard)?.rate_limit;
+        let is_recent =
+            |(at, bytes): (Instant, u32)| at.elapsed() < time_for(bytes.into(), limit) + OVERDUE;
+        let arrives = self.intake.last_delivery(member).is_some_and(is_recent);
+        Some(if arrives { Demand::Wait } else { Demand::Rate(limit) })
+    }
+
+    /// Makes the limited repairs of a shard take turns. A mark and a comparison would otherwise pull the same rows side by side.
+    pub(super) async fn claim(&self, shard: ShardId, pacing: Pacing) -> Option<Claim<'_>> {
+        if pacing != Pacing::Limited {
+            return None;
+        }
+        // A repair that a read needs does not wait, because the other one may be pulling from a sick owner.
+        while self.demand_on_repairs(shard).is_some() {
+            if self.state().claimed.insert(shard) {
+                return Some(Claim(self, shard));
+            }
+            sleep(POLL).await;
+        }
+        None
+    }
+
+    /// Waits until a repair may send its next request. Returns the most bytes that it should ask for.
+    pub(super) async fn admit(&self, shard: ShardId, pacing: Pacing) -> Result<u32, AgreeError> {
+        if pacing == Pacing::Exempt {
+            return Ok(u32::MAX);
+        }
+        loop {
+            let rate = match self.demand_on_repairs(shard) {
+                None => return Ok(u32::MAX),
+                Some(Demand::Rate(rate)) if pacing == Pacing::Limited => rate,
+                Some(_) => return Err(AgreeError::Postponed),
+            };
+            let wait = self.state().limiter.map_or(Duration::ZERO, |(limiter, used_at)| {
+                // A limit that has risen counts at once.
+                let now = Instant::now();
+                let left = limiter.due(now).saturating_duration_since(now);
+                if rate > used_at { Duration::ZERO } else { left }
+            });
+            if wait.is_zero() {
+                return Ok(u32::try_from(rate.div_ceil(PAGES_A_SECOND)).unwrap_or(u32::MAX));
+            }
+            sleep(wait.min(POLL)).await;
+        }
+    }
+
+    /// Counts the bytes that a repair has received against the limit.
+    pub(super) fn charge(&self, shard: ShardId, pacing: Pacing, bytes: usize) {
+        if pacing == Pacing::Limited
+            && let Some(Demand::Rate(rate)) = self.demand_on_repairs(shard)
+        {
+            let (mut state, now) = (self.state(), Instant::now());
+            let (limiter, used_at) = state.limiter.get_or_insert((RateLimiter::new(POLL), rate));
+            if rate > *used_at {
+                limiter.shorten(*used_at as f64 / rate as f64, now);
+            }
+            *used_at = rate;
+            limiter.reserve(bytes, rate as f64, now);
+        }
+    }
+}
+
+/// How long these bytes take at a limit that is not 0.
+const fn time_for(bytes: u64, limit: u64) -> Duration {
+    Duration::from_millis(bytes.saturating_mul(1_000) / limit)
+}
