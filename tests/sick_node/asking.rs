@@ -103,6 +103,17 @@ fn a_read_leaves_a_narrow_link_unless_it_needs_that_node() {
 }
 
 #[test]
+fn a_read_leaves_a_narrow_link_whose_queue_is_short() {
+    simulated(async {
+        let (mut cluster, _) = start(2, 6, 60_000).await;
+        cluster.net().set_uplink(host(FIRST), Uplink::new(512_000, 0));
+        let client = cluster.client().await;
+        assert_eq!(within(SECOND, "the read", rows(&client)).await, 6);
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_backup_and_the_usage_do_not_wait_for_a_node_whose_reads_hang() {
     simulated(async {
         let (mut cluster, client) = start(3, 6, 100).await;
@@ -168,7 +179,7 @@ fn a_drop_finds_a_node_that_answers_and_never_goes_to_a_second_one() {
 fn a_client_behind_a_slow_link_adds_few_requests_and_doubles_no_read() {
     simulated(async {
         let gauges = Gauges::install();
-        let (mut cluster, _) = start(6, 3, 3_000).await;
+        let (mut cluster, _) = start(6, 1, 20_000).await;
         for (number, rtt_ms) in [(2, 20), (3, 200)] {
             cluster.net().set_uplink(client_host(number), Uplink::new(64_000, rtt_ms));
             let client = cluster.client().await;
@@ -178,7 +189,7 @@ fn a_client_behind_a_slow_link_adds_few_requests_and_doubles_no_read() {
                 for round in 0..40 {
                     let batch = batch_of(&[large(0, 500 + round)]);
                     client.write("db", &batch, client.options()).await.unwrap();
-                    assert_eq!(rows(&client).await, 4);
+                    assert_eq!(rows(&client).await, 2);
                 }
             })
             .await;

@@ -19,7 +19,7 @@ use quorate_protocol::{
 use quorate_transport::{connection::Connection, pool::PeerHandle};
 use tokio::{
     sync::Notify,
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::{
@@ -30,6 +30,8 @@ use super::{
 /// An answer is late after this many round trips, and after [`LEAST_PATIENCE`] at the earliest.
 const ROUND_TRIPS: u32 = 4;
 const LEAST_PATIENCE: Duration = Duration::from_millis(200);
+/// A healthy follower has a new map within this time.
+const FOLLOWER_LAG: Duration = Duration::from_millis(300);
 /// How long a comparison waits for half of the nodes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -158,41 +160,53 @@ impl Core {
         let up = self.ranked();
         let Some(connection) = up.iter().find(|it| it.node() == node) else { return };
         let usual = Finding { took: self.round_trip(), ..Finding::default() };
-        let index = self.topology.map().index;
-        match self.probe(connection, Instant::now() + tolerated(usual.took)).await {
+        let mut index = self.topology.map().index;
+        let before = downloaded(connection);
+        match self.probe(connection, before, Instant::now() + tolerated(usual.took)).await {
             Some((_, finding)) if finding.rank(&usual) == Rank::Well => {
                 self.probes.with(|ranking| ranking.round_trip = finding.took);
-                self.promote(node, &finding, Rank::Well, index);
+                if finding.vitals.meta_index >= index {
+                    return self.promote(node, Rank::Well);
+                }
+                sleep(FOLLOWER_LAG + usual.took).await;
             }
-            _ => self.compare(node, &up, index).await,
+            // The node has had no time to get the newest map.
+            _ => index = MetaIndex(0),
         }
+        self.compare((node, before), &up, index).await;
     }
 
-    /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank.
-    async fn compare(&self, suspect: NodeId, up: &[Arc<Connection>], index: MetaIndex) {
+    /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank. No node needs a
+    /// newer map than `index`. The suspect's download counts from `before`, because one probe sees few packets.
+    async fn compare(
+        &self,
+        (suspect, before): (NodeId, i64),
+        up: &[Arc<Connection>],
+        index: MetaIndex,
+    ) {
         let begun = Instant::now();
         let mut probes = FuturesUnordered::new();
         for connection in up {
-            probes.push(self.probe(connection, begun + TIMEOUT));
+            let before = if connection.node() == suspect { before } else { downloaded(connection) };
+            probes.push(self.probe(connection, before, begun + TIMEOUT));
         }
         let (mut found, mut end) = (Vec::new(), begun + TIMEOUT);
         while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
             found.extend(answer);
             end = Finding::usual(&found, up.len()).map_or(end, |it| begun + tolerated(it.took));
         }
-        let Some(usual) = Finding::usual(&found, up.len()) else { return };
+        let Some(mut usual) = Finding::usual(&found, up.len()) else { return };
+        usual.vitals.meta_index = index.min(usual.vitals.meta_index);
         self.probes.with(|ranking| ranking.round_trip = usual.took);
         for (node, finding) in &found {
-            self.promote(*node, finding, finding.rank(&usual), index);
+            self.promote(*node, finding.rank(&usual));
         }
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
         self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
     }
 
-    /// A node stays in doubt while it lacks the map that the client had before the probe.
-    fn promote(&self, node: NodeId, finding: &Finding, rank: Rank, index: MetaIndex) {
-        let rank = if finding.vitals.meta_index < index { rank.max(Rank::Doubted) } else { rank };
+    fn promote(&self, node: NodeId, rank: Rank) {
         self.rerank(node, |ranking| ranking.promote(node, rank, Instant::now()));
     }
 
@@ -215,13 +229,27 @@ impl Core {
         }
     }
 
-    async fn probe(&self, connection: &Connection, deadline: Instant) -> Option<(NodeId, Finding)> {
+    async fn probe(
+        &self,
+        connection: &Connection,
+        before: i64,
+        deadline: Instant,
+    ) -> Option<(NodeId, Finding)> {
         metrics::counter!("quorate_client_probes_total").increment(1);
         self.probes.with(Ranking::spend_probe);
         let begun = Instant::now();
-        let vitals = read_vitals(connection, deadline).await?;
-        Some((connection.node(), Finding { took: begun.elapsed(), vitals }))
+        let vitals = read_vitals(connection, deadline).await;
+        let (node, took) = (connection.node(), begun.elapsed());
+        let downloaded = u64::try_from(downloaded(connection) - before).unwrap_or(0);
+        tracing::trace!(%node, ?took, downloaded, ?vitals, "probed");
+        Some((node, Finding { took, downloaded, vitals: vitals? }))
     }
+}
+
+/// How many more bytes a connection has received than sent.
+fn downloaded(connection: &Connection) -> i64 {
+    let traffic = connection.traffic();
+    traffic.received_bytes.cast_signed() - traffic.sent_bytes.cast_signed()
 }
 
 /// When a caller that has been waiting since `begun` looks at its node again. The pauses grow with the wait.

@@ -4,7 +4,7 @@
 //! others, so a fault that all nodes share, or that is the client's own, changes no rank. Hedges and probes are each earned
 //! by ordinary requests, apart from one in [`UNEARNED_EVERY`].
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::patience::stretch;
@@ -24,6 +24,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// A node is worse than the others if it takes this many times as long as they do, and [`MARGIN`] more.
 const FACTOR: u32 = 3;
 const MARGIN: Duration = Duration::from_millis(150);
+/// The margin of a probe that has waited behind a trickle: at least most of a packet, which arrived at less than 4 Mbit/s. A sender
+/// keeps only a few packets in the queue of a narrow link, so a page can take seconds while each probe is within [`MARGIN`].
+const TRICKLE_MARGIN: Duration = Duration::from_millis(30);
+const TRICKLE_BYTES: u128 = 800;
+const TRICKLE_BYTES_PER_MS: u128 = 500;
 
 /// The order in which nodes are asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +36,7 @@ pub(crate) enum Rank {
     Well,
     /// The node was overtaken, has missed a deadline, has had a stale map, or is recovering.
     Doubted,
-    /// A probe has shown that its syncs are slow. Its reads still advance.
+    /// A probe has shown that its syncs are slow, or that its map lags. Its reads still advance.
     Slow,
     /// A probe has shown that its disk or its link holds up answers.
     Stalled,
@@ -42,6 +47,8 @@ pub(crate) enum Rank {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Finding {
     pub(super) took: Duration,
+    /// How many more bytes the connection has received than sent meanwhile.
+    pub(super) downloaded: u64,
     pub(super) vitals: Vitals,
 }
 
@@ -52,10 +59,13 @@ impl Finding {
             let [own, usual] = [self, usual].map(|it| Duration::from_millis(ms(&it.vitals).into()));
             own > tolerated(usual)
         };
-        let is_late = self.took > tolerated(usual.took);
+        let trickle = TRICKLE_BYTES..self.took.as_millis() * TRICKLE_BYTES_PER_MS;
+        let margin =
+            if trickle.contains(&u128::from(self.downloaded)) { TRICKLE_MARGIN } else { MARGIN };
+        let is_late = self.took > usual.took * FACTOR + margin;
         if self.vitals.is_withdrawn || is_late || exceeds(|it| it.blocked_read_ms) {
             Rank::Stalled
-        } else if exceeds(|it| it.sync_ms) {
+        } else if exceeds(|it| it.sync_ms) || self.vitals.meta_index < usual.vitals.meta_index {
             Rank::Slow
         } else {
             Rank::Well
@@ -66,11 +76,12 @@ impl Finding {
     pub(super) fn usual(found: &[(NodeId, Self)], asked: usize) -> Option<Self> {
         let all = || found.iter().map(|(_, finding)| finding);
         let vitals = Vitals {
+            meta_index: median(all().map(|it| Reverse(it.vitals.meta_index)), asked)?.0,
             sync_ms: median(all().map(|it| it.vitals.sync_ms), asked)?,
             blocked_read_ms: median(all().map(|it| it.vitals.blocked_read_ms), asked)?,
             ..Vitals::default()
         };
-        Some(Self { took: median(all().map(|it| it.took), asked)?, vitals })
+        Some(Self { took: median(all().map(|it| it.took), asked)?, downloaded: 0, vitals })
     }
 }
 
