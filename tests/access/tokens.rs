@@ -263,6 +263,7 @@ fn no_token_is_made_before_every_node_knows_them_and_then_all_keep_them() {
         }
         // A node that joins gets them from another one.
         let new = cluster.join().await;
+        cluster.wait_up(&admin, &cluster.ids()).await;
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("looker"));
         raw.same_map(&admin.map(), &[NodeId(1), new], admin.map().index).await;
         for node in [NodeId(1), NodeId(2), last, new] {

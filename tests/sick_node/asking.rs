@@ -179,21 +179,24 @@ fn a_drop_finds_a_node_that_answers_and_never_goes_to_a_second_one() {
 fn a_client_behind_a_slow_link_adds_few_requests_and_doubles_no_read() {
     simulated(async {
         let gauges = Gauges::install();
-        let (mut cluster, _) = start(6, 1, 20_000).await;
-        for (number, rtt_ms) in [(2, 20), (3, 200)] {
+        let (mut cluster, _) = start(6, 1, 8_000).await;
+        for rtt_ms in [20, 200] {
+            let number = usize::from(cluster.last_client_host().octets()[3]) + 1;
             cluster.net().set_uplink(client_host(number), Uplink::new(64_000, rtt_ms));
             let client = cluster.client().await;
             cluster.wait_up(&client, &cluster.ids()).await;
+            let begun = Instant::now();
             let pages = gauges.count("quorate_client_query_pages_total");
             adds_little(&gauges, &format!("64 kbit/s, {rtt_ms} ms"), async {
-                for round in 0..40 {
+                for round in 0..100 {
                     let batch = batch_of(&[large(0, 500 + round)]);
                     client.write("db", &batch, client.options()).await.unwrap();
                     assert_eq!(rows(&client).await, 2);
                 }
             })
             .await;
-            assert_eq!((gauges.count("quorate_client_query_pages_total") - pages) % 40, 0);
+            assert!(begun.elapsed() > SECOND * 200, "the link was not slow");
+            assert_eq!(gauges.count("quorate_client_query_pages_total") - pages, 200);
         }
         cluster.finish().await;
     });

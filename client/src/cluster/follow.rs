@@ -33,7 +33,7 @@ const LASTING: Duration = Duration::from_secs(5);
 
 /// Follows the map until the client is closed.
 pub(crate) async fn follow(core: Arc<Core>) {
-    let offset = usize::from(core.env.entropy.next_u64() as u16);
+    let mut offset = usize::from(core.env.entropy.next_u64() as u16);
     let (mut changes, mut tried) = (core.pool.changes(), Vec::new());
     let following = async {
         loop {
@@ -49,6 +49,7 @@ pub(crate) async fn follow(core: Arc<Core>) {
                 }
                 tried.push(connection.node());
             }
+            offset = offset.wrapping_add(1);
             tokio::select! {
                 biased;
                 // A caller may be waiting for the first map, so the first connection is used at once.
@@ -77,7 +78,7 @@ async fn first_map(core: &Core) {
     asked.await;
 }
 
-/// The best node that was not tried yet. Each client has its own `offset`, to spread watchers across nodes.
+/// The best node that was not tried yet. Each client begins with a random `offset`, to spread watchers across nodes.
 fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<Arc<Connection>> {
     let mut up = core.pool.up();
     up.retain(|connection| core.continues(connection));
@@ -126,12 +127,15 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     }
 }
 
-/// Returns when there is a connection with the client's new certificate. Otherwise the map stream would keep the old
+/// Returns when most connections have the client's new certificate. Otherwise the map stream would keep the old
 /// connection open.
 async fn renewed(core: &Core, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
-    while core.pool.up().iter().all(|it| it.own() == old.own()) {
+    let is_renewed = |up: &[Arc<Connection>]| {
+        2 * up.iter().filter(|it| it.own() != old.own()).count() > up.len()
+    };
+    while !is_renewed(&core.pool.up()) {
         if changes.changed().await.is_err() {
             std::future::pending().await
         }

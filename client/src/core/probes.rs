@@ -148,6 +148,9 @@ impl Core {
                 if nodes.insert(node) {
                     running.push(async move {
                         self.examine(node).await;
+                        if let Some(traffic) = self.connection(node).map(|it| it.traffic()) {
+                            self.probes.with(|ranking| ranking.forget_losses(traffic));
+                        }
                         node
                     });
                 }
@@ -241,8 +244,10 @@ impl Core {
         let vitals = read_vitals(connection, deadline).await;
         let (node, took) = (connection.node(), begun.elapsed());
         let downloaded = u64::try_from(downloaded(connection) - before).unwrap_or(0);
-        tracing::trace!(%node, ?took, downloaded, ?vitals, "probed");
-        Some((node, Finding { took, downloaded, vitals: vitals? }))
+        let traffic = connection.traffic();
+        let losses = self.probes.with(|ranking| ranking.losses(&traffic));
+        tracing::trace!(%node, ?took, downloaded, ?losses, ?vitals, "probed");
+        Some((node, Finding { took, downloaded, losses, vitals: vitals? }))
     }
 }
 

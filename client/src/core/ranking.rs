@@ -7,7 +7,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use quorate_protocol::{id::NodeId, message::Vitals};
-use quorate_transport::patience::stretch;
+use quorate_transport::{patience::stretch, usage::NodeTraffic};
 use tokio::time::Instant;
 
 /// The ordinary requests that earn one hedge, and one probe.
@@ -29,6 +29,11 @@ const MARGIN: Duration = Duration::from_millis(150);
 const TRICKLE_MARGIN: Duration = Duration::from_millis(30);
 const TRICKLE_BYTES: u128 = 800;
 const TRICKLE_BYTES_PER_MS: u128 = 500;
+/// A link is lossy if it loses this many packets more for each megabyte, and at least [`LEAST_LOST`]. Most probes pass such a link,
+/// while a page crawls.
+const LOSS_MARGIN: u64 = 30;
+const LEAST_LOST: u64 = 3;
+const MEGABYTE: u64 = 1_000_000;
 
 /// The order in which nodes are asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +54,21 @@ pub(super) struct Finding {
     pub(super) took: Duration,
     /// How many more bytes the connection has received than sent meanwhile.
     pub(super) downloaded: u64,
+    pub(super) losses: Losses,
     pub(super) vitals: Vitals,
+}
+
+/// The packets that a connection has lost, and the bytes that it has carried meanwhile.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Losses {
+    packets: u64,
+    bytes: u64,
+}
+
+impl Losses {
+    fn rate(self) -> u64 {
+        self.packets * MEGABYTE / self.bytes.max(1)
+    }
 }
 
 impl Finding {
@@ -63,7 +82,11 @@ impl Finding {
         let margin =
             if trickle.contains(&u128::from(self.downloaded)) { TRICKLE_MARGIN } else { MARGIN };
         let is_late = self.took > usual.took * FACTOR + margin;
-        if self.vitals.is_withdrawn || is_late || exceeds(|it| it.blocked_read_ms) {
+        // If the other nodes are slow to answer, the losses may be those of the client's own full link.
+        let is_lossy = self.losses.packets >= LEAST_LOST
+            && self.losses.rate() > usual.losses.rate() * u64::from(FACTOR) + LOSS_MARGIN
+            && usual.took < TRICKLE_MARGIN;
+        if self.vitals.is_withdrawn || is_late || is_lossy || exceeds(|it| it.blocked_read_ms) {
             Rank::Stalled
         } else if exceeds(|it| it.sync_ms) || self.vitals.meta_index < usual.vitals.meta_index {
             Rank::Slow
@@ -81,7 +104,9 @@ impl Finding {
             blocked_read_ms: median(all().map(|it| it.vitals.blocked_read_ms), asked)?,
             ..Vitals::default()
         };
-        Some(Self { took: median(all().map(|it| it.took), asked)?, downloaded: 0, vitals })
+        let losses =
+            Losses { packets: median(all().map(|it| it.losses.rate()), asked)?, bytes: MEGABYTE };
+        Some(Self { took: median(all().map(|it| it.took), asked)?, downloaded: 0, losses, vitals })
     }
 }
 
@@ -133,6 +158,8 @@ pub(super) struct Ranking {
     /// When each node was last probed, and when a request to it was last hedged.
     probed: BTreeMap<NodeId, Instant>,
     hedged: BTreeMap<NodeId, Instant>,
+    /// The counters of each connection from which its losses count.
+    counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: Savings,
     hedges: Savings,
     /// The nodes that wait for a probe.
@@ -200,10 +227,29 @@ impl Ranking {
         }
     }
 
+    /// The recent losses of a connection with these counters.
+    pub(super) fn losses(&self, now: &NodeTraffic) -> Losses {
+        let from = self.counted_from.get(&now.node).filter(|it| it.connection == now.connection);
+        let since =
+            |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(from.map_or(0, count));
+        Losses {
+            packets: since(|it| it.lost_packets),
+            bytes: since(|it| it.sent_bytes + it.received_bytes),
+        }
+    }
+
+    /// Forgets losses that a probe has judged, unless they are still too few to tell.
+    pub(super) fn forget_losses(&mut self, now: NodeTraffic) {
+        if self.rank(now.node) == Rank::Stalled || self.losses(&now).bytes > MEGABYTE / 4 {
+            self.counted_from.insert(now.node, now);
+        }
+    }
+
     /// Forgets the nodes that have left the cluster.
     pub(super) fn retain(&mut self, members: &[NodeId]) {
         self.demoted.retain(|node, _| members.contains(node));
         self.probed.retain(|node, _| members.contains(node));
+        self.counted_from.retain(|node, _| members.contains(node));
         self.hedged.retain(|node, _| members.contains(node));
     }
 }

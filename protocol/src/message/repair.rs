@@ -142,6 +142,7 @@ pub struct Repair {
 
 /// Tells an owner of a shard that it may lack rows of these times, since a read has found them on others. Op `0x003b`, of
 /// minor 1. Clients of protocol 1.1 and 1.2 send it. Nodes of minor 3 only answer it, because they compare their copies anyway.
+/// Since minor 6, it says that a read cannot do without this owner, so that no rate limit holds its repair back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recheck {
     /// The shard.

@@ -9,7 +9,7 @@ const MS: Duration = Duration::from_millis(1);
 fn ranks(nodes: &[(u32, u32, u32)]) -> Vec<Rank> {
     let found = Vec::from_iter(nodes.iter().map(|&(took, sync_ms, blocked_read_ms)| {
         let vitals = Vitals { sync_ms, blocked_read_ms, ..Vitals::default() };
-        (NODE, Finding { took: MS * took, downloaded: 0, vitals })
+        (NODE, Finding { took: MS * took, vitals, ..Finding::default() })
     }));
     let usual = Finding::usual(&found, found.len()).unwrap();
     found.iter().map(|(_, finding)| finding.rank(&usual)).collect()
