@@ -1,8 +1,8 @@
 //! Tells readers and operators how far the replicas of this node are proved.
 //!
 //! Invariants: a replica counts for a read at quorum only if, since the node started, the times of the read were compared
-//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down or sick,
-//! nor for a rate limit: it is refused at once, or it lifts the limit.
+//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down, has
+//! withdrawn or cannot read. Nor does it wait for a rate limit: it is refused at once, or it lifts the limit.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -31,8 +31,8 @@ const RETRY_MS: u32 = 200;
 /// A comparison that fails for this long becomes a notice.
 const STUCK: Duration = Duration::from_secs(60);
 
-/// Whether a member can be compared with, or may be in a moment. A sick one gets as long as a dead one.
-pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId) -> bool {
+/// Whether a member can be compared with, or may be in a moment. One in a worse condition than `worst` counts as dead.
+pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: Condition) -> bool {
     let is_dialling = || {
         anti_entropy
             .cx
@@ -42,7 +42,7 @@ pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId) -> bool {
     };
     let has_just_started = anti_entropy.started.elapsed() < FIRST_DIAL;
     match comparable(&anti_entropy.cx, node) {
-        Some(_) => !anti_entropy.cx.is_sick(node) || has_just_started,
+        Some(_) => anti_entropy.cx.condition_of(node) <= worst || has_just_started,
         None => has_just_started && is_dialling(),
     }
 }
@@ -85,7 +85,7 @@ impl AntiEntropy {
     /// Whether the other owners can answer a read at quorum, as far as this node sees. A reader that knows better says so.
     fn has_quorum_elsewhere(&self, shard: ShardId) -> bool {
         let others = self.co_owners(shard);
-        let well = others.iter().filter(|owner| is_awaited(self, **owner));
+        let well = others.iter().filter(|owner| is_awaited(self, **owner, Condition::Well));
         well.count() >= Level::Quorum.required(others.len() + 1)
     }
 
@@ -104,8 +104,9 @@ impl AntiEntropy {
         let mut backlogs = self.backlogs();
         // Every backlog hears of the read, so `any` would end too early.
         owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));
-        // An owner that is being refilled counts too, because it acknowledges writes.
-        owners.iter().any(|owner| is_awaited(self, *owner))
+        // An owner that is being refilled counts too, because it acknowledges writes. So does a slow one, which may have
+        // the only other copy of a write that this directory has forgotten.
+        owners.iter().any(|owner| is_awaited(self, *owner, Condition::Slow))
     }
 
     /// An only owner answers with what it has.

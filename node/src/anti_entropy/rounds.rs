@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     arrivals::ShardArrivals,
-    context::Context,
+    context::{Context, peer_health::Condition},
     repair::{self, Task, hint_limit::Pacing, pull_if_different::Incomplete},
     routing::Snapshot,
 };
@@ -276,7 +276,7 @@ impl Rounds {
             let backlog = backlogs.get(&peer.node());
             let has_hints =
                 |it: &super::Backlog| it.has_hints || it.process.is_none() && !it.refuses;
-            backlog.is_none_or(has_hints) && is_awaited(anti_entropy, peer.node())
+            backlog.is_none_or(has_hints) && is_awaited(anti_entropy, peer.node(), Condition::Well)
         });
         let snapshot = anti_entropy.cx.routing.current();
         // This is computed only if there is work, because it makes the node probe its peers.

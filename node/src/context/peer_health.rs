@@ -10,15 +10,11 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use quorate_protocol::{
-    id::NodeId,
-    message::{Ping, ReadVitals, Vitals},
-};
+use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use super::Context;
+use super::{Context, vitals::vitals_over};
 
 /// The shortest pause between two probes of a peer.
 const INTERVAL: Duration = Duration::from_millis(400);
@@ -143,14 +139,7 @@ impl Context {
 
 async fn probe(health: PeerHealth, connection: Arc<Connection>) {
     let begun = Instant::now();
-    let vitals = if connection.welcome().minor >= ReadVitals::MINOR {
-        let answer = connection.request(&ReadVitals {}, Bytes::new(), begun + TIMEOUT).await;
-        answer.map(|(vitals, _)| vitals).unwrap_or_default()
-    } else {
-        // An earlier version says nothing about its disk, so only its link is measured.
-        let _ = connection.request(&Ping {}, Bytes::new(), begun + TIMEOUT).await;
-        Vitals::default()
-    };
+    let vitals = vitals_over(&connection, begun + TIMEOUT).await.unwrap_or_default();
     if let Some(probes) = health.lock().get_mut(&connection.node())
         && probes.connection == connection.stable_id()
     {
