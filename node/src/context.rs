@@ -80,10 +80,19 @@ impl Context {
         self.routing.current().map.name_of(node)
     }
 
-    /// A failure reply that carries this node's metadata index.
+    /// A failure reply that carries this node's metadata index. If the map lags because the disk is slow, the reply invites
+    /// another attempt.
     pub(crate) fn failure(&self, code: Code, detail: impl Into<String>) -> Failure {
         let meta_index = self.routing.index();
-        Failure { code, retry_after_ms: 0, meta_index, detail: detail.into() }
+        let catches_up = code == Code::StaleMeta
+            && self.disk.times().sync >= CATCH_UP / 8
+            && !self.meta.is_stuck();
+        Failure {
+            code,
+            retry_after_ms: if catches_up { 200 } else { 0 },
+            meta_index,
+            detail: detail.into(),
+        }
     }
 
     /// The map at or beyond `index`. A node that cannot store newer maps does not wait for one.

@@ -478,7 +478,7 @@ impl Meta {
     /// [`MetaError::NotStarted`] or [`MetaError::Malformed`]; Raft's own errors are in the answer.
     pub async fn serve(&self, op: RaftOp, payload: &[u8]) -> Result<Bytes, MetaError> {
         let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
-        if self.is_stuck() {
+        if self.refuses_messages() {
             // Raft would hold the message until the disk works. The refusal is delayed, because some senders retry
             // at once.
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms / 2)).await;

@@ -292,7 +292,9 @@ fn a_read_that_cannot_do_without_the_replica_lifts_the_limit() {
             }
             outage.assert_limited(1, 10).await;
             let took = outage.read(if case == "all" { Level::All } else { Level::Quorum }).await;
-            assert!(took < seconds(4), "{case}: the read took {took:?}");
+            // This read is the first that hangs, and the owner withdraws four seconds later.
+            let limit = seconds(if case == "hung owner" { 6 } else { 4 });
+            assert!(took < limit, "{case}: the read took {took:?}");
             outage.assert_whole_after(Duration::ZERO).await;
         });
     }

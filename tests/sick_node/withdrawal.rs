@@ -209,6 +209,37 @@ fn slow_nodes_that_cannot_be_spared_only_warn() {
 }
 
 #[test]
+fn a_read_waits_until_a_slow_owner_that_it_needs_has_stored_the_map() {
+    simulated(async {
+        let mut scene = Scene::new(Plan::of(3), 3).await;
+        scene.cluster.spoil_disk(TWO, DiskFault::SlowSyncs(3 * SECOND));
+        scene.new_group(&scene.connect(ONE).await).await.unwrap();
+        let all = Query { level: Level::All, ..Query::all("db") };
+        assert_eq!(export_query(&scene.client, all).await.unwrap().lines().count(), 1);
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_withdrawn_node_keeps_up_with_the_map_and_so_can_stand_in_for_the_leader() {
+    simulated(async {
+        let mut scene = Scene::new(Plan::of(3), 3).await;
+        scene.cluster.spoil_disk(ONE, CRAWLING);
+        scene.start_load(THREE);
+        sleep(10 * SECOND).await;
+        let index = scene.new_group(&scene.connect(THREE).await).await.unwrap();
+        sleep(40 * SECOND).await;
+        assert!(scene.is_withdrawn(ONE) && scene.vitals(ONE).await.meta_index >= index);
+        let leader = [TWO, THREE].into_iter().find(|it| scene.cluster.node(*it).leads().is_some());
+        scene.cluster.kill(leader.unwrap());
+        sleep(10 * SECOND).await;
+        assert!(write_at(&scene.client, 0, Level::Quorum).await);
+        export_query(&scene.client, Query::all("db")).await.unwrap();
+        scene.finish().await;
+    });
+}
+
+#[test]
 fn a_withdrawn_node_serves_again_when_another_one_dies() {
     simulated(async {
         let mut scene = Scene::new(Plan::of(3), 3).await;

@@ -11,7 +11,7 @@ use quorate_protocol::{
     code::{Class, Code},
     frame::Message,
     id::{MetaIndex, NodeId},
-    message::{ListDefinitions, Request, Tokens},
+    message::{CheckPassword, ListDefinitions, Request, Tokens},
 };
 use quorate_transport::connection::{Connection, Lost, Reply, RequestError};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -83,7 +83,11 @@ impl Core {
         self.pool.wake();
         let mut last = None;
         let attempt = |connection| self.attempt(connection, minor, &request, &payload, deadline);
-        let asking = Asking { persists: true, ..Asking::until(deadline) };
+        let asking = Asking {
+            persists: true,
+            is_heavy: R::OP == CheckPassword::OP,
+            ..Asking::until(deadline)
+        };
         let answer = self.first_answer(asking, attempt, |missed: Missed| {
             last.insert(missed.error).code().class() != Class::Never
         });

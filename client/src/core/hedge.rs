@@ -30,12 +30,14 @@ pub(crate) struct Asking<'a> {
     pub(crate) persists: bool,
     /// Whether the answer may be so large that two of them would fill the client's link.
     pub(crate) is_large: bool,
+    /// Whether a node computes so long for the answer that being late is no reason to ask another.
+    pub(crate) is_heavy: bool,
 }
 
 impl Asking<'_> {
     /// Asks each node at most once for a small answer.
     pub(crate) const fn until(deadline: Instant) -> Self {
-        Self { deadline, minor: 0, except: &[], persists: false, is_large: false }
+        Self { deadline, minor: 0, except: &[], persists: false, is_large: false, is_heavy: false }
     }
 }
 
@@ -136,7 +138,9 @@ impl Core {
             let is_due = self.probes.with(|ranking| {
                 ranking.rank(node) >= Rank::Slow
                     || !is_arriving
-                        && (has_failed || now >= halfway || ranking.try_hedge(node, now))
+                        && (has_failed
+                            || now >= halfway
+                            || !asking.is_heavy && ranking.try_hedge(node, now))
             });
             if is_due {
                 return metrics::counter!("quorate_client_hedges_total").increment(1);

@@ -23,6 +23,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     AntiEntropy, HintReport,
@@ -85,8 +86,8 @@ struct Rounds {
     anti_entropy: Arc<AntiEntropy>,
     running: JoinSet<Event>,
     asked: BTreeMap<NodeId, Asked>,
-    /// The running comparisons, by shard and co-owner.
-    comparing: BTreeMap<(ShardId, NodeId), Kind>,
+    /// The running comparisons, by shard and co-owner. The token makes a comparison begin again.
+    comparing: BTreeMap<(ShardId, NodeId), (Kind, CancellationToken)>,
     planned: Instant,
 }
 
@@ -255,11 +256,14 @@ impl Rounds {
             let Some(pacing) = self.anti_entropy.repairs.hint_limit.pacing(job.shard) else {
                 return;
             };
-            self.comparing
-                .insert((job.shard, connection.node()), (job.cause, job.is_whole, pacing));
+            let (kind, outdated) = ((job.cause, job.is_whole, pacing), CancellationToken::new());
+            self.comparing.insert((job.shard, connection.node()), (kind, outdated.clone()));
             let anti_entropy = Arc::clone(&self.anti_entropy);
             self.running.spawn(async move {
-                let result = compare(&anti_entropy, &connection, &job, pacing).await;
+                let comparison = compare(&anti_entropy, &connection, &job, pacing);
+                let again =
+                    Incomplete { reason: String::new(), is_theirs: false, is_postponed: true };
+                let result = outdated.run_until_cancelled(comparison).await.unwrap_or(Err(again));
                 Event::Compared(connection.node(), job, result)
             });
         }
@@ -312,7 +316,7 @@ impl Rounds {
         let is_sick = sick.contains(&owner);
         let mut running =
             self.comparing.iter().filter(|((_, it), _)| is_sick || !sick.contains(it));
-        let alike = running.clone().filter(|(_, other)| **other == kind).count();
+        let alike = running.clone().filter(|(_, (other, _))| *other == kind).count();
         alike < if is_sick { 1 } else { AT_ONCE } && running.all(|((other, _), _)| *other != shard)
     }
 
@@ -320,6 +324,11 @@ impl Rounds {
         self.comparing.remove(&(job.shard, owner));
         if result.as_ref().is_err_and(|incomplete| incomplete.is_postponed) {
             return;
+        }
+        if result.is_ok() && job.cause == Cause::OwnStart {
+            // Reads wait for the comparison with a slow co-owner too, which would go on pulling the rows that have just come.
+            let overtaken = self.comparing.iter().filter(|((shard, _), _)| *shard == job.shard);
+            overtaken.for_each(|(_, (_, outdated))| outdated.cancel());
         }
         let outcome = if result.is_ok() { "ok" } else { "failed" };
         let cause = if job.is_whole { "whole" } else { job.cause.name() };

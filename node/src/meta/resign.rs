@@ -39,7 +39,7 @@ impl Meta {
         self.stall.resigned().await;
     }
 
-    /// Whether the disk keeps this node from storing newer maps, so that requests and Raft's messages would only queue up.
+    /// Whether the disk keeps this node from storing newer maps, so that requests would wait for them in vain.
     pub(crate) fn is_stuck(&self) -> bool {
         let hangs = |times: Times| match self.stall.is_withdrawn() {
             true => times.sync >= SUSPECT,
@@ -47,6 +47,13 @@ impl Meta {
         };
         self.stall.is_on()
             || self.has_resigned() && self.store().is_ok_and(|it| hangs(it.disk.times()))
+    }
+
+    /// Whether Raft's messages would only queue up. Between two slow commits a node still takes them, because the others may
+    /// need it with a current map at any moment.
+    pub(super) fn refuses_messages(&self) -> bool {
+        let commits = || self.store().is_ok_and(|it| it.disk.times().metadata >= SUSPECT);
+        self.stall.is_on() || self.is_stuck() && commits()
     }
 
     /// For how long no majority has answered this leader within a heartbeat.

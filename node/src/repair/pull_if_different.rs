@@ -25,7 +25,7 @@ pub(crate) struct Incomplete {
     pub(crate) reason: String,
     /// The other owner cannot give its rows: they are damaged there, or from a clock that is ahead.
     pub(crate) is_theirs: bool,
-    /// Nothing has failed, but the comparison has given way to hints.
+    /// Nothing has failed, but the comparison has given way to hints or to a quicker one.
     pub(crate) is_postponed: bool,
 }
 

@@ -36,7 +36,7 @@ pub(super) enum Outlook {
     Stalled,
 }
 
-/// How long a read waits for owners that are being compared or repaired, if it needs them.
+/// How long a read waits for owners that are being compared or repaired, or are slow to store the map, if it needs them.
 const DEFERRAL: Duration = Duration::from_secs(30);
 
 /// Failed owners that are worth another attempt. For example, a restarted node answers only on a new connection. When
@@ -123,7 +123,9 @@ impl OwnerFailure {
 
     /// Keeps the reason of an earlier failure, because an owner that is down must not hide why another owner has refused.
     pub(crate) fn after(mut self, earlier: &Self) -> Self {
-        if self.code == Code::Unavailable && matches!(earlier.code, Code::Io | Code::NotReady) {
+        if self.code == Code::Unavailable
+            && matches!(earlier.code, Code::Io | Code::NotReady | Code::StaleMeta)
+        {
             self.reason = format!("{}; {}", earlier.reason, self.reason);
         }
         self
@@ -146,7 +148,7 @@ impl OwnerFailure {
             }
             _ if error.code() == Code::ShuttingDown => Outlook::Lost,
             RequestError::Failure(Failure {
-                code: Code::NotReady | Code::Io,
+                code: Code::NotReady | Code::Io | Code::StaleMeta,
                 retry_after_ms: pause @ 1..,
                 ..
             }) => Outlook::Deferred(Duration::from_millis((*pause).into())),

@@ -103,7 +103,8 @@ fn what_is_known_of_shards_outlives_the_directory_of_all_shards() {
     let (root, known) = (dir.path().join("shards"), dir.path().join("stored"));
     let open = || {
         let directories = [&root, &known].map(|directory| directory.as_path());
-        ShardStore::open_named(tiny(), directories, Executor::Inline, 0, false).unwrap()
+        ShardStore::open_named(tiny(), directories, Executor::Inline, Default::default(), 0, false)
+            .unwrap()
     };
     let (store, mut journal) = (open(), Journal::default());
     for shard in [SHARD, OTHER] {

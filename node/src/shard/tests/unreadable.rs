@@ -40,7 +40,9 @@ fn a_shard_with_an_unreadable_sector_costs_the_node_that_shard_only() {
     let error = verify_dir(&root.join("7")).unwrap_err();
     assert!(matches!(error, ShardError::Env(EnvError::Unreadable { .. })), "{error}");
 
-    let store = ShardStore::open_named(tiny(), [root, root], Executor::Inline, 0, true).unwrap();
+    let store =
+        ShardStore::open_named(tiny(), [root, root], Executor::Inline, Default::default(), 0, true)
+            .unwrap();
     assert_eq!(store.unreadable(), [SHARD]);
     assert_eq!(store.stats().poisoned, 1);
     assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Poisoned(SHARD))));
