@@ -202,7 +202,10 @@ fn compare(seed: u64) {
     let mut wrong = String::new();
     for (Call { at, route, kind, .. }, (dead, sick)) in calls.iter().zip(dead.iter().zip(&sick)) {
         let is_late = sick.answered > dead.answered + MARGIN || sick.ended > dead.ended + MARGIN;
-        if *at >= GRACE && (is_late || sick.result.is_err() || dead.result.is_err()) {
+        // A deletion must not go to a second node if its first one falls silent with it.
+        let is_in_doubt = |why: &String| *kind == Kind::Deletion && why.contains("may still apply");
+        let has_failed = sick.result.as_ref().is_err_and(|why| !is_in_doubt(why));
+        if *at >= GRACE && (is_late || has_failed || dead.result.is_err()) {
             wrong += &format!("\n  at {at:?}, {kind:?} by {route:?}: {sick}; if killed: {dead}");
         }
     }

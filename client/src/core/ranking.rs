@@ -7,17 +7,18 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use quorate_protocol::{id::NodeId, message::Vitals};
-use quorate_transport::{patience::stretch, usage::NodeTraffic};
+use quorate_transport::usage::NodeTraffic;
 use tokio::time::Instant;
 
 /// The ordinary requests that earn one hedge, and one probe.
-const PRICE: i32 = 50;
+const PRICE: i32 = 100;
 /// The hedges, and the probes, that a new client has.
 const AT_FIRST: i32 = 4;
 /// The most that a client can save up, or owe.
 const MOST_SAVED: i32 = 16;
-/// A client whose callers all wait earns nothing, and must still find a sick node. A slow link stretches this time.
+/// A client whose callers all wait earns nothing, and must still find a sick node. On a slow link, the round trips count.
 const UNEARNED_EVERY: Duration = Duration::from_secs(5);
+const UNEARNED_ROUND_TRIPS: u32 = 100;
 /// The first and the longest pause between the probes of a node that has lost its rank.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
@@ -139,7 +140,8 @@ impl Savings {
 
     /// Whether one more request may be made, if the last one was made at `last`.
     fn allow(&self, last: Option<Instant>, round_trip: Duration, now: Instant) -> bool {
-        self.0 >= PRICE || last.is_none_or(|at| now - at >= stretch(UNEARNED_EVERY, round_trip))
+        let pause = (round_trip * UNEARNED_ROUND_TRIPS).clamp(UNEARNED_EVERY, 2 * LONGEST_PAUSE);
+        self.0 >= PRICE || last.is_none_or(|at| now - at >= pause)
     }
 }
 
@@ -216,9 +218,12 @@ impl Ranking {
         }
     }
 
-    /// Records that a probe has found a node better than its rank. A sick node is doubted until the next probe.
+    /// Records a probe, and improves the rank of a node that it has found better. A sick node is doubted until the next probe.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
+        if found == Rank::Well {
+            self.probed.insert(node, now);
+        }
         if found < rank {
             self.demoted.remove(&node);
             if rank > Rank::Doubted {

@@ -198,6 +198,7 @@ impl<R: Paged> Owners<R> {
         if why.code == Code::Unsupported {
             self.has_old_owner = true;
         } else if why.outlook == Outlook::Stalled {
+            why.count();
             core.note_detour();
             self.grace = core.patience().max(self.grace * 2);
             // Owners that have failed get another chance. None of them may be left in `retries`, or it could count twice.

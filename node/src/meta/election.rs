@@ -132,6 +132,8 @@ pub(super) async fn watch(
         if vote != Some(now.vote) {
             vote = Some(now.vote);
             heard.note();
+            // After a start, the leader of the stored vote may not have dialled this node yet.
+            heard.set_loyal(&raft, now.vote.is_committed() && !now.state.is_leader());
         }
         let is_led = now.vote.is_committed();
         if !is_led || now.state.is_leader() {

@@ -56,7 +56,7 @@ fn hedges_and_probes_add_less_than_a_twentieth_when_every_request_is_late() {
             extra += 1;
         }
     }
-    assert!((300..500).contains(&extra), "{extra}");
+    assert!((200..500).contains(&extra), "{extra}");
 }
 
 #[test]
