@@ -110,7 +110,7 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
             }
             let index = *wanted.borrow();
             if index > core.topology.map().index {
-                sleep(stretch(MAX_LAG, connection.rtt())).await;
+                sleep(core.stretched(MAX_LAG)).await;
                 if index > core.topology.map().index {
                     return core.doubt(connection.node());
                 }
