@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Any
 
 NODES = ["n1", "n2", "n3"]
-# The protocol's minor versions that brought InfluxQL with deletions, and users with continuous queries.
-DELETIONS, USERS = 3, 4
+# The protocol's minor versions that brought InfluxQL with deletions, users with continuous queries, and drops in one policy.
+DELETIONS, USERS, POLICY_DROPS = 3, 4, 5
 HOSTS, ROWS = 20, 20
 # The longest wait for anything, in seconds.
 PATIENCE = 180
@@ -268,7 +268,7 @@ class Trial:
             self.write(writer, database, "m v=1i 1")
             assert self.cluster.run(creator, "export", database) == "m v=1i 1\n"
             self.cluster.run(self.new, "db", "drop", database, "--yes")
-        if self.old not in self.cluster.releases.values():
+        if self.old not in self.cluster.releases.values() or self.minor >= POLICY_DROPS:
             return
         changes = [["drop-field", "metrics", "spare", "b", "--rp", "autogen", "--yes"]]
         if self.minor < USERS:
@@ -335,7 +335,8 @@ class Trial:
             self.check_metadata()
         self.check_replicas()
         self.check_query()
-        self.check_no_way_back()
+        if self.minor < POLICY_DROPS:
+            self.check_no_way_back()
         self.check_replicas()
         print(f"passed: all {len(self.acknowledged)} writes of the load were acknowledged, and are on every node")
 

@@ -67,8 +67,9 @@ mod tests {
                     && word.chars().all(sign)
             });
             // Crates and log targets have the same prefix as metrics.
-            let ours =
-                ours.filter(|word| !word.starts_with("quorate_node") || word.ends_with("healthy"));
+            let ours = ours.filter(|word| {
+                !word.starts_with("quorate_node") || word.starts_with("quorate_node_")
+            });
             into.extend(ours.map(str::to_owned));
         }
     }

@@ -20,7 +20,8 @@ fn counts(footprint: &Footprint) -> Vec<(&str, u64, u64, u64)> {
 }
 
 fn disk_bytes(store: &ShardStore) -> u64 {
-    now(store.sizes_on_disk())[0].1
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(store.sizes_on_disk())[0].1
 }
 
 #[test]
