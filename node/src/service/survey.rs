@@ -49,6 +49,9 @@ impl Core {
     }
 
     async fn report(&self) -> MemberReport {
+        // Nodes on one disk then name the same free space, and `status` shows their notices as one.
+        let measured = self.cx.disk.unless_hung(self.data.measure_free_bytes());
+        let _ = tokio::time::timeout(crate::disk_watch::SUSPECT / 4, measured).await;
         MemberReport {
             status: self.status().await,
             shards: self.shard_states().await,
