@@ -22,7 +22,7 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Core, finish};
+use super::{Core, dispatch::finish};
 use crate::{
     marks::{self, MarkReason},
     meta::unfinished_restore,

@@ -1,0 +1,315 @@
+//! Decodes the requests that have a single reply, and calls the part of the node that answers each.
+//!
+//! Invariant: every request gets either its reply or a failure.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryFutureExt;
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    frame::{Frame, Message},
+    id::{ClusterId, NodeId},
+    message::{
+        Arrivals, BeginUpload, CheckPassword, ClockRead, Contact, Delete, Deliver, DescribeImage,
+        DialBack, Failure, Fence, Grants, HandOn, HintFate, HintsDo, HintsVerified, HintsVerify,
+        Ingest, InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions,
+        ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet,
+        MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadVersion, Recheck, Recover,
+        RecoverStep, Relay, Relayed, Request, ShardList, Shards, Span, Status, Survey, Surveyed,
+        Tokens, Verify, VersionRead, Write, WriteImage,
+    },
+};
+
+use super::{Core, malformed};
+use crate::{
+    anti_entropy,
+    context::audit::{self, Entry, describe},
+    members::{directions, duplicates},
+    meta::RaftOp,
+    session::{Peer, ReplySink},
+};
+
+/// A failure that is still to be sent.
+type Unsent = Box<(ReplySink, Failure)>;
+
+/// Answers the ops that have a single reply. An op that changes the cluster is logged here, as an [`Entry`].
+pub(super) async fn dispatch(
+    core: Arc<Core>,
+    peer: &Peer,
+    frame: Frame,
+    reply: ReplySink,
+) -> Result<(), Unsent> {
+    macro_rules! answer {
+        ($request:ty, |$body:ident| $work:expr) => {
+            match frame.message::<$request>() {
+                Ok($body) => answer::<$request>(reply, $work).await,
+                Err(error) => Err(Box::new((reply, malformed(&core, &error)))),
+            }
+        };
+    }
+    let work = Arc::clone(&core);
+    let payload = frame.payload.clone();
+    let (asker, introduced) = (peer.node, peer.introduction.is_some());
+    let is_other = frame.op == RaftVote::OP && duplicates::is_other(&core.cx, peer);
+    match frame.op {
+        Ping::OP => answer!(Ping, |_ping| async move { Ok((Pong {}, Bytes::new())) }),
+        ReadClock::OP => answer!(ReadClock, |_body| async move {
+            let (wall_ns, median_ns) = (work.cx.env.clock.wall_ns(), work.cx.clocks.now());
+            Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
+        }),
+        Write::OP => match frame.message_with_more::<Write, bool>() {
+            Ok((body, is_ahead)) => {
+                let write = core.live_write(peer, body, is_ahead, payload);
+                match is_ahead {
+                    Some(_) => answer::<OrderedWrite>(reply, write).await,
+                    None => {
+                        let written = write.map_ok(|(answer, covered)| (answer.written, covered));
+                        answer::<Write>(reply, written).await
+                    }
+                }
+            }
+            Err(error) => Err(Box::new((reply, malformed(&core, &error)))),
+        },
+        Deliver::OP => answer!(Deliver, |body| async move {
+            let task = Arc::clone(&work);
+            let deliver = async move {
+                let delivered = task.deliver(asker, body, payload).await;
+                delivered.map_err(|code| task.cx.failure(code, ""))
+            };
+            finish(&work, work.cx.tasks.spawn(deliver)).await
+        }),
+        Mark::OP => answer!(Mark, |body| async move {
+            let task = Arc::clone(&work);
+            finish(&work, work.cx.tasks.spawn(async move { Ok(task.mark(body).await) })).await
+        }),
+        Recheck::OP => answer!(Recheck, |body| work.recheck(peer, body).map_ok(bare)),
+        Arrivals::OP => {
+            answer!(Arrivals, |body| async move {
+                anti_entropy::answer(&work.anti_entropy, asker, body, &payload)
+            })
+        }
+        HintFate::OP => {
+            answer!(HintFate, |body| async move { Ok((work.hint_fate(body), Bytes::new())) })
+        }
+        HandOn::OP => {
+            answer!(HandOn, |body| async move {
+                Ok((work.deliveries.hand_on(body).await, Bytes::new()))
+            })
+        }
+        MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body).await) }),
+        MetaSync::OP => answer!(MetaSync, |body| async move { work.meta_sync(peer, body).await }),
+        MetaLog::OP => {
+            answer!(MetaLog, |_body| async move { Ok((work.meta_log().await?, Bytes::new())) })
+        }
+        Propose::OP => answer!(Propose, |body| async move {
+            let change = Change::decode(&payload);
+            let change = change.map_err(|why| work.cx.failure(Code::Malformed, why.to_string()))?;
+            // Only a node can have logged the request before it forwarded it.
+            let is_logged = body.forwarded && peer.identity.is_node();
+            let action = describe::change(&work.cx.meta.map(), &change).filter(|_| !is_logged);
+            let entry = Entry::begin(peer, action);
+            let proposed = work.propose(peer, body, change).await;
+            entry.end_if(proposed, |(proposed, _)| audit::is_accepted(proposed))
+        }),
+        Delete::OP => answer!(Delete, |body| async move {
+            let request = postcard::from_bytes(&payload).ok();
+            let action = request.map(|request| describe::deletion(&work.cx.meta.map(), &request));
+            let entry = Entry::begin(peer, action);
+            Ok((entry.end(work.delete(body, &payload).await)?, Bytes::new()))
+        }),
+        ListDeletions::OP => {
+            answer!(ListDeletions, |body| async move { work.deletion_list(body).await })
+        }
+        ListDrops::OP => answer!(ListDrops, |body| async move { work.drop_list(peer, body).await }),
+        ReadVersion::OP => answer!(ReadVersion, |_body| async move {
+            Ok((VersionRead { highest: work.replicas.highest_version() }, Bytes::new()))
+        }),
+        MakeWish::OP => answer!(MakeWish, |body| async move {
+            let action = (!body.dry_run).then(|| describe::wish(&work.cx.meta.map(), body.wish));
+            Entry::begin(peer, action).end(work.make_wish(body).await)
+        }),
+        ListMoves::OP => answer!(ListMoves, |body| work.move_list(body)),
+        ReadLoad::OP => answer!(ReadLoad, |_body| async move {
+            Ok((LoadRead {}, work.encoded(&work.load().await)?))
+        }),
+        Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
+        Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
+        ListDefinitions::OP => answer!(ListDefinitions, |body| work.definition_list(peer, body)),
+        KeepTurn::OP => {
+            answer!(
+                KeepTurn,
+                |body| async move { Ok((work.keep_turn(body, &payload)?, Bytes::new())) }
+            )
+        }
+        ReadCheckpoint::OP => answer!(ReadCheckpoint, |body| work.read_checkpoint(body)),
+        ListArrivedTimes::OP => {
+            answer!(ListArrivedTimes, |body| async move { work.arrived_times(body) })
+        }
+        CheckPassword::OP => {
+            answer!(CheckPassword, |body| work.check_password(peer, body, payload))
+        }
+        Join::OP => {
+            let name = peer.identity.name().to_owned();
+            // Only a member may forward the join of another node.
+            let stranger = peer.node == NodeId(0);
+            let minor = peer.minor;
+            answer!(Join, |body| async move {
+                let level = work.cx.meta.level();
+                if minor < level {
+                    let detail = format!(
+                        "this cluster uses what came with minor version {level} of the protocol, \
+                         the node speaks {minor}: install the version that the members run"
+                    );
+                    return Err(work.cx.failure(Code::Unsupported, detail));
+                }
+                if stranger && body.forwarded_for.is_some() {
+                    return Err(work.cx.failure(Code::Unauthorised, "only members pass joins on"));
+                }
+                let action = describe::join(&work.cx.meta.map(), &name, &body);
+                let entry = Entry::begin(peer, action);
+                Ok((entry.end(work.join(name, minor, body).await)?, Bytes::new()))
+            })
+        }
+        Verify::OP => {
+            answer!(
+                Verify,
+                |body| async move { Ok((work.verify(asker, body).await?, Bytes::new())) }
+            )
+        }
+        Shards::OP => answer!(Shards, |_body| async move {
+            let list = postcard::to_stdvec(&work.shard_states().await);
+            let list = list.map_err(|why| work.cx.failure(Code::Internal, why.to_string()))?;
+            Ok((ShardList {}, list.into()))
+        }),
+        HintsDo::OP => answer!(HintsDo, |body| async move {
+            let task = Arc::clone(&work);
+            let entry = Entry::begin(peer, describe::hints(&work.cx.meta.map(), &body));
+            let done = work.cx.tasks.spawn(async move { task.hints_do(body).await }).await;
+            let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
+            Ok((entry.end_if(done.unwrap_or_else(broken), |hints| hints.done > 0)?, Bytes::new()))
+        }),
+        Marks::OP => answer!(Marks, |_body| async move { Ok((MarkList {}, work.mark_list()?)) }),
+        HintsVerify::OP => answer!(HintsVerify, |_body| async move {
+            Ok((HintsVerified {}, work.hints_verify().await?))
+        }),
+        Status::OP => {
+            answer!(Status, |_body| async move { Ok((work.status().await, Bytes::new())) })
+        }
+        Survey::OP => answer!(Survey, |body| async move {
+            let (node, meta_index) = (work.cx.node, work.cx.routing.index());
+            Ok((Surveyed { node, meta_index }, work.survey(body).await?))
+        }),
+        Contact::OP => {
+            answer!(Contact, |body| async move {
+                Ok((work.membership.contact(peer, body), Bytes::new()))
+            })
+        }
+        Fence::OP => {
+            answer!(Fence, |body| async move {
+                Ok((work.repairs.fence(body.meta_index).await?, Bytes::new()))
+            })
+        }
+        Span::OP => {
+            answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
+        }
+        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body, peer.minor)),
+        DescribeImage::OP => answer!(DescribeImage, |body| {
+            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body))
+        }),
+        BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
+        WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
+        InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),
+        Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
+        Recover::OP => answer!(Recover, |body| async move {
+            let task = Arc::clone(&work);
+            let action = "recover from the loss of a majority, as a new cluster".to_owned();
+            let entry = Entry::begin(peer, (body.step == RecoverStep::Begin).then_some(action));
+            let done =
+                work.cx.tasks.spawn(async move { task.membership.recover(body).await }).await;
+            let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
+            entry.end_if(done.unwrap_or_else(broken), |(it, _)| it.cluster != ClusterId(0))
+        }),
+        RaftAppend::OP => answer!(RaftAppend, |_body| async move {
+            Ok((RaftAppended {}, raft(&work, peer, RaftOp::Append, &payload).await?))
+        }),
+        // A node that has left may ask for votes until the group has dropped it, because it may have entries that no
+        // other node has.
+        RaftVote::OP
+            if (work.cx.has_left(peer.node) || work.cx.is_named_as_left(peer.identity.name()))
+                && !work.cx.meta.members().contains(&peer.node) =>
+        {
+            let detail = format!("node {} has left the cluster", peer.identity.name());
+            Err(Box::new((reply, core.cx.failure(Code::Unauthorised, detail))))
+        }
+        RaftVote::OP => answer!(RaftVote, |_body| async move {
+            work.membership.may_vote(asker, introduced).await?;
+            if is_other {
+                return Err(work.cx.failure(Code::NotReady, "another process is this node"));
+            }
+            Ok((RaftVoted {}, raft(&work, peer, RaftOp::Vote, &payload).await?))
+        }),
+        RaftSnapshot::OP => answer!(RaftSnapshot, |_body| async move {
+            Ok((RaftInstalled {}, raft(&work, peer, RaftOp::Snapshot, &payload).await?))
+        }),
+        Relay::OP => answer!(Relay, |body| {
+            directions::relay(&work.cx, body, payload).map_ok(|answer| (Relayed {}, answer))
+        }),
+        Probe::OP => answer!(Probe, |body| work.membership.probe(body).map_ok(bare)),
+        DialBack::OP => {
+            answer!(DialBack, |body| Box::pin(work.membership.dial_back(peer, body)).map_ok(bare))
+        }
+        RaftStand::OP => answer!(RaftStand, |body| async move {
+            let stands = work.cx.meta.stand(peer.node, body.term).await;
+            stands.map_err(|error| work.cx.failure(error.code(), error.to_string()))?;
+            Ok((RaftStanding {}, Bytes::new()))
+        }),
+        RaftVoters::OP => answer!(RaftVoters, |_body| async move {
+            Ok((RaftVoting { voters: work.cx.meta.voters().await }, Bytes::new()))
+        }),
+        op => {
+            let failure = core.cx.failure(Code::Unsupported, format!("op {op:#06x}"));
+            Err(Box::new((reply, failure)))
+        }
+    }
+}
+
+/// An answer without a payload.
+const fn bare<T>(message: T) -> (T, Bytes) {
+    (message, Bytes::new())
+}
+
+/// Sends the result of a request.
+async fn answer<R: Request>(
+    reply: ReplySink,
+    work: impl Future<Output = Result<(R::Reply, Bytes), Failure>>,
+) -> Result<(), Unsent> {
+    match work.await {
+        Ok((message, payload)) => {
+            reply.send(&message, payload).await;
+            Ok(())
+        }
+        Err(failure) => Err(Box::new((reply, failure))),
+    }
+}
+
+/// Waits for a task that changes something; dropping this leaves the task running.
+pub(super) async fn finish<T>(
+    core: &Core,
+    task: tokio::task::JoinHandle<Result<T, Failure>>,
+) -> Result<(T, Bytes), Failure> {
+    match task.await {
+        Ok(Ok(reply)) => Ok((reply, Bytes::new())),
+        Ok(Err(failure)) => Err(failure),
+        Err(_) => Err(core.cx.failure(Code::Internal, "the request's task failed")),
+    }
+}
+
+async fn raft(core: &Core, peer: &Peer, op: RaftOp, payload: &[u8]) -> Result<Bytes, Failure> {
+    directions::check_dialable(&core.cx, peer).await?;
+    let answered = core.cx.meta.serve(op, payload).await;
+    answered.map_err(|error| core.cx.failure(error.code(), error.to_string()))
+}

@@ -1,0 +1,76 @@
+//! The version of the protocol that each change of metadata needs.
+//!
+//! Invariant: the answer for a released change never changes.
+
+use super::Change;
+use crate::{definition::LostAccess, restore::RestoreStep};
+
+impl Change {
+    /// The minor version of the protocol that this change came with. Members of an earlier one cannot
+    /// apply it, so that it is not proposed before all have said that they speak this one.
+    #[must_use]
+    pub const fn minor(&self) -> u16 {
+        match self {
+            Self::Bootstrap { .. }
+            | Self::AddNode { .. }
+            | Self::UpdateNode { .. }
+            | Self::CreateDatabase { .. }
+            | Self::DropDatabase { .. }
+            | Self::CreateGroups { .. }
+            | Self::RegisterFields { .. }
+            | Self::RemoveNode { .. }
+            | Self::LeaveNode { .. }
+            | Self::SetVoting { .. }
+            | Self::SetZone { .. }
+            | Self::CreatePolicy { .. }
+            | Self::AlterPolicy { .. }
+            | Self::DropPolicy { .. }
+            | Self::SetDefaultPolicy { .. }
+            | Self::PrecreateGroups { .. }
+            | Self::ExpireGroups { .. }
+            | Self::TruncateGroups { .. }
+            | Self::ConsentGroups { .. }
+            | Self::ReopenGroups { .. }
+            | Self::DeleteGroup { .. }
+            | Self::PruneTombstones { .. }
+            | Self::Grant { .. }
+            | Self::Revoke { .. }
+            | Self::ForgetGrants { .. } => 0,
+            Self::Replace { .. } | Self::Whole { .. } | Self::Leave { .. } => 1,
+            Self::CreateToken { .. } | Self::RevokeToken { .. } | Self::Lose { .. } => 2,
+            Self::GrantToken { .. }
+            | Self::BeginMoves { .. }
+            | Self::CountMoves { .. }
+            | Self::CancelMoves { .. }
+            | Self::Wish { .. }
+            | Self::SetRoom { .. }
+            | Self::EndGroup { .. }
+            | Self::Delete { .. }
+            | Self::Restore { .. } => 3,
+            Self::SeparateSchemas { .. }
+            | Self::RegisterPolicyFields { .. }
+            | Self::ReportInventory { .. }
+            | Self::RestoreSchema { .. }
+            | Self::AllowAllNames
+            | Self::Define { .. }
+            | Self::RestoreDefinitions { .. }
+            | Self::Run { .. } => 4,
+            Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
+            Self::Withdraw { .. } => LostAccess::MINOR,
+            Self::AllowManyFields => 5,
+        }
+    }
+
+    /// Like [`Self::minor`], but it also considers the content. A later version has given some conditions of deletions a
+    /// meaning that earlier members would miss.
+    #[must_use]
+    pub fn required_minor(&self) -> u16 {
+        match self {
+            Self::Delete { request, .. } => request.minor(),
+            Self::Restore { step: RestoreStep::Deletions { deletions, .. } } => {
+                deletions.iter().map(|it| it.request.minor()).fold(self.minor(), u16::max)
+            }
+            _ => self.minor(),
+        }
+    }
+}
