@@ -32,8 +32,11 @@ use crate::refusal::Refusal;
 /// An address may show this many different wrong passwords at once, and then one in each [`ATTEMPT`].
 const BURST: u32 = 5;
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// How long a request waits for the check of its login.
+/// How long a request waits behind other logins.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// How much longer it waits if a node is checking its own login by then. A small, busy machine needs seconds for one hash, and
+/// a shell or a browser does not try again.
+const SLOW_HASH: Duration = Duration::from_secs(12);
 /// How long the nodes may take for one check. It is long, because a hash whose answer is not awaited is wasted.
 const CHECK: Duration = Duration::from_secs(20);
 /// The checks that are at the nodes at once. A node computes one hash at a time, so the second only hides the round trip.
@@ -92,6 +95,8 @@ struct State {
     told: Answers<IpAddr>,
     /// The checks that wait for a node. Addresses with the same login share one.
     checks: HashMap<Claim, Arc<OnceCell<Answer>>>,
+    /// Those of the checks that have been sent.
+    sent: HashSet<Claim>,
     addresses: HashMap<IpAddr, Address>,
     /// The logins in the queues of all addresses.
     waiting: usize,
@@ -143,7 +148,11 @@ impl Passwords {
             let judging = Arc::clone(&self.judge).judge_all(address);
             tokio::spawn(self.end.clone().run_until_cancelled_owned(judging));
         }
-        let _ = timeout(PATIENCE, answer.changed()).await;
+        if timeout(PATIENCE, answer.changed()).await.is_err()
+            && self.judge.state().is_at_node(address, claim)
+        {
+            let _ = timeout(SLOW_HASH, answer.changed()).await;
+        }
         let answer = answer.borrow().clone();
         answer.unwrap_or_else(|| {
             Err(Refusal::passing("the password is still being checked; send it again"))
@@ -202,6 +211,7 @@ impl Judge {
 
     async fn have_checked(&self, Waiting { claim, login, stamp, .. }: &Waiting) -> Answer {
         let _place = self.at_nodes.acquire().await;
+        self.state().sent.insert(*claim);
         let answer = match (self.nodes)(login.clone(), claim.since).await {
             Ok(Some(found)) if found != *stamp => {
                 Err(Refusal::passing("the password has just changed; send it again"))
@@ -211,6 +221,7 @@ impl Judge {
         };
         let mut state = self.state();
         state.checks.remove(claim);
+        state.sent.remove(claim);
         answer.inspect(|is_right| state.checked.put((), *claim, *is_right))
     }
 }
@@ -239,6 +250,12 @@ impl State {
             return Ok(None);
         }
         Ok(self.checked.get((), claim).inspect(|is_right| self.tell(address, claim, *is_right)))
+    }
+
+    /// Whether a login waits for nothing but a node.
+    fn is_at_node(&mut self, address: IpAddr, claim: Claim) -> bool {
+        self.sent.contains(&claim)
+            && self.address(address).queue.front().is_some_and(|first| first.claim == claim)
     }
 
     /// Queues a login unless it waits already. Returns where its answer will be, and whether the queue needs a task.

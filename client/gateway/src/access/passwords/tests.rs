@@ -96,6 +96,17 @@ async fn a_hundred_users_are_checked_although_their_requests_have_gone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_login_waits_for_its_own_slow_hash_but_not_for_that_of_another() {
+    let scene = Scene::new();
+    let busy = async {
+        let _turn = scene.node.hashing.lock().await;
+        sleep(3 * PATIENCE).await;
+    };
+    let logins = join_all([0, 0, 1].map(|user| scene.status(1, user, "right")));
+    assert_eq!(tokio::join!(busy, logins).1, [204, 204, 503]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_remembered_password_does_not_help_an_address_over_its_limit() {
     let scene = Scene::new();
     assert_eq!(scene.status(1, 0, "right").await, 204);
