@@ -6,7 +6,7 @@
 //! a second policy, grants, and undelivered hints for the third node. Beside them is the text that every replica must
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
-//! That of ad405003 adds users, a continuous query, a subscription, and a field with another type in each policy.
+//! Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a field with another type in each policy.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -136,26 +136,33 @@ fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
     });
 }
 
+/// Checks an archive that also has users, a continuous query and a subscription.
+async fn check_with_definitions(release: &str) {
+    let cluster = reopen(release).await;
+    let read = |name| std::fs::read_to_string(cluster.root().join(name)).unwrap();
+    let listed = cluster.quorate(&["ql", "--format", "csv", &read("definitions.iql")]).await;
+    assert_eq!(listed.stdout, read("definitions.csv"), "{}", listed.stderr);
+    // No gateway may forward to the port that the archive names, which is not this test's.
+    let dropped = cluster.quorate(&["ql", r#"DROP SUBSCRIPTION alerts ON "zähler 1".year"#]).await;
+    assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
+    check_token(&cluster).await;
+    let gateway = GatewayProcess::start(&cluster, &[]).await;
+    for (password, status) in [("s%C3%A9cond", 204), ("first", 401)] {
+        let request = Request::new(&format!("POST /write?db=metrics&u=meter&p={password}"));
+        let answer = ask(gateway.addr(), &request.body("cpu,host=user usage=3")).await.unwrap();
+        assert_eq!(answer.status, status, "{}", answer.text());
+    }
+    check_backup(&cluster).await;
+}
+
 #[test]
 fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
-    real(async {
-        let cluster = reopen("ad405003").await;
-        let read = |name| std::fs::read_to_string(cluster.root().join(name)).unwrap();
-        let listed = cluster.quorate(&["ql", "--format", "csv", &read("definitions.iql")]).await;
-        assert_eq!(listed.stdout, read("definitions.csv"), "{}", listed.stderr);
-        // No gateway may forward to the port that the archive names, which is not this test's.
-        let dropped =
-            cluster.quorate(&["ql", r#"DROP SUBSCRIPTION alerts ON "zähler 1".year"#]).await;
-        assert_eq!(dropped.code, Some(0), "{}", dropped.stderr);
-        check_token(&cluster).await;
-        let gateway = GatewayProcess::start(&cluster, &[]).await;
-        for (password, status) in [("s%C3%A9cond", 204), ("first", 401)] {
-            let request = Request::new(&format!("POST /write?db=metrics&u=meter&p={password}"));
-            let answer = ask(gateway.addr(), &request.body("cpu,host=user usage=3")).await.unwrap();
-            assert_eq!(answer.status, status, "{}", answer.text());
-        }
-        check_backup(&cluster).await;
-    });
+    real(check_with_definitions("ad405003"));
+}
+
+#[test]
+fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types() {
+    real(check_with_definitions("2d010386"));
 }
 
 #[test]
