@@ -176,11 +176,14 @@ fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status
             (metrics["quorate_shard_copies_missing"], metrics["quorate_marks_open"]),
             (1.0, 0.0)
         );
-        let text = cluster.quorate(&["status"]).await.stdout;
-        for part in ["n1, n2: ", "free on the disk", "1 shard with 2 of the 3 copies"] {
+        // The nodes share a line only if they measure the same free space, which other programs change.
+        wait_for("one line for both nodes", TIME_LIMIT, async || {
+            let text = cluster.quorate(&["status"]).await.stdout;
             let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-            assert!(words.contains(part), "{part}: {text}");
-        }
+            let parts = ["n1, n2: ", "free on the disk", "1 shard with 2 of the 3 copies"];
+            if parts.iter().all(|part| words.contains(part)) { Ok(()) } else { Err(text) }
+        })
+        .await;
         let log = cluster.log(ONE);
         assert_eq!(log.matches("disk_low").count(), 1, "{log}");
         client.close().await;

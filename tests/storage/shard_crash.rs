@@ -115,7 +115,11 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
         let (rounds, mut kills) = (soak(14), 0);
         let dice = Dice::new(1);
         let mut ends = Vec::new();
-        for round in 0..rounds {
+        for round in 0..4 * rounds {
+            // Whether a kill hits a fold depends on the scheduler, so further rounds follow until one has.
+            if round >= rounds && seen.amid_work > 0 {
+                break;
+            }
             // A client of its own, which need not find out first that the last node was killed.
             let client = cluster.client().await;
             let (mut writers, mut others, stop) =
