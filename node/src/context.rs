@@ -6,6 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod author;
 mod group_end;
+mod many_names;
 pub(crate) mod peer_health;
 mod propose;
 mod vitals;

@@ -13,7 +13,6 @@ pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod hints;
 pub(crate) mod image;
-mod many_fields;
 pub(crate) mod moves;
 pub(crate) mod query;
 mod repair;

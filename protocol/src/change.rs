@@ -488,6 +488,9 @@ pub enum Change {
     },
     /// Raises the [limit of fields](crate::schema::MAX_FIELDS). A node proposes this when a command meets the lower one.
     AllowManyFields,
+    /// Raises the [limit of measurements](crate::schema::MAX_MEASUREMENTS), and bounds the
+    /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this when the cluster first needs either.
+    AllowManyMeasurements,
 }
 
 impl Change {

@@ -93,6 +93,9 @@ pub struct ClusterMap {
     /// Whether measurements have the higher [limit of fields](crate::schema::MAX_FIELDS). Known to nodes alone.
     #[serde(skip)]
     pub allows_many_fields: bool,
+    /// Whether databases have the higher [limit of measurements](crate::schema::MAX_MEASUREMENTS). Known to nodes alone.
+    #[serde(skip)]
+    pub allows_many_measurements: bool,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".

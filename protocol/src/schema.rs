@@ -11,6 +11,24 @@ pub const MAX_FIELDS: usize = 16_384;
 /// The limit before that command, and in every cluster that has a member of protocol 1.4 or earlier.
 pub const MAX_FIELDS_AT_FIRST: usize = 1_024;
 
+/// The measurements that a database may have, after
+/// [`Change::AllowManyMeasurements`](crate::change::Change::AllowManyMeasurements).
+pub const MAX_MEASUREMENTS: usize = 100_000;
+
+/// The limit before that command, and in every cluster that has a member of protocol 1.5 or earlier.
+pub const MAX_MEASUREMENTS_AT_FIRST: usize = 10_000;
+
+/// The bytes that the measurements and fields of a whole cluster may take in the map, after the same command.
+pub const MAX_NAME_BYTES: usize = 128 << 20;
+
+/// What a measurement counts in each list that has it, beside its name. This is about its memory.
+#[doc(hidden)]
+pub const MEASUREMENT_BYTES: usize = 128;
+
+/// The same for a field.
+#[doc(hidden)]
+pub const FIELD_BYTES: usize = 64;
+
 /// The type of a field's values. The discriminants are on the wire and on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]

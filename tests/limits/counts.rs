@@ -294,14 +294,17 @@ fn policies_measurements_fields_and_jobs_reach_their_limits_beside_many_database
             },
         },
         Count {
-            what: "measurements, 101 at a time beside the first",
-            size: soak_or(2, 99),
-            limit: Some((99, "a database may have 10000 measurements")),
+            what: "measurements, 271 at a time beside the first",
+            size: soak_or(2, 369),
+            limit: Some((369, "a database may have 100000 measurements")),
             add: |n| {
-                Step::Write("metrics", items(n, 99, 101).map(|n| format!("m{n} v=1 1\n")).collect())
+                Step::Write(
+                    "metrics",
+                    items(n, 369, 271).map(|n| format!("m{n} v=1 1\n")).collect(),
+                )
             },
             remove: Some(|| Step::DropField("metrics", "m0".to_owned(), "v".to_owned())),
-            taken: |it| (database(it, "metrics").measurements.len() - 1) / 101,
+            taken: |it| (database(it, "metrics").measurements.len() - 1) / 271,
         },
         jobs(soak_or(4, 2_000), 2_000, |n| job(n, 0)),
         Count {

@@ -32,7 +32,7 @@ impl Context {
         let request = Propose { deadline_ms, forwarded: false, after: self.routing.index() };
         let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
         let action = audit::describe::change(&self.meta.map(), &change);
-        let (proposed, _) = self.submit(request, change, deadline).await?;
+        let (proposed, _) = self.submit_with_room(request, change, deadline).await?;
         if let Some(action) = action.filter(|_| audit::is_accepted(&proposed)) {
             let own = self.pool.dialer().introduction();
             audit::write(&action, &self.name_of(self.node), &own.addr, audit::DONE);

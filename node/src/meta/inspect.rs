@@ -124,8 +124,7 @@ impl Records {
             let is_used = self.has_log || !self.rows.is_empty();
             return Ok(if is_used { Stored::Damaged(IDENTITY) } else { Stored::Nothing });
         };
-        let mut map = ClusterMap::default();
-        self.rows.iter().try_for_each(|(key, row)| rows::add(&mut map, key, row))?;
+        let map = rows::assemble(self.rows.iter().map(|(key, row)| Ok((&key[..], &row[..]))))?;
         let votes_alone = votes_alone(&self.get(MEMBERSHIP)?.unwrap_or_default(), node);
         Ok(Stored::Intact(Box::new(Intact { node, map, votes_alone })))
     }

@@ -92,8 +92,8 @@ impl View {
 
 /// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
 /// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
-/// the moves, the wishes, the parts of minor 4, the checkpoint, and whether many fields are allowed. Empty parts at the
-/// end are left out, so that earlier versions can read the rest.
+/// the moves, the wishes, the parts of minor 4, the checkpoint, and whether many fields and measurements are allowed.
+/// Empty parts at the end are left out, so that earlier versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -106,6 +106,7 @@ pub(super) fn encode_snapshot(
     let has_checkpoint = *map.checkpoint != Checkpoint::default();
     if has_checkpoint
         || map.allows_many_fields
+        || map.allows_many_measurements
         || !schemas.is_empty()
         || !definitions.is_empty()
         || runs.turn.is_some()
@@ -113,6 +114,9 @@ pub(super) fn encode_snapshot(
     {
         let later = (schemas, definitions, runs, allows_all_names);
         let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
+        if map.allows_many_measurements {
+            return seal(what, &(all, &map.checkpoint, map.allows_many_fields, true));
+        }
         if map.allows_many_fields {
             return seal(what, &(all, &map.checkpoint, true));
         }
@@ -158,6 +162,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     (map.schemas, map.definitions, map.runs, map.allows_all_names) = next_part(rest)?;
     map.checkpoint = next_part(rest)?;
     map.allows_many_fields = next_part(rest)?;
+    map.allows_many_measurements = next_part(rest)?;
     Ok((map, level, gaps))
 }
 

@@ -22,7 +22,9 @@ use tokio::sync::watch;
 /// The minor version from which watchers get the schemas of policies, and the changes that remove fields. Earlier ones get
 /// the whole map in the place of the latter.
 pub(crate) const SCHEMAS_MINOR: u16 = 4;
-/// A watcher searches all measurements for each such change, so the whole map is cheaper than many of them.
+/// A watcher before this minor version searches all measurements for each such change, so the whole map is cheaper for it
+/// than a step with many of them.
+const QUICK_REMOVAL_MINOR: u16 = 6;
 const MOST_FIELDS_GONE: usize = 16;
 
 /// The updates that bring a watcher to a newer map.
@@ -76,7 +78,8 @@ struct Step {
     /// The step for watchers that know no schemas, if that differs.
     without_schemas: Option<Bytes>,
     regranted: Vec<String>,
-    removes_fields: bool,
+    /// The minor version from which watchers get this step, and not the whole map.
+    minor: u16,
 }
 
 impl Step {
@@ -89,8 +92,15 @@ impl Step {
     }
 }
 
-const fn removes_fields(change: &MapChange) -> bool {
-    matches!(change, MapChange::FieldsGone { .. })
+/// The least minor version of a watcher that gets these changes as a step.
+fn minor_for(changes: &[MapChange]) -> u16 {
+    let shared = changes.iter().filter(|it| matches!(it, MapChange::FieldsGone { .. })).count();
+    let own = changes.iter().filter(|it| matches!(it, MapChange::PolicyFieldsGone { .. })).count();
+    match shared {
+        _ if shared.max(own) > MOST_FIELDS_GONE => QUICK_REMOVAL_MINOR,
+        0 => 0,
+        _ => SCHEMAS_MINOR,
+    }
 }
 
 impl MapHistory {
@@ -118,10 +128,6 @@ impl MapHistory {
 
     /// Publishes the map that these steps have made of the previous one.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>) {
-        let changes = steps.iter().flat_map(|step| &step.changes);
-        if changes.filter(|change| removes_fields(change)).count() > MOST_FIELDS_GONE {
-            return self.replace(map);
-        }
         // The steps are stored first, because a watcher that sees the map may ask for them at once.
         self.lock().extend(map, steps, self.limit);
         self.map.send_replace(Arc::clone(map));
@@ -142,7 +148,7 @@ impl MapHistory {
         }
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
-        let are_known = news.has_schemas || !steps.clone().any(|step| step.removes_fields);
+        let are_known = steps.clone().all(|step| step.minor <= minor);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
             Some(step) if step.from == after && after.0 > 0 && are_known => {
@@ -168,14 +174,14 @@ impl Recent {
             let regranted = delta.changes.iter().filter_map(|it| it.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
-            let removes_fields = delta.changes.iter().any(removes_fields);
+            let minor = minor_for(&delta.changes);
             let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
                 let changes =
                     delta.changes.iter().filter(|it| !it.is_of_schema()).cloned().collect();
                 encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
             });
             let encoded = encode(&MapUpdate::Delta(delta));
-            let step = Step { from, index, encoded, without_schemas, regranted, removes_fields };
+            let step = Step { from, index, encoded, without_schemas, regranted, minor };
             self.bytes += step.bytes();
             self.steps.push_back(step);
         }

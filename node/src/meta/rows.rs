@@ -25,8 +25,10 @@
 //! 12                                            all names are allowed
 //! 13                                            the state of the continuous queries
 //! 14                                            many fields are allowed
+//! 15                                            many measurements are allowed
 //! ```
 
+use bytes::Bytes;
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
     definition::DefinitionKey,
@@ -60,6 +62,7 @@ const RUNS: u8 = 17;
 const ALL_NAMES: u8 = 18;
 const CHECKPOINT: u8 = 19;
 const MANY_FIELDS: u8 = 20;
+const MANY_MEASUREMENTS: u8 = 21;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -93,16 +96,35 @@ pub(super) fn replace(
 
 /// The stored map; the empty one in a new environment.
 pub(super) fn load(store: &Tables, txn: &RoTxn<'_>) -> Result<ClusterMap, StoreError> {
-    let mut map = ClusterMap::default();
-    for entry in store.map.iter(txn)? {
-        let (key, record) = entry?;
-        add(&mut map, key, record)?;
+    assemble(store.map.iter(txn)?.map(|entry| entry.map_err(StoreError::from)))
+}
+
+/// The map of these keys and records, which are in order of their keys.
+pub(super) fn assemble<'r>(
+    rows: impl Iterator<Item = Result<(&'r [u8], &'r [u8]), StoreError>>,
+) -> Result<ClusterMap, StoreError> {
+    let (mut map, mut fields) = (ClusterMap::default(), Vec::new());
+    for row in rows {
+        let (key, record) = row?;
+        add(&mut map, &mut fields, key, record)?;
+    }
+    // In the order of their ids, each new measurement would shift half of its list.
+    fields.sort_by(|one, other| one.0.cmp(&other.0));
+    for (_, record) in fields {
+        let change: MapChange = unseal("map row", record)?;
+        change.apply(&mut map).map_err(|_| StoreError::Corrupt { what: "map row" })?;
     }
     Ok(map)
 }
 
-/// Adds the next row to a map. The checksum does not cover the key, so the key is compared with the row.
-pub(super) fn add(map: &mut ClusterMap, key: &[u8], record: &[u8]) -> Result<(), StoreError> {
+/// Adds the next row to a map, or with its measurement to the waiting `fields`. The checksum does not cover the key, so the
+/// key is compared with the row.
+fn add<'r>(
+    map: &mut ClusterMap,
+    fields: &mut Vec<(Bytes, &'r [u8])>,
+    key: &[u8],
+    record: &'r [u8],
+) -> Result<(), StoreError> {
     let corrupt = StoreError::Corrupt { what: "map row" };
     if key == [HEAD] {
         let head: Head = unseal("map head", record)?;
@@ -116,6 +138,12 @@ pub(super) fn add(map: &mut ClusterMap, key: &[u8], record: &[u8]) -> Result<(),
     let change: MapChange = unseal("map row", record)?;
     if key_of(&change).as_deref() != Some(key) {
         return Err(corrupt);
+    }
+    if let MapChange::Fields { measurement, .. } | MapChange::PolicyFields { measurement, .. } =
+        change
+    {
+        fields.push((measurement, record));
+        return Ok(());
     }
     change.apply(map).map_err(|_| corrupt)
 }
@@ -146,6 +174,7 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         MapChange::AllNames => vec![ALL_NAMES],
         MapChange::Checkpoint(_) => vec![CHECKPOINT],
         MapChange::ManyFields => vec![MANY_FIELDS],
+        MapChange::ManyMeasurements => vec![MANY_MEASUREMENTS],
         _ => return None,
     })
 }

@@ -178,6 +178,10 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             map.allows_many_fields = true;
             Ok(Outcome::Done)
         }
+        Change::AllowManyMeasurements => {
+            map.allows_many_measurements = true;
+            Ok(Outcome::Done)
+        }
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

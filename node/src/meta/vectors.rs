@@ -269,6 +269,7 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-restore-query-states", Change::RestoreQueryStates { states: Vec::new() }),
         ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
         ("change-allow-many-fields", Change::AllowManyFields),
+        ("change-allow-many-measurements", Change::AllowManyMeasurements),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
@@ -445,8 +446,12 @@ fn a_snapshot_keeps_the_checkpoint() {
 }
 
 #[test]
-fn a_snapshot_keeps_the_higher_limit_of_fields() {
-    let wide = ClusterMap { allows_many_fields: true, ..map() };
-    let bytes = encode_snapshot(&wide, 5, &[]).unwrap();
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (wide, 5, vec![]));
+fn a_snapshot_keeps_the_higher_limits_of_names() {
+    for (allows_many_fields, allows_many_measurements) in
+        [(true, false), (false, true), (true, true)]
+    {
+        let wide = ClusterMap { allows_many_fields, allows_many_measurements, ..map() };
+        let bytes = encode_snapshot(&wide, 5, &[]).unwrap();
+        assert_eq!(decode_snapshot(&bytes).unwrap(), (wide, 5, vec![]));
+    }
 }

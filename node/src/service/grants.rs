@@ -262,17 +262,15 @@ pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
         }
         Some(limits) if limits.all.is_none() => {
             for (_, update) in &mut news.updates {
-                // This node encoded the update, so decoding cannot fail.
-                let Ok(read) = postcard::from_bytes::<MapUpdate>(update) else { continue };
-                *update = match read {
-                    MapUpdate::Whole(_) => whole(map, Some(limits), news.has_schemas),
-                    MapUpdate::Delta(mut delta) => {
-                        delta
-                            .changes
-                            .retain(|change| change.database().is_none_or(|it| sees(limits, it)));
-                        encode(&MapUpdate::Delta(delta))
-                    }
-                };
+                // The first byte is the variant. A whole map is not decoded, because that takes as long as it is large.
+                if update.first() == Some(&0) {
+                    *update = whole(map, Some(limits), news.has_schemas);
+                } else if let Ok(MapUpdate::Delta(mut delta)) = postcard::from_bytes(update) {
+                    delta
+                        .changes
+                        .retain(|change| change.database().is_none_or(|it| sees(limits, it)));
+                    *update = encode(&MapUpdate::Delta(delta));
+                }
             }
         }
         _ => {}

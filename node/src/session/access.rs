@@ -157,6 +157,7 @@ pub const CHANGES: &[Rule] = &[
     change(49, "RestoreQueryStates", ADMIN, Grant::None),
     change(50, "Withdraw", Who::Nodes, Grant::None),
     change(51, "AllowManyFields", Who::Nodes, Grant::None),
+    change(52, "AllowManyMeasurements", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

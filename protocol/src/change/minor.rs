@@ -58,6 +58,7 @@ impl Change {
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
             Self::Withdraw { .. } => LostAccess::MINOR,
             Self::AllowManyFields => 5,
+            Self::AllowManyMeasurements => 6,
         }
     }
 

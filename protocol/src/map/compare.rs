@@ -70,6 +70,9 @@ impl MapDelta {
         if new.allows_many_fields && !old.allows_many_fields {
             changes.push(MapChange::ManyFields);
         }
+        if new.allows_many_measurements && !old.allows_many_measurements {
+            changes.push(MapChange::ManyMeasurements);
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 

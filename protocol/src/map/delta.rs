@@ -181,6 +181,8 @@ pub enum MapChange {
     Checkpoint(Arc<Checkpoint>),
     /// Measurements have the higher limit of fields from now on. Never sent to clients.
     ManyFields,
+    /// Databases have the higher limit of measurements from now on. Never sent to clients.
+    ManyMeasurements,
 }
 
 /// How a map, or news of it, travels.
@@ -298,6 +300,7 @@ impl MapChange {
             | Self::Checkpoint(_)
             | Self::AllNames
             | Self::ManyFields
+            | Self::ManyMeasurements
             | Self::Wishes(_) => None,
         }
     }
@@ -324,6 +327,7 @@ impl MapChange {
                 | Self::Checkpoint(_)
                 | Self::AllNames
                 | Self::ManyFields
+                | Self::ManyMeasurements
         )
     }
 
@@ -438,6 +442,7 @@ impl MapChange {
             Self::Checkpoint(checkpoint) => map.checkpoint = Arc::clone(checkpoint),
             Self::AllNames => map.allows_all_names = true,
             Self::ManyFields => map.allows_many_fields = true,
+            Self::ManyMeasurements => map.allows_many_measurements = true,
             Self::Deletion(deletion) => {
                 let inserted = map.insert_deletion(deletion.as_ref().clone());
                 inserted.map_err(|_| UpdateError::Unknown("predicate"))?;

@@ -12,7 +12,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterMap, Database, Field, Measurement};
-use crate::id::{DatabaseId, FieldId, GroupId, MetaIndex, NodeId, PolicyId};
+use crate::{
+    id::{DatabaseId, FieldId, GroupId, MetaIndex, NodeId, PolicyId},
+    schema::{FIELD_BYTES, MEASUREMENT_BYTES},
+};
 
 /// The measurements and fields that count in some place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -131,6 +134,24 @@ impl ClusterMap {
         [database.schema()].into_iter().chain(own.map(PolicySchema::schema))
     }
 
+    /// What the names of all databases count towards their [limit](crate::schema::MAX_NAME_BYTES). Linear in the fields.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_bytes(&self) -> usize {
+        self.databases.iter().map(|database| self.name_bytes_of(database)).sum()
+    }
+
+    /// The share of one database in [`Self::name_bytes`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_bytes_of(&self, database: &Database) -> usize {
+        let bytes = |it: &Arc<Measurement>| {
+            let fields = it.fields.iter().map(|field| FIELD_BYTES + field.name.len());
+            MEASUREMENT_BYTES + it.name.len() + fields.sum::<usize>()
+        };
+        self.schemas_of(database).flat_map(|list| list.measurements).map(bytes).sum()
+    }
+
     /// Whether two maps have the same databases, policies, groups and fields.
     #[must_use]
     pub fn has_same_databases(&self, other: &Self) -> bool {
@@ -152,7 +173,9 @@ impl ClusterMap {
 pub fn add_fields(list: &mut Vec<Arc<Measurement>>, measurement: &Bytes, fields: &[Field]) {
     let at = list.partition_point(|known| known.name < *measurement);
     if list.get(at).is_none_or(|known| known.name != *measurement) {
-        list.insert(at, Arc::new(Measurement { name: measurement.clone(), fields: Vec::new() }));
+        // Most measurements of a large database have one field, and a vector would grow to four at once.
+        let fields = Vec::with_capacity(fields.len());
+        list.insert(at, Arc::new(Measurement { name: measurement.clone(), fields }));
     }
     // The entry existed, or was just created.
     let Some(known) = list.get_mut(at) else { return };
@@ -169,10 +192,10 @@ pub(super) fn remove_fields(
     fields: &[FieldId],
 ) {
     let fields: BTreeSet<FieldId> = fields.iter().copied().collect();
-    list.retain_mut(|known| {
-        if known.name == measurement {
-            Arc::make_mut(known).fields.retain(|field| !fields.contains(&field.id));
-        }
-        !known.fields.is_empty()
-    });
+    let Ok(at) = list.binary_search_by(|known| known.name[..].cmp(measurement)) else { return };
+    let known = &mut Arc::make_mut(&mut list[at]).fields;
+    known.retain(|field| !fields.contains(&field.id));
+    if known.is_empty() {
+        list.remove(at);
+    }
 }

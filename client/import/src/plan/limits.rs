@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{map, schema::MAX_FIELDS};
+use quorate_protocol::{
+    map,
+    schema::{MAX_FIELDS, MAX_MEASUREMENTS},
+};
 
 use super::{Schema, Table};
 use crate::error::Problem;
 
-const MAX_MEASUREMENTS: usize = 10_000;
 const MAX_POLICIES: usize = 100;
 /// A problem names at most this many of the items that do not fit.
 const NAMED: usize = 10;

@@ -143,10 +143,10 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
         let source = [database("db", [first].into_iter().chain(others).collect())];
         plan(&source, &cluster(Float, 30 * DAY), &ImportOptions::default())
     };
-    assert_eq!(check(16_383, 9_999, 99).problems, []);
-    let over = check(16_384, 10_000, 100);
+    assert_eq!(check(16_383, 99_999, 99).problems, []);
+    let over = check(16_384, 100_000, 100);
     assert_eq!(remedies(&over), [limits::EXCLUDE, limits::EXCLUDE, limits::POLICIES]);
-    for (problem, name) in over.problems.iter().zip(["\"m\"", "\"n09999\"", "\"p99\""]) {
+    for (problem, name) in over.problems.iter().zip(["\"m\"", "\"n99999\"", "\"p99\""]) {
         assert!(problem.text.contains(name), "{}", problem.text);
     }
 }

@@ -11,21 +11,99 @@ use quorate_protocol::{
     change::{NewField, Outcome},
     code::Code,
     id::{DatabaseId, FieldId},
-    map::{ClusterMap, Database, Field, NextIds, add_fields},
-    schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
+    map::{ClusterMap, Database, Field, Measurement, NextIds, add_fields},
+    schema::{
+        FIELD_BYTES, MAX_FIELDS, MAX_FIELDS_AT_FIRST, MAX_MEASUREMENTS, MAX_MEASUREMENTS_AT_FIRST,
+        MAX_NAME_BYTES, MEASUREMENT_BYTES,
+    },
 };
 
 use super::{Refusal, refuse, take_id};
 
-/// Measurements that one database may have.
-const MAX_MEASUREMENTS: usize = 10_000;
+/// The bytes of names that a database may have although others have used up those of the cluster.
+const RESERVE: usize = 256 << 10;
 
 /// Longest name of a measurement or field in bytes, as in the line protocol's keys.
 const MAX_NAME: usize = 65_535;
 
-/// The fields that one measurement may have in one list. Commands in old logs were judged by the lower limit.
-pub(super) const fn most_fields(map: &ClusterMap) -> usize {
-    if map.allows_many_fields { MAX_FIELDS } else { MAX_FIELDS_AT_FIRST }
+/// The limits that one command meets. Commands in old logs were judged by the lower counts, and not by bytes.
+pub(super) struct Room {
+    fields: usize,
+    measurements: usize,
+    /// What the command may still add to [`ClusterMap::name_bytes`].
+    bytes: usize,
+}
+
+impl Room {
+    /// The room for names whose points are stored already, in a backup or in a shard. No bytes are refused to those.
+    pub(super) const fn for_stored(map: &ClusterMap) -> Self {
+        Self {
+            fields: if map.allows_many_fields { MAX_FIELDS } else { MAX_FIELDS_AT_FIRST },
+            measurements: if map.allows_many_measurements {
+                MAX_MEASUREMENTS
+            } else {
+                MAX_MEASUREMENTS_AT_FIRST
+            },
+            bytes: usize::MAX,
+        }
+    }
+
+    /// The room for these new fields of a database.
+    pub(super) fn for_new(map: &ClusterMap, database: DatabaseId, wanted: &[NewField]) -> Self {
+        let mut room = Self::for_stored(map);
+        if let Some(database) = map.database(database).filter(|_| map.allows_many_measurements) {
+            let own = map.name_bytes_of(database);
+            room.bytes = RESERVE.saturating_sub(own);
+            // A small database does not pay for counting the large ones.
+            if room.bytes < wanted.iter().map(|new| 2 * growth(None, new)).sum::<usize>() {
+                let others = map.databases.iter().filter(|it| it.id != database.id);
+                let others: usize = others.map(|it| map.name_bytes_of(it)).sum();
+                room.bytes = room.bytes.max(MAX_NAME_BYTES.saturating_sub(own + others));
+            }
+        }
+        room
+    }
+
+    /// Takes the room for a new field, or refuses it. `lists` has its measurement in each list that gets the field, and
+    /// begins with the list that counts for its policy.
+    pub(super) fn take(
+        &mut self,
+        database: &Database,
+        new: &NewField,
+        lists: &[Option<&Measurement>],
+    ) -> Result<(), Refusal> {
+        let valid = 1..=MAX_NAME;
+        if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
+            return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
+        }
+        let exceeded = |detail: String| Err(refuse(Code::LimitExceeded, detail));
+        if database.measurements.len() >= self.measurements
+            && database.measurement(&new.measurement).is_none()
+        {
+            return exceeded(format!("a database may have {} measurements", self.measurements));
+        }
+        if matches!(lists, [Some(own), ..] if own.fields.len() >= self.fields) {
+            return exceeded(format!("a measurement may have {} fields", self.fields));
+        }
+        let bytes: usize = lists.iter().map(|known| growth(*known, new)).sum();
+        if bytes > self.bytes {
+            let most = MAX_NAME_BYTES >> 20;
+            return exceeded(format!(
+                "the names of a cluster may take {most} MiB; drop measurements that you do not need"
+            ));
+        }
+        self.bytes -= bytes;
+        Ok(())
+    }
+}
+
+/// The bytes that a field adds to a list, in which its measurement may be `known`.
+fn growth(known: Option<&Measurement>, new: &NewField) -> usize {
+    match known {
+        Some(known) if known.field(&new.field).is_some() => 0,
+        Some(_) => FIELD_BYTES + new.field.len(),
+        None => MEASUREMENT_BYTES + new.measurement.len() + FIELD_BYTES + new.field.len(),
+    }
 }
 
 pub(super) fn register(
@@ -33,11 +111,11 @@ pub(super) fn register(
     database: DatabaseId,
     fields: &[NewField],
 ) -> Result<Outcome, Refusal> {
-    let (mut ids, most) = (map.next, most_fields(map));
+    let (mut ids, mut room) = (map.next, Room::for_new(map, database, fields));
     let database = map
         .database_mut(database)
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
-    let outcome = register_each(fields, |field| register_one(database, &mut ids, field, most));
+    let outcome = register_each(fields, |field| register_one(database, &mut ids, field, &mut room));
     map.next = ids;
     Ok(outcome)
 }
@@ -59,41 +137,16 @@ pub(super) fn register_one(
     database: &mut Database,
     next: &mut NextIds,
     new: &NewField,
-    most: usize,
+    room: &mut Room,
 ) -> Result<(), Refusal> {
     let measurement = database.measurement(&new.measurement);
     if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
         return Ok(());
     }
-    check(database, new, measurement.map_or(0, |it| it.fields.len()), most)?;
+    room.take(database, new, &[measurement])?;
     let field =
         Field { id: FieldId(take_id!(next.field)?), name: owned(&new.field), kind: new.kind };
     add_fields(&mut database.measurements, &owned(&new.measurement), &[field]);
-    Ok(())
-}
-
-/// Refuses a new field that is past a limit. Its measurement has `known` fields in its list, and may have `most`.
-pub(super) fn check(
-    database: &Database,
-    new: &NewField,
-    known: usize,
-    most: usize,
-) -> Result<(), Refusal> {
-    let valid = 1..=MAX_NAME;
-    if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
-        return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
-    }
-    if database.measurements.len() >= MAX_MEASUREMENTS
-        && database.measurement(&new.measurement).is_none()
-    {
-        return Err(refuse(
-            Code::LimitExceeded,
-            format!("a database may have {MAX_MEASUREMENTS} measurements"),
-        ));
-    }
-    if known >= most {
-        return Err(refuse(Code::LimitExceeded, format!("a measurement may have {most} fields")));
-    }
     Ok(())
 }
 

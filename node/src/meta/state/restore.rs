@@ -136,15 +136,21 @@ fn add_fields(
     database: DatabaseId,
     wanted: &[(Bytes, Field)],
 ) -> Result<(), Refusal> {
-    let (next, most) = (map.next, fields::most_fields(map));
+    let (next, mut room) = (map.next, fields::Room::for_stored(map));
     let database = restoring(map, database)?;
     let known = database.measurements.iter().flat_map(|measurement| &measurement.fields);
-    let mut taken: BTreeSet<FieldId> = known.map(|field| field.id).collect();
+    let mut free: BTreeSet<FieldId> = wanted.iter().map(|(_, field)| field.id).collect();
+    known.for_each(|field| _ = free.remove(&field.id));
     for (measurement, field) in wanted {
-        if field.id.0 < next.field && taken.insert(field.id) {
+        if field.id.0 < next.field && free.remove(&field.id) {
             let (measurement, kind) = (measurement.clone(), field.kind);
             let new = NewField { measurement, field: field.name.clone(), kind };
-            fields::register_one(database, &mut NextIds { field: field.id.0, ..next }, &new, most)?;
+            fields::register_one(
+                database,
+                &mut NextIds { field: field.id.0, ..next },
+                &new,
+                &mut room,
+            )?;
         }
         if database.field(measurement, &field.name) != Some(field) {
             let (name, measurement) = (field.name.escape_ascii(), measurement.escape_ascii());

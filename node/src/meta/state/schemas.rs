@@ -70,13 +70,18 @@ pub(super) fn register(
     if map.policy_schema(policy).is_none() {
         return fields::register(map, id, wanted);
     }
-    Ok(fields::register_each(wanted, |new| register_one(map, (id, policy), new)))
+    let mut room = match map.complete_schema(policy) {
+        Some(_) => fields::Room::for_new(map, id, wanted),
+        None => fields::Room::for_stored(map),
+    };
+    Ok(fields::register_each(wanted, |new| register_one(map, (id, policy), new, &mut room)))
 }
 
 fn register_one(
     map: &mut ClusterMap,
     (id, policy): (DatabaseId, PolicyId),
     new: &NewField,
+    room: &mut fields::Room,
 ) -> Result<(), Refusal> {
     let (database, own) =
         (database(map, id)?, map.policy_schema(policy).ok_or_else(policies::no_policy)?);
@@ -84,8 +89,7 @@ fn register_one(
     if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
         return Ok(());
     }
-    let known = measurement.map_or(0, |it| it.fields.len());
-    fields::check(database, new, known, fields::most_fields(map))?;
+    room.take(database, new, &[measurement, database.measurement(&new.measurement)])?;
     let namesakes =
         map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
     let is_retired = |field| map.deletions_of(id).is_some_and(|it| it.is_retired_in(policy, field));
