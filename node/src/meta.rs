@@ -249,6 +249,7 @@ impl Meta {
                 | Change::GrantToken { .. }
                 | Change::RevokeToken { .. }
                 | Change::Define { .. }
+                | Change::DefineAt { .. }
         );
         if is_typed_in && command.change.minor() > self.level() && self.leads().is_some() {
             // In the log, even a refused change would keep nodes of earlier versions out.

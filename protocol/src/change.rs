@@ -491,6 +491,20 @@ pub enum Change {
     /// Raises the [limit of measurements](crate::schema::MAX_MEASUREMENTS), and bounds the
     /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this when the cluster first needs either.
     AllowManyMeasurements,
+    /// Like [`Self::Define`], only for [`Edit::CreateQuery`]. The leader proposes it in the place of that.
+    DefineAt {
+        /// The creation.
+        edit: Edit,
+        /// The query owns no result below this version.
+        version: Version,
+    },
+    /// Like [`Self::RestoreQueryStates`], in whose place the leader proposes it.
+    RestoreQueryStatesAt {
+        /// The new database, the name and the state of each query.
+        states: Vec<(DatabaseId, String, QueryState)>,
+        /// The version of the restore, which may be ahead of its time.
+        version: Version,
+    },
 }
 
 impl Change {

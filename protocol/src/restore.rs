@@ -83,13 +83,13 @@ impl Metadata {
         }
     }
 
-    /// Adds the states of the continuous queries, for a backup that begins at `now_ns`. A restore of it loses the points
-    /// that arrive from then on, so each state has that time as the start of an open range.
+    /// Adds the states of the continuous queries, for a backup that begins at the version `now_ns`. A restore of it loses the
+    /// points that arrive from then on, so each state has that version as the start of an open range.
     #[must_use]
     pub fn with_query_states(self, map: &ClusterMap, now_ns: u64) -> Self {
         let states = self.definitions.iter().filter_map(|it| it.as_query()).map(|query| {
             let mut state = map.checkpoint.of(query.id).cloned().unwrap_or_default();
-            state.history.rolled_back.add(i64::try_from(now_ns).unwrap_or(i64::MAX)..i64::MAX);
+            state.history.back_up(now_ns.into());
             QueryState { id: query.id, backfill: Default::default(), ..state }
         });
         Self { query_states: states.collect(), ..self }

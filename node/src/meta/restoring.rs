@@ -36,6 +36,7 @@ fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
         | Change::Define {
             edit: Edit::CreateQuery { database, .. } | Edit::CreateSubscription { database, .. },
         }
+        | Change::DefineAt { edit: Edit::CreateQuery { database, .. }, .. }
         | Change::TruncateGroups { database, .. } => map.database_named(database)?,
         _ => return None,
     };

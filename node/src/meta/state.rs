@@ -172,7 +172,13 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             let records = (&progress[..], &queries[..], cursors.as_deref());
             turn::checkpoint(map, *at_ns, (*runner, name, *for_ns), records)
         }
-        Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, states),
+        Change::RestoreQueryStates { states } => {
+            turn::restore_states(map, (*at_ns, *at_ns), states)
+        }
+        Change::RestoreQueryStatesAt { states, version } => {
+            turn::restore_states(map, (*at_ns, version.0), states)
+        }
+        Change::DefineAt { edit, version } => turn::create(map, (index, *at_ns), edit, version.0),
         Change::Withdraw { lost } => withdraw::apply(map, lost),
         Change::AllowManyFields => {
             map.allows_many_fields = true;

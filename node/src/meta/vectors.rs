@@ -267,6 +267,23 @@ fn changes() -> Vec<(&'static str, Change)> {
             },
         ),
         ("change-restore-query-states", Change::RestoreQueryStates { states: Vec::new() }),
+        (
+            "change-define-at",
+            Change::DefineAt {
+                edit: Edit::CreateQuery {
+                    database: "d".to_owned(),
+                    name: "c".to_owned(),
+                    text: "q".to_owned(),
+                    due: 0,
+                    from: 0,
+                },
+                version: Version(300),
+            },
+        ),
+        (
+            "change-restore-query-states-at",
+            Change::RestoreQueryStatesAt { states: Vec::new(), version: Version(300) },
+        ),
         ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),

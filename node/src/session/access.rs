@@ -158,6 +158,8 @@ pub const CHANGES: &[Rule] = &[
     change(50, "Withdraw", Who::Nodes, Grant::None),
     change(51, "AllowManyFields", Who::Nodes, Grant::None),
     change(52, "AllowManyMeasurements", Who::Nodes, Grant::None),
+    change(53, "DefineAt", ADMIN, Grant::None),
+    change(54, "RestoreQueryStatesAt", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -56,6 +56,7 @@ impl Change {
             | Self::RestoreDefinitions { .. }
             | Self::Run { .. } => 4,
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
+            Self::DefineAt { .. } | Self::RestoreQueryStatesAt { .. } => 6,
             Self::Withdraw { .. } => LostAccess::MINOR,
             Self::AllowManyFields => 5,
             Self::AllowManyMeasurements => 6,

@@ -1,12 +1,12 @@
 //! What the gateway that has the turn leaves to its successor, beside the [progress](super::Progress). Since minor 5.
 //!
-//! Invariants: nodes store these records, and only a restore changes them. A checkpoint may be minutes old, but it is consistent:
+//! Invariants: nodes store these records, and only a creation or a restore changes them. A checkpoint may be minutes old, but it is consistent:
 //! whatever has arrived before its cursors is in the results, or among the windows that a query still has to compute.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    id::{NodeId, PolicyId},
+    id::{NodeId, PolicyId, Version},
     ranges::Ranges,
 };
 
@@ -76,8 +76,33 @@ pub struct History {
     pub incomplete: Ranges,
     /// The times at which results were dropped with their policy or shard group.
     pub erased: Ranges,
-    /// The times between a backup and its restore. A result that was written then may rest on points that are lost.
+    /// The versions of the results that may rest on points whose loss this history cannot know. A range from `i64::MIN` ends
+    /// at the creation of the query. Each other one leads from a backup to its restore.
     pub rolled_back: Ranges,
+}
+
+impl History {
+    /// The version of the query's creation, or 0 if that was not recorded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn created(&self) -> Version {
+        let first = self.rolled_back.as_slice().first().filter(|it| it.start == i64::MIN);
+        Version(first.map_or(0, |it| it.end.max(0).unsigned_abs()))
+    }
+
+    /// The versions between each backup and its restore.
+    #[doc(hidden)]
+    pub fn restores(&self) -> impl Iterator<Item = &std::ops::Range<i64>> {
+        self.rolled_back.as_slice().iter().filter(|it| it.start > i64::MIN)
+    }
+
+    /// Notes a backup that begins at this version. Its restore ends the range.
+    #[doc(hidden)]
+    pub fn back_up(&mut self, version: Version) {
+        // Ranges that touch would become one.
+        let start = version.0.max(self.created().0 + 1);
+        self.rolled_back.add(i64::try_from(start).unwrap_or(i64::MAX)..i64::MAX);
+    }
 }
 
 /// What has become of the results that were computed. It counts the values of single fields.

@@ -51,9 +51,9 @@ pub struct Progress {
     pub backfilled: Option<(u64, i64)>,
     /// Why it is failing, if it is.
     pub error: Option<String>,
-    /// The batches that a subscription has dropped.
+    /// The batches that a subscription has dropped, or how often a query has left a differing result alone.
     pub dropped: u64,
-    /// When it last dropped one, in ns since the Unix epoch.
+    /// When a subscription last dropped one, in ns since the Unix epoch. A query has the number of its last reason here.
     pub dropped_ns: u64,
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn change(map: &ClusterMap, change: &Change) -> Option<String> {
         },
         Change::ExpireGroups { .. } => "delete the groups whose retention is over".to_owned(),
         Change::Restore { step } => return restore(map, step),
-        Change::Define { edit } => return definition(edit),
+        Change::Define { edit } | Change::DefineAt { edit, .. } => return definition(edit),
         Change::RestoreDefinitions { definitions } => {
             format!("restore {} users, continuous queries and subscriptions", definitions.len())
         }

@@ -8,14 +8,18 @@ use std::sync::Arc;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
-    definition::{Cursor, DefinitionKey, History, Progress, QueryState, Turn},
+    definition::{Cursor, DefinitionKey, Edit, History, Progress, QueryState, Turn},
     id::DatabaseId,
     map::ClusterMap,
     name,
     restore::{Unfinished, is_restoring},
 };
 
-use super::{Refusal, definitions::query_named, refuse, restore};
+use super::{
+    Refusal,
+    definitions::{self, query_named},
+    refuse, restore,
+};
 
 type Request<'a> = (u128, &'a str, u64);
 
@@ -49,10 +53,31 @@ pub(super) fn checkpoint(
     Ok(Outcome::Done)
 }
 
+/// Creates a query, with a state that has the version of its creation. A query that exists keeps its own.
+pub(super) fn create(
+    map: &mut ClusterMap,
+    command: (u64, u64),
+    edit: &Edit,
+    version: u64,
+) -> Result<Outcome, Refusal> {
+    let Edit::CreateQuery { database, name, .. } = edit else {
+        return Err(refuse(Code::Invalid, "only the creation of a continuous query has a version"));
+    };
+    let id = |map: &ClusterMap| Some(query_named(map, map.database_named(database)?.id, name)?.id);
+    let is_new = id(map).is_none();
+    definitions::edit(map, command, edit)?;
+    if let Some(id) = id(map).filter(|_| is_new) {
+        let mut state = QueryState { id, ..QueryState::default() };
+        state.history.rolled_back.add(i64::MIN..i64::try_from(version).unwrap_or(i64::MAX));
+        Arc::make_mut(&mut map.checkpoint).put(state);
+    }
+    Ok(Outcome::Done)
+}
+
 /// Gives restored queries their states. The ids of policies and nodes in a backup mean nothing here.
 pub(super) fn restore_states(
     map: &mut ClusterMap,
-    at_ns: u64,
+    (at_ns, version): (u64, u64),
     states: &[(DatabaseId, String, QueryState)],
 ) -> Result<Outcome, Refusal> {
     let mut stored = Arc::clone(&map.checkpoint);
@@ -61,8 +86,8 @@ pub(super) fn restore_states(
         let History { policies, mut incomplete, erased, mut rolled_back, .. } =
             state.history.clone();
         // The backup has left the last range open.
-        let now = i64::try_from(at_ns).unwrap_or(i64::MAX);
-        rolled_back.remove(&(now..i64::MAX));
+        let [now, end] = [at_ns, version].map(|it| i64::try_from(it).unwrap_or(i64::MAX));
+        rolled_back.remove(&(end..i64::MAX));
         // For a target that has outlived its source, the source was dropped like any other.
         let mut others = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
         if policies.first().is_some_and(|(target, _)| others.any(|it| it.policy(*target).is_some()))
