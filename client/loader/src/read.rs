@@ -69,9 +69,17 @@ impl ParsedBatch {
         self.chunks.push(chunk);
     }
 
-    /// Whether each row is a whole point of a table, so that no two should have the same series and time.
-    fn has_whole_rows(&self) -> bool {
-        self.chunks.iter().any(|chunk| matches!(&chunk.form, Form::Rows(rows) if !rows.is_long()))
+    /// Counts the rows of CSV that replace an earlier row.
+    fn count_repeats(&mut self, repeats: &mut Repeats) {
+        let tables = self.chunks.iter().filter_map(|chunk| match &chunk.form {
+            Form::Rows(rows) => Some(rows.spreads_points()),
+            _ => None,
+        });
+        self.repeated = match tables.max() {
+            Some(true) => repeats.count_by_field(&self.batch),
+            Some(false) => repeats.count(&self.batch),
+            None => 0,
+        };
     }
 }
 
@@ -237,9 +245,7 @@ impl Parser {
         let mut parsed = ParsedBatch { notes, policy, ..ParsedBatch::default() };
         chunks.into_iter().for_each(|chunk| parsed.add(chunk, self.options));
         parsed.times = span(&parsed.batch, self.options);
-        if parsed.has_whole_rows() {
-            parsed.repeated = self.repeats.count(&parsed.batch);
-        }
+        parsed.count_repeats(&mut self.repeats);
         // No checkpoint is saved before the header, so that a load of CSV without a header never counts as finished.
         let is_headless =
             matches!(&self.content, Content::Rows(tables) if tables.missing().is_some());

@@ -1,8 +1,8 @@
 //! Finds rows of a table that have the series and the time of an earlier row, and so replace its values.
 //!
 //! Invariant: memory is bounded. Every repeat within a batch is found, and every repeat among the first [`REMEMBERED`]
-//! rows. After that, only a sample chosen by hash is remembered. A row and its repeat have the same hash, so a
-//! forgotten tag still shows in a file of any length.
+//! rows, or values where they are compared by field. After that, only a sample chosen by hash is remembered.
+//! A row and its repeat have the same hash, so a forgotten tag still shows in a file of any length.
 
 use std::{
     collections::HashSet,
@@ -34,20 +34,41 @@ impl Repeats {
 
     /// Counts the rows of the next batch that are known to repeat another row.
     pub(crate) fn count(&mut self, batch: &Batch) -> usize {
-        let (mut others, mut repeats) = (Hashes::default(), 0);
-        for (_, _, series, time) in batch.rows_iter() {
-            if self.sample.len() >= self.most {
-                self.halved += 1;
-                let (kept, left): (Hashes, Hashes) =
-                    self.sample.iter().partition(|hash| is_sampled(**hash, self.halved));
-                self.sample = kept;
-                others.extend(left);
+        let mut others = Hashes::default();
+        let rows = batch.rows_iter();
+        rows.filter(|(_, _, series, time)| self.is_repeat(*series, *time, &mut others)).count()
+    }
+
+    /// Like [`Self::count`], but a row repeats another one only if they also have a field in common.
+    pub(crate) fn count_by_field(&mut self, batch: &Batch) -> usize {
+        let (mut others, mut repeats) = (Hashes::default(), HashSet::new());
+        for (at, measurement) in batch.measurements().iter().enumerate() {
+            let rows: Vec<_> = measurement.rows().collect();
+            for column in measurement.columns() {
+                let field = xxh3_64(column.name());
+                for (row, series, time) in column.rows().map(|row| rows[row]) {
+                    let key = measurement.series_hash(series) ^ field.rotate_left(1);
+                    if self.is_repeat(key, time, &mut others) {
+                        repeats.insert((at, row.index()));
+                    }
+                }
             }
-            let hash = xxh3_64([series.to_le_bytes(), time.to_le_bytes()].as_flattened());
-            let seen = if is_sampled(hash, self.halved) { &mut self.sample } else { &mut others };
-            repeats += usize::from(!seen.insert(hash));
         }
-        repeats
+        repeats.len()
+    }
+
+    /// Remembers a key at a time, and returns whether it is known. `others` has the batch's hashes outside the sample.
+    fn is_repeat(&mut self, key: u64, time: i64, others: &mut Hashes) -> bool {
+        if self.sample.len() >= self.most {
+            self.halved += 1;
+            let (kept, left): (Hashes, Hashes) =
+                self.sample.iter().partition(|hash| is_sampled(**hash, self.halved));
+            self.sample = kept;
+            others.extend(left);
+        }
+        let hash = xxh3_64([key.to_le_bytes(), time.to_le_bytes()].as_flattened());
+        let seen = if is_sampled(hash, self.halved) { &mut self.sample } else { others };
+        !seen.insert(hash)
     }
 }
 

@@ -163,6 +163,7 @@ fn influx_role(name: &str, declared: Option<Role>, long: bool, is_group: bool) -
         _ => None,
     };
     match name {
+        "result" | "table" if declared == Some(Role::Tag) => Role::Tag,
         "" | "result" | "table" | "_start" | "_stop" => Role::Ignored,
         "_measurement" => Role::Measurement,
         "_field" if long => Role::Name,

@@ -137,9 +137,9 @@ impl Rows {
         describe(&self.table.columns, self.table.separator)
     }
 
-    /// Whether the table is in long format: each row has one field, and several rows make a point.
-    pub(crate) fn is_long(&self) -> bool {
-        self.table.columns.iter().any(|column| column.role == Role::Name)
+    /// Whether the fields of a point may lie in several rows or tables, as in the CSV of InfluxDB.
+    pub(crate) fn spreads_points(&self) -> bool {
+        self.table.columns.iter().any(|it| it.role == Role::Name || it.name == "_measurement")
     }
 
     /// Adds the points of a chunk to a batch.

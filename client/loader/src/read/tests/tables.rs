@@ -180,3 +180,24 @@ fn rows_that_replace_those_of_earlier_batches_are_counted() {
     let batches = std::iter::from_fn(|| batches.blocking_recv());
     assert_eq!(batches.map(|parsed| parsed.unwrap().repeated).sum::<usize>(), 2);
 }
+
+#[test]
+fn rows_that_replace_those_of_another_annotated_table_are_counted() {
+    let table = |(result, columns, cells)| {
+        format!(
+            "#default,{result},,,,,\n,result,table,_time,_measurement,{columns}\n\
+             ,,0,2024-01-01T00:00:00Z,m,{cells}\n\n"
+        )
+    };
+    let long = "_field,_value";
+    let tables =
+        [("min", long, "t,1"), ("min", long, "u,1"), ("max", long, "t,9"), ("wide", "t,u", "5,5")];
+    let text = tables.map(table).concat();
+    for (flags, lines, expected) in [("", 1, 2), ("", 100, 2), ("--tags result", 100, 0)] {
+        let input = open(&words(flags), text.as_bytes());
+        let mut batches = start(input, BatchSize::new(Some(lines)), Options::default()).unwrap();
+        let batches = std::iter::from_fn(|| batches.blocking_recv());
+        let repeated: usize = batches.map(|parsed| parsed.unwrap().repeated).sum();
+        assert_eq!(repeated, expected, "{flags} in batches of {lines}");
+    }
+}
