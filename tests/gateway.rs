@@ -24,6 +24,7 @@ pub(crate) mod http;
 mod incomplete_sources;
 mod influxql;
 mod late_points;
+mod later_lines;
 mod listeners;
 mod logins;
 mod losses;

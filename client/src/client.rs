@@ -193,7 +193,8 @@ impl Client {
     ///
     /// Use it only if you can produce the rows again. The write is attempted once, whatever `options.retry_for` says.
     /// Rows whose shard has just been replaced fail with a code that allows another attempt. So do all rows of a part of
-    /// which a deletion covers some; [`Self::resend`] then names the covered rows.
+    /// which a deletion covers some; [`Self::resend`] then names the covered rows. A series beyond the limit or a time too
+    /// far in the future fails its whole part too, and [`Self::resend`] then stores the other rows.
     pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
         write::send(&self.core, database, batch, options).await
     }

@@ -28,7 +28,7 @@
 
 // Reading order: `call` runs one write. `route` splits its batch into parts, and `part` and `copy` send a part to its
 // owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `dropped_fields`
-// handle the rows that meet a deletion.
+// handle the rows that meet a deletion, and `refused` those beside a row that nodes refuse.
 
 mod backpressure;
 mod budget;
@@ -42,6 +42,7 @@ mod metadata;
 mod outcomes;
 mod part;
 mod redirect;
+mod refused;
 mod report;
 mod resend;
 mod retry;

@@ -31,6 +31,7 @@ mod raft;
 mod reach;
 mod read;
 mod recovery;
+mod refused_rows;
 mod repair;
 mod select;
 mod status;
@@ -78,6 +79,7 @@ pub use self::{
         ShardProblem, ShardState, Shards, TagMatch, Verified, Verify,
     },
     recovery::{Recover, RecoverStep, Recovery, Standing},
+    refused_rows::RefusedRows,
     repair::{
         Compare, Compared, Pull, Pulled, Recheck, Rechecked, Repair, RepairMode, Repaired, Span,
         Spanned,

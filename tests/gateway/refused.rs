@@ -25,7 +25,7 @@ const DAY: i64 = 24 * 3600 * SECOND;
 const WEEK: i64 = 7 * DAY;
 /// Time of the first points.
 const EPOCH: i64 = 1_700_000_000 * SECOND;
-/// Finding a bad point takes some writes, one after the other.
+/// The good points are written a second time, on a machine that may be busy.
 const PATIENT: &str = "timeout_ms = 20000\n";
 
 const SERIES: &str = "series limit of the database reached";

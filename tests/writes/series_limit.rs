@@ -58,7 +58,7 @@ fn new_series_are_refused_at_the_limit_and_known_ones_are_not() {
         for level in [Level::Any, Level::One, Level::Quorum, Level::All] {
             let options = WriteOptions::at(level);
             let new = [point(0, 5), point(9, 5)];
-            refused(write(&client, "db", &new, &options, &ledger).await, 2);
+            refused(write(&client, "db", &new, &options, &ledger).await, 1);
             write(&client, "db", &[point(1, 6), point(2, 6)], &options, &ledger).await.unwrap();
         }
         // Another database, and another time range of this one, have a limit of their own.
@@ -97,7 +97,7 @@ fn what_is_fresh_when_the_limit_is_reached_goes_on() {
         folded(&cluster, &cluster.ids()).await;
         // Eight now; what was accepted, folded or fresh, is known for good.
         write(&client, "more", &[point(12, 2)], &options, &ledger).await.unwrap();
-        refused(write(&client, "more", &[point(12, 3), point(20, 3)], &options, &ledger).await, 2);
+        refused(write(&client, "more", &[point(12, 3), point(20, 3)], &options, &ledger).await, 1);
         cluster.finish().await;
     });
 }

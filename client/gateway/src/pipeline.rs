@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
-use quorate_client::{Batch, Sent, Version};
+use quorate_client::{Batch, Code, Sent, Version};
 use tokio::{task::yield_now, time::Instant};
 
 use crate::{
@@ -178,62 +178,75 @@ fn too_long() -> Refusal {
     )
 }
 
-/// Batches that [`send`] has sent, and how many rows each has.
-#[derive(Debug)]
-pub(crate) struct UnderWay(Vec<(Sent, usize)>);
+/// Batches that [`send`] has sent.
+#[derive(Debug, Default)]
+pub(crate) struct UnderWay {
+    /// Each with the number of its rows.
+    sent: Vec<(Sent, usize)>,
+    /// Whether the request may have more than one batch.
+    is_divided: bool,
+    /// Whether the request is malformed or late, in which case [`write()`] produces the error.
+    pub(crate) is_cut_short: bool,
+}
 
 /// Sends the first batches of a request without waiting for the cluster, and returns each batch to the request at once
-/// for reuse. Few requests have more batches; [`write()`] sends those. Returns none if the request is malformed or
-/// late, in which case [`write()`] produces the error. `first_sent` gets the version of the first batch.
+/// for reuse. Few requests have more batches; [`write()`] sends those.
 pub(crate) async fn send(
     shared: &Shared,
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
-    first_sent: &mut Option<Version>,
-) -> Option<UnderWay> {
+) -> UnderWay {
     request.intake().limits = BatchLimits::within(&shared.memory_budget);
-    let mut sent = Vec::new();
-    while sent.len() < MAX_UNANSWERED
-        && let Some(batch) = request.next_batch().ok()?
-    {
-        if Instant::now() >= deadline {
-            return None;
-        }
+    let mut under_way = UnderWay::default();
+    while under_way.sent.len() < MAX_UNANSWERED {
+        let batch = match request.next_batch() {
+            Ok(None) => break,
+            Ok(Some(batch)) if Instant::now() < deadline => batch,
+            _ => return UnderWay { is_cut_short: true, ..under_way },
+        };
         if !batch.is_empty() {
-            let write = shared.store.send(to, &batch, deadline).await;
-            first_sent.get_or_insert(write.version());
-            sent.push((write, batch.rows()));
+            under_way.sent.push((shared.store.send(to, &batch, deadline).await, batch.rows()));
         }
         request.give_back(batch);
         if request.intake().was_full {
+            under_way.is_divided = true;
             yield_now().await;
         }
     }
-    Some(UnderWay(sent))
+    under_way
 }
 
 impl UnderWay {
-    /// Waits for the answers. Returns false if rows have failed and the request should go through [`write()`], which
-    /// finds out which rows can be stored.
+    /// Waits for the answers. Returns false if the whole request should go through [`write()`], which finds out which
+    /// rows can be stored. `again` then has the version to begin with. It is as low as possible, so that it undoes no
+    /// deletion, but a later batch must replace what an earlier one has stored here.
     pub(crate) async fn arrive(
         self,
         intake: &mut Intake,
         deadline: Instant,
+        again: &mut Option<Version>,
     ) -> Result<bool, Refusal> {
-        for (sent, rows) in self.0 {
+        let mut is_stored = !self.is_cut_short;
+        let (mut as_sent, mut raised, mut is_covered) = (None, None, false);
+        for (sent, rows) in self.sent {
+            as_sent = as_sent.max(Some(sent.version()));
             let (outcome, mut written) = (sent.outcome().await, Written::default());
             written.add(rows, &outcome);
             intake.add(written);
-            match outcome {
-                Ok(_) => {}
-                Err(error) if Instant::now() >= deadline && intake.stored == 0 => {
-                    return store::passing(&error).map(|()| false);
-                }
-                Err(_) => return Ok(false),
+            let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
+            raised = raised.max(Some(receipt.version));
+            let Err(error) = outcome else { continue };
+            if is_stored && Instant::now() >= deadline && intake.stored == 0 {
+                store::passing(&error)?;
             }
+            is_stored = false;
+            // Rows that meet a deletion fail with this code, and must not be raised above it.
+            is_covered |= error.failed.iter().any(|failed| failed.code == Code::StaleMeta);
         }
-        Ok(true)
+        let highest = if is_covered || !self.is_divided { as_sent } else { raised };
+        *again = highest.map(|it| Version(it.0.saturating_add(self.is_divided.into())));
+        Ok(is_stored)
     }
 }
 

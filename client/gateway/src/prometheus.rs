@@ -64,17 +64,16 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
-    let mut first_sent = None;
+    let mut again = None;
     // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
     if version == Version::V1
         && let Some(answer) =
-            write_known((shared, memory_budget, caller), &to, &bytes, deadline, &mut first_sent)
-                .await?
+            write_known((shared, memory_budget, caller), &to, &bytes, deadline, &mut again).await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
-    mapping.intake.version = first_sent;
+    mapping.intake.version = again;
     let deadline = shared.with_time_left(deadline);
     let written =
         pipeline::write((shared, memory_budget, caller), &to, &mut mapping, deadline).await;
@@ -89,13 +88,13 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 
 /// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
 /// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
-/// nothing, if they keep the version in `first_sent`.
+/// nothing, if their versions begin at `again`.
 async fn write_known(
     (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,
-    first_sent: &mut Option<quorate_client::Version>,
+    again: &mut Option<quorate_client::Version>,
 ) -> Result<Option<Answer>, Refusal> {
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
@@ -105,12 +104,12 @@ async fn write_known(
     let share =
         memory_budget.take_for_work(bytes.len().min(BatchLimits::within(memory_budget).cost))?;
     let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
-    let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline, first_sent).await else {
-        return Ok(None);
-    };
-    known.keep(mapping.take_cached());
+    let sent = pipeline::send(shared, to, &mut mapping, deadline).await;
+    if !sent.is_cut_short {
+        known.keep(mapping.take_cached());
+    }
     drop((permit, share));
-    if !sent.arrive(&mut mapping.intake, deadline).await? {
+    if !sent.arrive(&mut mapping.intake, deadline, again).await? {
         return Ok(None);
     }
     // Only a very long request has anything left.

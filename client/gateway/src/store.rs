@@ -6,8 +6,7 @@
 //! request still gets its own outcome.
 
 use std::{
-    borrow::Cow,
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     pin::pin,
     sync::{Mutex, PoisonError},
     time::Duration,
@@ -15,7 +14,7 @@ use std::{
 
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, Version,
-    WriteError, WriteOptions, Writer, WriterConfig, error::RowId,
+    WriteError, WriteOptions, Writer, WriterConfig,
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -35,9 +34,6 @@ const SHARED_BYTES: usize = 256 << 10;
 const POINT_BYTES: usize = 2 * SHARED_BYTES;
 /// The default of `shared_points`, for estimates.
 const SHARED_ROWS: usize = 200;
-/// Maximum number of times that a batch is split after half of its request's time is over. Splitting until the deadline
-/// would end in 503, and the sender would repeat the same rows for ever.
-const LATE_DIVISIONS: usize = 64;
 /// The memory in bytes of a measurement, a column, and a field of a single point, apart from names and values.
 const MEASUREMENT_BYTES: usize = 3 << 9;
 const COLUMN_BYTES: usize = 256;
@@ -165,46 +161,32 @@ impl Store {
         self.client.send(&to.database, batch, &options).await
     }
 
-    /// Writes a batch without sharing it. If one row makes a node refuse other rows, the batch is split until only the
-    /// rows that cannot be stored are left out. A batch that has been sent before comes with its `version`.
+    /// Writes a batch without sharing it. A batch that has been sent before comes with its `version`.
     pub(crate) async fn alone(
         &self,
         to: &Destination,
         batch: &Batch,
-        mut version: Option<Version>,
+        version: Option<Version>,
         deadline: Instant,
         written: &mut Written,
     ) -> Result<(), Refusal> {
-        let (mut left, mut divisions) = (vec![Cow::Borrowed(batch)], LATE_DIVISIONS);
-        while let Some(batch) = left.pop() {
-            let time = deadline.saturating_duration_since(Instant::now());
-            let options = WriteOptions { version, ..to.options(time) };
-            let outcome = self.client.write(&to.database, &batch, &options).await;
-            written.add(batch.rows(), &outcome);
-            let Err(error) = outcome else { continue };
-            passing(&error)?;
-            // Halves keep the version, so that they replace nothing of the request's later batches.
-            version = Some(error.receipt.version);
-            for failed in &error.failed {
-                let divides = fails_whole_part(failed.code) && failed.shard.is_some();
-                if divides
-                    && divisions > 0
-                    && let Some(halves) = halves(&batch, &failed.rows)
-                {
-                    divisions -= usize::from(Instant::now() + self.config.timeout() / 2 > deadline);
-                    left.extend(halves.map(Cow::Owned));
-                    continue;
-                }
-                // With any other code all rows have the same reason, so only the first row is named.
-                let named = if fails_whole_part(failed.code) { failed.rows.len() } else { 1 };
-                for row in failed.rows.iter().take(named) {
-                    written.rejected.refuse(1, || {
-                        let point = batch.point(row.measurement as usize, row.row);
-                        self.reason(to, failed.code, &failed.detail, point.as_ref())
-                    });
-                }
-                written.rejected.points += failed.rows.len().saturating_sub(named);
+        let time = deadline.saturating_duration_since(Instant::now());
+        let options = WriteOptions { version, ..to.options(time) };
+        let outcome = self.client.write(&to.database, batch, &options).await;
+        written.add(batch.rows(), &outcome);
+        let Err(error) = outcome else { return Ok(()) };
+        passing(&error)?;
+        for failed in &error.failed {
+            // With any other code all rows have the same reason, so only the first row is named.
+            let differ = matches!(failed.code, Code::SeriesLimit | Code::FutureTime);
+            let named = if differ { failed.rows.len() } else { 1 };
+            for row in failed.rows.iter().take(named) {
+                written.rejected.refuse(1, || {
+                    let point = batch.point(row.measurement as usize, row.row);
+                    self.reason(to, failed.code, &failed.detail, point.as_ref())
+                });
             }
+            written.rejected.points += failed.rows.len().saturating_sub(named);
         }
         Ok(())
     }
@@ -226,8 +208,6 @@ impl Store {
             }
         };
         let mut result = timeout_at(deadline, pushing).await.map_err(|_| late());
-        // Points that may have been refused only because of another point in their shared batch.
-        let mut again = Batch::new();
         let mut over = pin!(sleep_until(deadline));
         // One late point does not end this loop: later points may be stored, and must be counted.
         for (point, pushed) in points.iter().zip(pending) {
@@ -239,7 +219,6 @@ impl Store {
             match outcome {
                 Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
                 Some(Ok(_)) => written.stored += 1,
-                Some(Err(error)) if fails_whole_part(error.code) => again.push(point),
                 Some(Err(error)) if crate::refusal::stays(error.code) => {
                     let reason = || self.reason(to, error.code, &error.detail, Some(point));
                     written.rejected.refuse(1, reason);
@@ -248,12 +227,7 @@ impl Store {
                 None => result = Err(late()),
             }
         }
-        result?;
-        if again.is_empty() {
-            Ok(())
-        } else {
-            self.alone(to, &again, None, deadline, written).await
-        }
+        result
     }
 
     /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large
@@ -359,30 +333,6 @@ pub(crate) fn passing(error: &WriteError) -> Result<(), Refusal> {
     }
 }
 
-/// Whether nodes refuse all rows of a part because of one such row.
-const fn fails_whole_part(code: Code) -> bool {
-    matches!(code, Code::SeriesLimit | Code::FutureTime)
-}
-
-/// Splits the given rows of a batch into two batches; none if they cannot be split. Rows of one series and time stay
-/// together and in their order, so that the later row wins.
-fn halves(batch: &Batch, rows: &[RowId]) -> Option<[Batch; 2]> {
-    let wanted: HashSet<_> = rows.iter().map(|it| (it.measurement as usize, it.row)).collect();
-    let rows = batch.rows_iter().filter(|(at, row, ..)| wanted.contains(&(*at, *row)));
-    let mut rows: Vec<_> = rows.map(|(at, row, series, time)| ((series, time), at, row)).collect();
-    rows.sort_unstable();
-    let distinct: Vec<_> = rows.chunk_by(|a, b| a.0 == b.0).collect();
-    let (first, second) = distinct.split_at(distinct.len() / 2);
-    (!first.is_empty()).then(|| {
-        [first, second].map(|half| {
-            let mut picked = Batch::new();
-            let rows = half.iter().copied().flatten();
-            rows.filter_map(|(_, at, row)| batch.point(*at, *row)).for_each(|it| picked.push(&it));
-            picked
-        })
-    })
-}
-
 fn late() -> Refusal {
     Refusal::passing("the cluster took longer than timeout_ms; send it again")
 }
@@ -446,22 +396,6 @@ mod tests {
             batch.push(&Point::builder("m").tag("host", &host).field("v", 1.0).at(time).unwrap());
         }
         assert!(batch.approximate_bytes() < SHARED_BYTES && !is_small(&batch, 200));
-    }
-
-    #[test]
-    fn rows_of_one_series_and_time_are_never_divided() {
-        let mut batch = Batch::new();
-        for (value, time) in [(1.0, 5), (2.0, 6), (3.0, 5), (4.0, 7)] {
-            batch.push(&Point::builder("m").field("v", value).at(time).unwrap());
-        }
-        let lines = |rows: &[u32]| {
-            let rows: Vec<_> = rows.iter().map(|row| RowId { measurement: 0, row: *row }).collect();
-            let text = |it: Point| String::from_utf8_lossy(&it.to_line()).into_owned();
-            let lines = |half: Batch| half.points().map(text).collect::<Vec<_>>().join(";");
-            halves(&batch, &rows).map(|both| both.map(lines).join(" | "))
-        };
-        assert_eq!(lines(&[0, 1, 2]).as_deref(), Some("m v=1 5;m v=3 5 | m v=2 6"));
-        assert_eq!((lines(&[0, 2]), lines(&[3])), (None, None));
     }
 
     /// The lookup succeeds without asking a node.

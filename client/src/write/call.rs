@@ -29,6 +29,7 @@ use super::{
     metadata::Rest,
     outcomes::{Outcomes, Started},
     part::{self, Goal, Part},
+    refused::Refusals,
     report::Report,
     retry::Retries,
     route::{Routed, Selection, ShardRows, route},
@@ -198,9 +199,12 @@ impl<'a> Call<'a> {
         let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
             return self.core.topology.map().index;
         };
-        // The loop ends because each further round needs another drop of a field, or leaves covered rows out.
+        // The loop ends because each further round needs another drop of a field, or has fewer rows in a part.
         loop {
             map = self.collect_all(map, database, policy).await;
+            if self.send_pieces(&map, database, policy).await {
+                continue;
+            }
             let again = self.settle_covered().await;
             if again.is_empty() {
                 return map.index;
@@ -272,7 +276,7 @@ impl<'a> Call<'a> {
     }
 
     /// Sends the rows that are ready. Then creates the fields and groups that the other rows need, and sends those too.
-    async fn send_all(
+    pub(super) async fn send_all(
         &mut self,
         map: &ClusterMap,
         database: DatabaseId,
@@ -290,7 +294,7 @@ impl<'a> Call<'a> {
             }
             let not_created = self.complete(&mut rest).await;
             if !not_created.is_empty() || rest.count() >= rows {
-                return self.give_up(&rest, not_created);
+                return self.give_up(rest, not_created).await;
             }
         }
     }
@@ -326,13 +330,13 @@ impl<'a> Call<'a> {
                 routed = self.stamp_and_route(map, database, policy, only).await;
             }
         }
-        let Routed { shards, waiting, new_fields, new_times, refused, dropped } = routed;
+        let Routed { shards, waiting, held, new_fields, new_times, refused, dropped } = routed;
         // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
         self.send(map, database, policy, shards).await;
-        (Rest::new(waiting, (database, policy), new_fields, new_times), refused)
+        (Rest::new((waiting, held), (database, policy), new_fields, new_times), refused)
     }
 
     /// Waits a limited time for the first dials of the nodes. Returns whether all dials have finished.
@@ -487,6 +491,7 @@ impl<'a> Call<'a> {
                     renewed: false,
                     gate: Gate::default(),
                     coverage: Coverage::default(),
+                    refusals: Refusals::default(),
                     reported: Reported::default(),
                     notes: self.notes.part(),
                 };

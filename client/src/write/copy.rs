@@ -19,10 +19,10 @@ use tokio::{
 };
 use tracing::Span;
 
-use self::message::{Refusal, advice, write};
+use self::message::{Refusal, write};
 pub(crate) use self::{
     event::Event,
-    message::{carry, mark},
+    message::{advice, carry, mark},
 };
 use crate::{
     core::Core,

@@ -18,7 +18,13 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Call, metadata::Rest, route::Selection, rows::row_ids, selection};
+use super::{
+    Call,
+    metadata::Rest,
+    route::Selection,
+    rows::{row_ids, with_duplicates},
+    selection,
+};
 use crate::{
     cluster,
     error::{Error, FailedRows, RowId},
@@ -52,16 +58,18 @@ impl Drops {
         wider.iter().any(|names| self.0.contains(names))
     }
 
-    /// The selected rows that have a value of a dropped field, ascending.
+    /// The selected rows that have a value of a dropped field, or the series and time of such a row, ascending. If
+    /// only one of two such rows failed, a resend would bring back the values that the other one has replaced.
     pub(super) fn rows(&self, batch: &Batch, selection: &Selection) -> Vec<RowId> {
         let mut rows = BTreeSet::new();
         for ((at, measurement), selected) in (0_u32..).zip(batch.measurements()).zip(selection) {
             let columns = measurement.columns().iter();
             let dropped = columns.filter(|column| self.has(measurement.name(), column.name()));
             // Rows are counted in u32.
-            let found = dropped.flat_map(|column| column.rows().map(|row| row as u32));
-            let found = found.filter(|row| selected.binary_search(row).is_ok());
-            rows.extend(found.map(|row| RowId { measurement: at, row }));
+            let is_selected = |row: &usize| selected.binary_search(&(*row as u32)).is_ok();
+            let found = dropped.flat_map(|column| column.rows()).filter(is_selected);
+            let found = with_duplicates(measurement, found).into_iter().filter(is_selected);
+            rows.extend(found.map(|row| RowId { measurement: at, row: row as u32 }));
         }
         rows.into_iter().collect()
     }

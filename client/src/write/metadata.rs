@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //!
-//! - Rows that need no new metadata are sent before any command is proposed.
+//! - Rows that need no new metadata are sent before any command is proposed, unless a row of their series and time
+//!   waits. They then share its fate, except if its field is refused for good.
 //! - Each command creates as much as it may, and the write proposes as many commands as it needs.
 //! - A write waits for another write's request for the same metadata, as long as that wait makes progress.
 //! - Rows are routed again each time half of the missing metadata has arrived, so the work stays proportional to the
@@ -23,12 +24,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Call,
-    rows::{by_time, row_ids},
+    rows::{by_time, row_ids, selection},
 };
 use crate::{
     cluster,
     core::metadata_requests::{MissingItem, OtherRequest},
-    error::Error,
+    error::{Error, RowId},
     history::Step as Note,
     write::route::Selection,
 };
@@ -43,6 +44,8 @@ const MIN_WAIT: Duration = Duration::from_millis(250);
 /// Rows that cannot be sent yet, and their missing metadata.
 pub(super) struct Rest {
     pub(super) rows: Selection,
+    /// Those that lack no field themselves, ascending.
+    held: Vec<RowId>,
     lacks: Missing,
 }
 
@@ -92,7 +95,7 @@ impl Call<'_> {
                 lacked = left;
                 let map = core.topology.map();
                 let now = self.send_known(&map, database, policy, Some(&rest.rows)).await;
-                rest.rows = now.rows;
+                (rest.rows, rest.held) = (now.rows, now.held);
             }
             if step.len() == 0 {
                 return not_created;
@@ -117,8 +120,13 @@ impl Call<'_> {
 
     /// Fails the rows that still lack metadata: rows without a group with the error for groups, and the other rows with
     /// the error for fields.
-    pub(super) fn give_up(&mut self, rest: &Rest, not_created: NotCreated) {
+    pub(super) async fn give_up(&mut self, mut rest: Rest, not_created: NotCreated) {
         let map = self.core.topology.map();
+        // After any other code, a spool would send the failed rows later, with the same version.
+        if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = not_created.fields
+        {
+            self.release_held(&mut rest, &map).await;
+        }
         let has_group = |time| !rest.lacks.lacks_group(&map, time);
         let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
         for (rows, refusal) in [(groupless, not_created.groups), (others, not_created.fields)] {
@@ -129,6 +137,17 @@ impl Call<'_> {
             });
             self.fail(row_ids(&rows), code, detail);
         }
+    }
+
+    /// Sends the rows that have only waited for others, whose fields are refused for good.
+    async fn release_held(&mut self, rest: &mut Rest, map: &ClusterMap) {
+        let (held, mut left): (Vec<_>, Vec<_>) =
+            row_ids(&rest.rows).into_iter().partition(|row| rest.held.binary_search(row).is_ok());
+        let held = selection(self.batch, held.iter());
+        let unsent =
+            self.send_known(map, rest.lacks.database, rest.lacks.policy, Some(&held)).await;
+        left.extend(row_ids(&unsent.rows));
+        rest.rows = selection(self.batch, left.iter());
     }
 
     /// Waits for another write's request, for at most half of the remaining time.
@@ -252,13 +271,13 @@ fn note(told: &mut Option<Refusal>, refusal: Refusal) {
 impl Rest {
     /// Pairs these rows with the fields and group times that they lack.
     pub(super) fn new(
-        rows: Selection,
+        (rows, held): (Selection, Vec<RowId>),
         (database, policy): (DatabaseId, PolicyId),
         fields: Vec<NewField>,
         times: Vec<i64>,
     ) -> Self {
         let (fields, times) = (fields.into(), times.into());
-        Self { rows, lacks: Missing { database, policy, fields, times } }
+        Self { rows, held, lacks: Missing { database, policy, fields, times } }
     }
 
     pub(super) fn lacks_fields(&self) -> bool {

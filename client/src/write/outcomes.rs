@@ -10,7 +10,9 @@ use quorate_protocol::{
 };
 use tokio::sync::oneshot;
 
-use super::{covered::Covered, part::PartResult, route::Selection, rows::row_ids};
+use super::{
+    covered::Covered, part::PartResult, refused::Refused, route::Selection, rows::row_ids,
+};
 use crate::{
     core::versions::Ticket,
     error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
@@ -47,6 +49,10 @@ pub(super) struct Outcomes {
     pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
     /// Finished parts whose covered rows have yet to be found in the batch.
     pub(super) covered: Vec<Reached>,
+    /// Failed parts whose good rows have yet to be told from the refused ones.
+    pub(super) refused: Vec<(PartReceipt, FailedRows, Box<Refused>)>,
+    /// The rows of such parts that wait to be sent again, each piece apart from the others.
+    pub(super) pieces: Vec<Vec<RowId>>,
     /// Rows that failed without a part, or apart from the other rows of their part.
     pub(super) failed: Vec<FailedRows>,
     pub(super) dropped: Option<Dropped>,
@@ -97,6 +103,8 @@ impl Outcomes {
             if failure.moved.is_some() {
                 newest = newest.max(failure.moved);
                 moved.push((receipt, failed));
+            } else if let Some(refused) = failure.refused {
+                self.refused.push((receipt, failed, refused));
             } else {
                 self.parts.push((receipt, Some(failed)));
             }
@@ -104,7 +112,7 @@ impl Outcomes {
         (moved, newest)
     }
 
-    /// Records moved parts as failed, instead of routing them again.
+    /// Records parts as failed, instead of sending their rows again.
     pub(super) fn give_up(&mut self, moved: Moved) {
         self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
     }

@@ -52,6 +52,7 @@ use crate::{
         covered::{Coverage, Covered},
         hint_gate::Gate,
         redirect::renewed,
+        refused::{Refusals, Refused},
     },
 };
 
@@ -77,6 +78,8 @@ pub(crate) struct Part {
     pub(crate) gate: Gate,
     /// The rows that a deletion covers, as far as nodes have answered.
     pub(crate) coverage: Coverage,
+    /// The rows for which nodes refuse the part, as far as they have answered.
+    pub(crate) refusals: Refusals,
     /// The versions of other writes, as far as nodes have answered.
     pub(crate) reported: Reported,
     /// Records the part's steps if the caller asked for a history.
@@ -92,6 +95,7 @@ impl Part {
             renewed: true,
             gate: Gate::default(),
             coverage: Coverage::default(),
+            refusals: Refusals::default(),
             reported: Reported::default(),
             notes: self.notes.clone(),
             ..*self
@@ -122,6 +126,8 @@ pub(crate) struct PartFailure {
     pub(crate) detail: String,
     /// Set if no node has the part or ever will, because its group changed at this map index.
     pub(crate) moved: Option<MetaIndex>,
+    /// Set if some rows may succeed without the others.
+    pub(crate) refused: Option<Box<Refused>>,
 }
 
 /// The answer to the caller.
@@ -496,7 +502,8 @@ impl Collector {
             let failure = of_all.or_else(|| self.failure.clone());
             let (code, detail) = failure.unwrap_or((Code::Unavailable, String::new()));
             let moved = self.moved.filter(|_| certainty == Certainty::Definite);
-            PartFailure { code, certainty, detail, moved }
+            let refused = self.part.refused(code, self.goal.level);
+            PartFailure { code, certainty, detail, moved, refused }
         });
         self.part.notes.add(|| match &failure {
             None => Step::Reached,

@@ -31,7 +31,7 @@ mod tests {
     use crate::{
         core::versions::Reported,
         history::Notes,
-        write::{covered::Coverage, hint_gate::Gate},
+        write::{covered::Coverage, hint_gate::Gate, refused::Refusals},
     };
 
     fn map(epoch: u32, owners: &[u64]) -> ClusterMap {
@@ -76,6 +76,7 @@ mod tests {
             renewed: false,
             gate: Gate::default(),
             coverage: Coverage::default(),
+            refusals: Refusals::default(),
             reported: Reported::default(),
             notes: Notes::default(),
         };

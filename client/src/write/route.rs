@@ -6,6 +6,8 @@
 //! Invariants: each row has exactly one fate. A row with one conflicting field is refused as a whole, before any of it
 //! is sent. Only the row's time, the version and the policy decide whether a row is dropped, so a resend decides the
 //! same.
+//!
+//! Rows of one series and time wait together, because only within one part does the later row win.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,7 +20,7 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::dropped_fields::Drops;
+use super::{dropped_fields::Drops, rows::with_duplicates};
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::Dropped,
@@ -42,6 +44,8 @@ pub(crate) struct Routed {
     pub(crate) shards: Vec<ShardRows>,
     /// Rows that need fields or groups the map does not have.
     pub(crate) waiting: Selection,
+    /// Rows that lack no field, but have the series and time of a row that does, ascending.
+    pub(crate) held: Vec<RowId>,
     pub(crate) new_fields: Vec<NewField>,
     /// The earliest time in each missing group, ascending. If even that is too far in the future, all others are.
     pub(crate) new_times: Vec<i64>,
@@ -115,6 +119,8 @@ fn fates(
         database.policies.len() > 1
             && known.zip(shared).is_some_and(|(own, shared)| std::ptr::eq(own, shared))
     };
+    let is_wanted =
+        |row: usize| only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
     let mut new_names = HashSet::new();
     let mut fates: Option<Vec<Fate>> = None;
     let columns = measurement.columns().iter().filter(|column| !column.is_empty());
@@ -132,8 +138,7 @@ fn fates(
                 continue;
             }
             fates[row] = fate;
-            let wanted = only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
-            if fate == Fate::Refused && wanted {
+            if fate == Fate::Refused && is_wanted(row) {
                 rows.push(RowId { measurement: index as u32, row: row as u32 });
             }
         }
@@ -164,7 +169,17 @@ fn fates(
             }
         }
     }
-    fates
+    let mut fates = fates?;
+    if fates.contains(&Fate::Go) {
+        let waiting = (0..fates.len()).filter(|row| fates[*row] == Fate::Wait && is_wanted(*row));
+        for row in with_duplicates(measurement, waiting) {
+            if fates[row] == Fate::Go {
+                fates[row] = Fate::Wait;
+                out.held.push(RowId { measurement: index as u32, row: row as u32 });
+            }
+        }
+    }
+    Some(fates)
 }
 
 /// Describes a type conflict, and says how to end it.

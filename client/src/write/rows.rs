@@ -2,7 +2,10 @@
 //!
 //! Invariant: two rows with the same series and time always stay in one part, because the later row must win.
 
-use std::{collections::BTreeSet, mem::take};
+use std::{
+    collections::{BTreeSet, HashSet},
+    mem::take,
+};
 
 use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
@@ -103,6 +106,20 @@ pub(super) fn split(batch: &Batch, selection: Selection, limit: usize) -> Vec<Se
         piece.iter_mut().for_each(|rows| rows.sort_unstable());
     }
     pieces
+}
+
+/// These rows of a measurement, and all others with the series and time of one of them, ascending.
+pub(super) fn with_duplicates(
+    measurement: &MeasurementBuilder,
+    rows: impl Iterator<Item = usize>,
+) -> Vec<usize> {
+    let mut rows = rows.peekable();
+    if rows.peek().is_none() {
+        return Vec::new();
+    }
+    let places: Vec<_> = measurement.rows().map(|(_, series, time)| (series, time)).collect();
+    let wanted: HashSet<_> = rows.map(|row| places[row]).collect();
+    (0..places.len()).filter(|row| wanted.contains(&places[*row])).collect()
 }
 
 /// Partitions a selection into the rows whose time passes a test, and the other rows.

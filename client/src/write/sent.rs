@@ -64,6 +64,13 @@ impl Sent {
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);
+        let refused = std::mem::take(&mut self.outcomes.refused);
+        if let Some(ticket) = &self.ticket {
+            // Their good rows may be sent again, and must then win over the client's earlier writes.
+            let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
+            self.version = versions.min().unwrap_or(self.version);
+        }
+        self.outcomes.give_up(refused.into_iter().map(|(part, rows, _)| (part, rows)).collect());
         for part in std::mem::take(&mut self.outcomes.covered) {
             self.outcomes.doubt(part);
         }

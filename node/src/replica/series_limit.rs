@@ -5,7 +5,7 @@
 //! limit never applies to delivered hints, because another owner has the same points, and replicas must not
 //! differ.
 
-use quorate_protocol::{batch::EncodedBatch, code::Code, id::ShardId};
+use quorate_protocol::{batch::EncodedBatch, code::Code, id::ShardId, message::RefusedRows};
 
 use super::Replicas;
 use crate::{
@@ -20,9 +20,7 @@ impl Replicas {
         snapshot: &Snapshot,
         batch: &EncodedBatch,
     ) -> Option<Code> {
-        let place = snapshot.shard(batch.header().part.shard)?;
-        let limit = self.cx.config.shard.max_series_per_database;
-        if !place.owners.contains(&self.cx.node) || sum(&self.shards, &place.beside) < limit {
+        if !self.is_at_limit(snapshot, batch.header().part.shard) {
             return None;
         }
         match self.shards.brings_series(batch.clone()).await {
@@ -35,6 +33,27 @@ impl Replicas {
                 None
             }
         }
+    }
+
+    /// Names the rows of a refused part that are at fault, so that its sender can send the others again.
+    pub(crate) async fn refused_rows(
+        &self,
+        snapshot: &Snapshot,
+        batch: EncodedBatch,
+    ) -> RefusedRows {
+        let latest_time = self.future_limit();
+        if !self.is_at_limit(snapshot, batch.header().part.shard) {
+            return RefusedRows::new(latest_time, &[]);
+        }
+        // Without names, the sender bisects the part.
+        RefusedRows::new(latest_time, &self.shards.new_series(batch).await.unwrap_or_default())
+    }
+
+    fn is_at_limit(&self, snapshot: &Snapshot, shard: ShardId) -> bool {
+        let limit = self.cx.config.shard.max_series_per_database;
+        snapshot.shard(shard).is_some_and(|place| {
+            place.owners.contains(&self.cx.node) && sum(&self.shards, &place.beside) >= limit
+        })
     }
 }
 

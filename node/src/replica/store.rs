@@ -141,12 +141,16 @@ impl Replicas {
         if header.part.version > self.cx.highest_credible() {
             return Err(Code::ClockSkew);
         }
-        let now = self.cx.clocks.latest();
-        let horizon = i64::try_from(now.saturating_add(self.cx.config.future_limit_ns()));
-        if header.max_time > horizon.unwrap_or(i64::MAX) {
+        if header.max_time > self.future_limit() {
             return Err(Code::FutureTime);
         }
         Ok(())
+    }
+
+    /// The latest time that a point of a live write may have now.
+    pub(super) fn future_limit(&self) -> i64 {
+        let limit = self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
+        i64::try_from(limit).unwrap_or(i64::MAX)
     }
 
     /// Checks that this node owns the batch's shard, and that the batch belongs there.

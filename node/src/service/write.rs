@@ -16,7 +16,7 @@ use quorate_protocol::{
     id::{NodeId, Sequence, ShardId, Version},
     message::{
         Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
-        OrderedWritten, Write, Written,
+        OrderedWritten, RefusedRows, Write, Written,
     },
 };
 use quorate_transport::pool::PeerState;
@@ -60,7 +60,7 @@ fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
 }
 
 impl Core {
-    /// Stores a client's batch, and names its covered rows. `is_ahead` is what the client says about the version, if its
+    /// Stores a client's batch, and names its covered and refused rows. `is_ahead` is what the client says about the version, if its
     /// minor version can. The work goes on if the client goes away.
     pub(crate) async fn live_write(
         self: &Arc<Self>,
@@ -110,7 +110,7 @@ impl Core {
         if self.is_ahead(version, is_ahead) {
             self.replicas.saw_ahead(version, Some(session));
         }
-        let checked = self.replicas.check_part(&snapshot, batch).await;
+        let checked = self.replicas.check_part(&snapshot, batch.clone()).await;
         let Checked { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
         let mut written = match kept {
@@ -122,7 +122,12 @@ impl Core {
             }
         };
         if minor >= Delete::MINOR || covered.is_empty() {
-            return Ok((OrderedWritten { written, ahead }, covered.into_payload()));
+            let mut named = covered.into_payload();
+            if minor >= RefusedRows::MINOR && RefusedRows::belong_to(&written) {
+                let rows = batch.header().rows;
+                named = self.replicas.refused_rows(&snapshot, batch).await.to_payload(&named, rows);
+            }
+            return Ok((OrderedWritten { written, ahead }, named));
         }
         // An earlier client can only fail the whole part. It would retry a code that it does not know.
         if let Some(copy) = &mut written.copy {

@@ -51,7 +51,8 @@ pub struct HintAnswer {
 }
 
 /// The answer to [`Write`]: copy and hints separately. Since minor 3, the payload names the rows that a deletion covers
-/// ([`CoveredRows`](crate::deletion::CoveredRows)), and the answers are about the other values.
+/// ([`CoveredRows`](crate::deletion::CoveredRows)), and the answers are about the other values. Since minor 6, it also
+/// names the rows for which the node refuses the part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The owner's copy, if one was asked for.

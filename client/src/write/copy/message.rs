@@ -27,7 +27,7 @@ const MARKS: &str = "quorate_client_marks_total";
 const HINTS: &str = "quorate_client_hints_total";
 
 /// The advice to append to the message of a refusal.
-pub(super) const fn advice(code: Option<Code>) -> &'static str {
+pub(crate) const fn advice(code: Option<Code>) -> &'static str {
     match code {
         Some(Code::SeriesLimit) => {
             ": use fewer tag values, or raise max_series_per_database on its nodes"
@@ -162,7 +162,7 @@ pub(super) async fn write(
     })?;
     core.observe(written.highest_version, written.meta_index);
     part.reported.add(written.highest_version, ahead);
-    part.coverage.add(&covered, written.meta_index);
+    part.note_rows(node, &written, &covered);
     for HintAnswer { target, answer } in &written.hints {
         let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };
         match answer.error {

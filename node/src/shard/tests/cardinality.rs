@@ -60,7 +60,7 @@ proptest! {
             }
             prop_assert_eq!(store.series(SHARD), folded.len() as u64);
             for series in &asked {
-                let brings = store.inner.brings_series(&of(series, 0)).unwrap();
+                let brings = store.inner.new_series(&of(series, 0)).unwrap().contains(&true);
                 prop_assert_eq!(brings, !series.is_subset(&known), "{:?} of {:?}", series, known);
             }
         }

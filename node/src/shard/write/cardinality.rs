@@ -65,39 +65,48 @@ impl ShardStore {
     /// # Errors
     /// The batch is invalid, or the shard cannot be read.
     pub async fn brings_series(&self, batch: EncodedBatch) -> Result<bool, LookupError> {
+        Ok(self.new_series(batch).await?.contains(&true))
+    }
+
+    /// Says for each series of the batch, in the order of its encoding, whether its shard lacks it.
+    pub(crate) async fn new_series(&self, batch: EncodedBatch) -> Result<Vec<bool>, LookupError> {
         let inner = Arc::clone(&self.inner);
-        let looked = self.inner.executor.run(move || inner.brings_series(&batch)).await;
+        let looked = self.inner.executor.run(move || inner.new_series(&batch)).await;
         looked.map_err(ShardError::from)?
     }
 }
 
 impl Inner {
-    pub(crate) fn brings_series(&self, batch: &EncodedBatch) -> Result<bool, LookupError> {
+    pub(crate) fn new_series(&self, batch: &EncodedBatch) -> Result<Vec<bool>, LookupError> {
         let decoded = batch.decode()?;
-        let series = decoded.measurements.iter().flat_map(|measurement| &measurement.series);
-        let mut series: Vec<Lookup<'_>> =
-            series.map(|series| Lookup { hash: series.hash, key: &series.key, id: 0 }).collect();
-        let Some(slot) = self.slot(batch.header().part.shard) else {
-            return Ok(!series.is_empty());
-        };
+        let all = || decoded.measurements.iter().flat_map(|measurement| &measurement.series);
+        let mut new: Vec<Lookup<'_>> =
+            all().map(|series| Lookup { hash: series.hash, key: &series.key, id: 0 }).collect();
+        self.remove_known(batch.header().part.shard, &mut new)?;
+        let new: HashSet<u64> = new.iter().map(|series| series.hash).collect();
+        Ok(all().map(|series| new.contains(&series.hash)).collect())
+    }
+
+    fn remove_known(
+        &self,
+        shard: ShardId,
+        series: &mut Vec<Lookup<'_>>,
+    ) -> Result<(), LookupError> {
+        let Some(slot) = self.slot(shard) else { return Ok(()) };
         // Look at fresh series before stored ones, so that a fold in between cannot hide a series.
         {
             let fresh = unfolded(&slot);
             series.retain(|series| !fresh.hashes.contains(&series.hash));
         }
-        let Some(shard) = self.open.pin(slot.id)? else {
-            return Ok(!series.is_empty());
-        };
+        let Some(shard) = self.open.pin(slot.id)? else { return Ok(()) };
         series.sort_unstable_by_key(|series| series.hash);
         for some in series.chunks_mut(LOOKUPS) {
             shard.env.read(|txn, tables| -> Result<(), ShardError> {
                 series::find(txn, tables, some).map_err(|e| shard.env.wrap(e).into())
             })?;
-            if some.iter().any(|series| series.id == 0) {
-                return Ok(true);
-            }
         }
-        Ok(false)
+        series.retain(|series| series.id == 0);
+        Ok(())
     }
 }
 

@@ -1,0 +1,198 @@
+//! Sends the good rows of a part again, after nodes have refused it for a new series or a time in the future.
+//!
+//! A node refuses such a part as a whole, and names the rows that are at fault. A node before minor 6 names none, so the
+//! part is then bisected.
+//!
+//! Invariants: a row is refused for good only for its own series or time. A row that is not judged by the deadline fails
+//! with a retryable code. The pieces belong to the same write, so they keep its place among the client's writes. Rows of
+//! one series and time stay in one piece. Each piece is smaller than its part, so the dividing ends.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    mem,
+    sync::{Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{EncodedBatch, MeasurementBuilder},
+    code::Code,
+    consistency::Level,
+    id::{DatabaseId, NodeId, PolicyId},
+    map::ClusterMap,
+    message::{RefusedRows, Written},
+};
+use tokio::time::Instant;
+
+use super::{Call, copy::advice, part::Part, selection};
+use crate::{
+    error::{Certainty, FailedRows, RowId},
+    receipt::PartReceipt,
+};
+
+/// The most pieces that one write has in flight. Bisecting can make one for each row.
+const PIECES_AT_ONCE: usize = 64;
+
+/// The hash of a row's series, and its time.
+type Place = (u64, i64);
+
+/// What a node refuses a row for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Time,
+    Series,
+}
+
+/// Collects the nodes that refuse one part for some of its rows, and the rows that each names.
+#[derive(Debug, Default)]
+pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
+
+/// A part that has missed its level because of some of its rows.
+#[derive(Debug)]
+pub(crate) struct Refused {
+    part: Bytes,
+    named: Vec<(NodeId, RefusedRows)>,
+    /// A row that so many nodes name would miss the level alone too.
+    decisive: usize,
+}
+
+impl Part {
+    /// Records the covered and the refused rows that a node's answer names.
+    pub(super) fn note_rows(&self, node: NodeId, written: &Written, payload: &[u8]) {
+        let mut covered = payload;
+        if RefusedRows::belong_to(written)
+            && let Ok(part) = EncodedBatch::parse_verified(self.bytes.clone())
+        {
+            let named;
+            (covered, named) = RefusedRows::from_payload(payload, part.header().rows);
+            self.refusals.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node, named);
+        }
+        self.coverage.add(covered, written.meta_index);
+    }
+
+    /// The answers so far, if the part has failed with a code that need not apply to all of its rows.
+    pub(super) fn refused(&self, code: Code, level: Level) -> Option<Box<Refused>> {
+        if !RefusedRows::explain(code) {
+            return None;
+        }
+        let nodes = mem::take(&mut *self.refusals.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let spare = self.owners.len().saturating_sub(level.required(self.owners.len()));
+        let decisive = nodes.len().clamp(1, spare + 1);
+        let named = nodes.into_iter().filter_map(|(node, rows)| Some((node, rows?))).collect();
+        Some(Box::new(Refused { part: self.bytes.clone(), named, decisive }))
+    }
+}
+
+impl Refused {
+    /// Groups rows by the nodes that refuse them, with the reason of each. Owners count series for themselves, so two
+    /// rows may each reach the level alone, and yet not together.
+    fn by_verdicts(
+        &self,
+        rows: Vec<RowId>,
+        place: impl Fn(&RowId) -> Place,
+    ) -> BTreeMap<Vec<(NodeId, Fault)>, Vec<RowId>> {
+        let part = EncodedBatch::parse_verified(self.part.clone()).and_then(|part| part.decode());
+        let mut new_series = HashSet::new();
+        let series = part.iter().flat_map(|part| &part.measurements).flat_map(|it| &it.series);
+        for (at, series) in series.enumerate() {
+            let nodes = self.named.iter().filter(|(_, named)| named.has_series(at));
+            new_series.extend(nodes.map(|(node, _)| (*node, series.hash)));
+        }
+        let mut groups: BTreeMap<Vec<_>, Vec<_>> = BTreeMap::new();
+        for row in rows {
+            let (series, time) = place(&row);
+            let verdicts = self.named.iter().filter_map(|(node, named)| {
+                if time > named.latest_time {
+                    return Some((*node, Fault::Time));
+                }
+                new_series.contains(&(*node, series)).then_some((*node, Fault::Series))
+            });
+            groups.entry(verdicts.collect()).or_default().push(row);
+        }
+        groups
+    }
+}
+
+impl Call<'_> {
+    /// Divides the refused parts, and starts the next pieces. Returns whether any piece was left to send.
+    pub(super) async fn send_pieces(
+        &mut self,
+        map: &ClusterMap,
+        database: DatabaseId,
+        policy: PolicyId,
+    ) -> bool {
+        if !self.outcomes.refused.is_empty() {
+            let of = |it: &MeasurementBuilder| -> Vec<Place> {
+                it.rows().map(|(_, series, time)| (it.series_hash(series), time)).collect()
+            };
+            let places: Vec<_> = self.batch.measurements().iter().map(of).collect();
+            for (receipt, failed, refused) in mem::take(&mut self.outcomes.refused) {
+                self.divide(receipt, failed, &refused, &places);
+            }
+        }
+        let waiting = &mut self.outcomes.pieces;
+        if waiting.is_empty() {
+            return false;
+        }
+        if Instant::now() >= self.goal.deadline {
+            let rows = mem::take(waiting).concat();
+            let detail = "nodes have refused some rows, and no time was left to send the others \
+                          without them; send these rows again";
+            self.fail(rows, Code::DeadlineExceeded, detail.to_owned());
+            return false;
+        }
+        for piece in waiting.split_off(waiting.len().saturating_sub(PIECES_AT_ONCE)) {
+            let rows = selection(self.batch, piece.iter());
+            self.send_all(map, database, policy, Some(&rows)).await;
+        }
+        true
+    }
+
+    /// Fails the rows of a part that are known to be at fault, and makes pieces of the others.
+    fn divide(
+        &mut self,
+        receipt: PartReceipt,
+        mut failed: FailedRows,
+        refused: &Refused,
+        places: &[Vec<Place>],
+    ) {
+        let place = |row: &RowId| places[row.measurement as usize][row.row as usize];
+        if failed.certainty == Certainty::Indefinite {
+            self.retries.doubtful.extend(failed.rows.iter().copied());
+        }
+        let groups = refused.by_verdicts(mem::take(&mut failed.rows), place);
+        let (is_divided, mut at_fault) = (groups.len() > 1, Vec::new());
+        for (verdicts, rows) in groups {
+            if let Some(&(node, fault)) = verdicts.get(refused.decisive - 1) {
+                let code = if fault == Fault::Time { Code::FutureTime } else { Code::SeriesLimit };
+                let detail = format!("node {}{}", self.core.name_of(node), advice(Some(code)));
+                at_fault.push(FailedRows { rows, code, detail, ..failed.clone() });
+            } else if is_divided {
+                self.outcomes.pieces.push(rows);
+            } else if let Some(halves) = halves(&rows, failed.code, place) {
+                self.outcomes.pieces.extend(halves);
+            } else {
+                at_fault.push(FailedRows { rows, ..failed.clone() });
+            }
+        }
+        let rows = at_fault.iter().map(|failed| failed.rows.len()).sum();
+        if let Some(last) = at_fault.pop() {
+            self.outcomes.parts.push((PartReceipt { rows, ..receipt }, Some(last)));
+            self.outcomes.failed.extend(at_fault);
+        }
+    }
+}
+
+/// Bisects rows by their series or by their times, whichever the code is about. Returns `None` if they have only one.
+fn halves(rows: &[RowId], code: Code, place: impl Fn(&RowId) -> Place) -> Option<[Vec<RowId>; 2]> {
+    let key = |row: &RowId| match place(row) {
+        (series, _) if code == Code::SeriesLimit => series.cast_signed(),
+        (_, time) => time,
+    };
+    let mut keys: Vec<i64> = rows.iter().map(key).collect();
+    keys.sort_unstable();
+    keys.dedup();
+    let middle = *keys.get(keys.len() / 2)?;
+    let (low, high): (Vec<_>, Vec<_>) = rows.iter().copied().partition(|row| key(row) < middle);
+    (!low.is_empty()).then_some([high, low])
+}

@@ -1,0 +1,370 @@
+//! However a write is divided, it stores what applying its good lines in order would store.
+//!
+//! Invariant: values are random, so the larger of two is often the earlier one. The cluster is at its limit on series, and
+//! its limit on times lies inside a shard group, so nodes refuse parts that have good rows too.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{Ipv4Addr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_client::{
+    Batch, Client, ClientConfig, Code, Level, Spool, WriteOptions, Writer, WriterConfig, line,
+    write::Step,
+};
+use quorate_gateway::{Gateway, GatewayConfig};
+use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_protocol::{hello::MINOR, id::NodeId, placement::group_bounds, schema::MAX_FIELDS};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan, host},
+    dice::Dice,
+    limit::simulated,
+    net::Link,
+    observe::{TIME_LIMIT, create_database, export, leader, wait_for, wait_healthy, wait_until},
+};
+use tokio::time::sleep;
+
+use super::{
+    distance::{gateway, one_node},
+    encoded::{sample, snappy},
+    http::{Answer, Request, ask},
+};
+
+const DAY: i64 = 86_400_000_000_000;
+const WEEK: i64 = 7 * DAY;
+/// The number of series that a shard group may have.
+const SERIES: u64 = 4;
+/// The last minor version whose nodes do not name the rows that they refuse.
+const OLD: u16 = 5;
+
+fn batch(lines: &str) -> Batch {
+    let mut batch = Batch::new();
+    let read = line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
+    assert!(read.errors.is_empty(), "{:?}", read.errors);
+    batch
+}
+
+async fn post(gateway: &Gateway, lines: &str) -> Answer {
+    ask(gateway.addr(), &Request::new("POST /write?db=metrics").body(lines).gzip()).await.unwrap()
+}
+
+/// Batches of 341 points.
+fn small_batches() -> GatewayConfig {
+    GatewayConfig { buffer_bytes: 4 << 20, timeout_ms: 60_000, ..GatewayConfig::default() }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    Write,
+    /// The leader is cut off during the first attempt.
+    Resend,
+    Writer,
+    Spool,
+    /// A request that goes through the gateway's shared writer.
+    Shared,
+    /// A request of several batches.
+    Large,
+    Listener,
+}
+
+struct Scene {
+    cluster: Cluster,
+    client: Client,
+    addr: Ipv4Addr,
+    /// The start of the group that has all its series. Its end is too far in the future.
+    start: i64,
+    /// The fields that each series and time must have.
+    model: BTreeMap<(u64, i64), BTreeMap<String, u64>>,
+}
+
+impl Scene {
+    async fn new(seed: u64, minors: &[u16], max_part_rows: usize) -> Self {
+        let plan = Plan::of(minors.len() as u64).configured(|_, config| {
+            (config.shard.max_series_per_database, config.future_limit_s) = (SERIES, 14 * 86_400);
+        });
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
+        for (node, minor) in cluster.ids().into_iter().zip(minors).filter(|it| *it.1 < MINOR) {
+            cluster.stop(node).await;
+            cluster.set_minor(node, *minor);
+            cluster.restart(node).await;
+        }
+        let limit = cluster.client_env().clock.wall_ns() as i64 + 2 * WEEK;
+        let start = group_bounds(limit, WEEK.unsigned_abs()).0;
+        let client =
+            cluster.client_with(ClientConfig { max_part_rows, ..Default::default() }).await;
+        cluster.wait_healthy(&client, &cluster.ids()).await;
+        create_database(&client, "metrics", minors.len() as u32).await;
+        let lines: String =
+            (0..SERIES).map(|n| format!("m,__name__=m,h={n} v=0 {start}\n")).collect();
+        client.write("metrics", &batch(&lines), &WriteOptions::at(Level::All)).await.unwrap();
+        for node in cluster.ids() {
+            cluster.node(node).fold().await;
+        }
+        let model = (0..SERIES).map(|n| ((n, start), [("v".to_owned(), 0)].into())).collect();
+        Self { addr: cluster.last_client_host(), cluster, client, start, model }
+    }
+
+    /// Draws lines, and applies the good ones to the model. Returns them with the number of the bad ones.
+    fn draw(&mut self, dice: &Dice, round: i64, count: u64) -> (String, usize) {
+        let (mut text, mut bad) = (String::new(), 0);
+        for _ in 0..count {
+            let (mut series, mut extra) = (dice.below(SERIES), "");
+            let mut time = self.start + dice.below(count / 16) as i64;
+            let mut fields = BTreeMap::from([(format!("w{}", dice.below(2)), dice.below(1_000))]);
+            if dice.below(3) == 0 {
+                fields.insert(format!("new{round}_{}", dice.below(3)), dice.below(1_000));
+            }
+            let kind = dice.below(24);
+            match kind {
+                0 => series += SERIES,
+                1 => time = self.start + WEEK - 1,
+                2 => extra = ",v=true",
+                // These lines need a new group.
+                3..7 => (series, time) = (0, round * WEEK),
+                _ => {}
+            }
+            let tags = dice
+                .one(&[format!("__name__=m,h={series}"), format!("h={series},__name__=m")])
+                .unwrap();
+            text += &format!("m,{tags} {}{extra} {time}\n", field_set(&fields));
+            if kind < 3 {
+                bad += 1;
+            } else {
+                self.model.entry((series, time)).or_default().extend(fields);
+            }
+        }
+        (text, bad)
+    }
+
+    /// Writes lines, and returns how many are refused, if the sender learns that.
+    async fn send(&self, way: Way, text: &str) -> Option<usize> {
+        let (client, rows) = (&self.client, batch(text));
+        match way {
+            Way::Write => {}
+            Way::Resend => self.cluster.isolate(leader(client, &self.cluster.ids()).await),
+            Way::Writer => {
+                let config = WriterConfig { max_rows: 9, ..client.writer_config() };
+                return Some(push(&client.writer("metrics", config), &rows).await);
+            }
+            Way::Spool => return Some(self.spool(&rows).await),
+            Way::Shared | Way::Large => {
+                let answer = post(&gateway(client, small_batches()).await, text).await;
+                return Some(if answer.status == 204 { 0 } else { dropped(&answer) });
+            }
+            Way::Listener => {
+                self.listen(text).await;
+                return None;
+            }
+        }
+        let short = WriteOptions { timeout: Duration::from_millis(300), ..WriteOptions::default() };
+        let mut result = client.write("metrics", &rows, &short).await;
+        self.cluster.net().heal_all();
+        wait_healthy(client, &self.cluster.ids()).await;
+        while let Some(error) = result.as_ref().err().filter(|error| error.retryable()) {
+            result = client.resend("metrics", &rows, error, client.options()).await;
+        }
+        Some(result.err().map_or(0, |error| error.rows().count()))
+    }
+
+    async fn spool(&self, rows: &Batch) -> usize {
+        let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
+        let writer = self.client.spooled_writer("metrics", spool).unwrap();
+        for node in self.cluster.ids() {
+            self.cluster.net().partition(host(node), self.addr);
+        }
+        push(&writer, rows).await;
+        self.cluster.net().heal_all();
+        wait_until("an empty spool", async || writer.spool().points == 0).await;
+        wait_healthy(&self.client, &self.cluster.ids()).await;
+        writer.spool().refused as usize
+    }
+
+    async fn listen(&self, text: &str) {
+        let udp = UdpSocket::bind("127.0.0.74:0").unwrap().local_addr().unwrap();
+        let udp_database = Some("metrics".to_owned());
+        let config = GatewayConfig { udp: Some(udp), udp_database, ..small_batches() };
+        let gateway = gateway(&self.client, config).await;
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(text.as_bytes(), udp).unwrap();
+        wait_for("the lines of the datagram", TIME_LIMIT, async || self.compare().await).await;
+        gateway.stop().await;
+    }
+
+    async fn compare(&self) -> Result<(), String> {
+        let stored = export(&self.client, "metrics", None).await.unwrap();
+        let stored: BTreeSet<String> = stored.lines().map(str::to_owned).collect();
+        let mut wanted = BTreeSet::new();
+        for ((series, time), fields) in &self.model {
+            wanted.insert(format!("m,__name__=m,h={series} {} {time}", field_set(fields)));
+        }
+        // A hint for an owner that is down is not judged by its times.
+        let is_judged = |line: &&String| !line.ends_with(&format!(" {}", self.start + WEEK - 1));
+        match (stored.difference(&wanted).find(is_judged), wanted.difference(&stored).next()) {
+            (None, None) => Ok(()),
+            (found, lacking) => Err(format!("{found:?} instead of {lacking:?}")),
+        }
+    }
+}
+
+fn field_set(fields: &BTreeMap<String, u64>) -> String {
+    Vec::from_iter(fields.iter().map(|(name, value)| format!("{name}={value}"))).join(",")
+}
+
+/// The number of points that an answer refuses for good.
+fn dropped(answer: &Answer) -> usize {
+    let error = answer.error();
+    assert_eq!(answer.status, 400, "{error}");
+    error.rsplit_once("dropped=").unwrap().1.split(';').next().unwrap().parse().unwrap()
+}
+
+/// Pushes all rows before it waits for any. Returns how many have failed.
+async fn push(writer: &Writer, rows: &Batch) -> usize {
+    let pending = Vec::from_iter(rows.points().map(|point| writer.try_push(&point).unwrap()));
+    let mut failed = 0;
+    for point in pending {
+        failed += usize::from(point.await.is_err());
+    }
+    failed
+}
+
+#[test]
+fn a_divided_write_equals_its_lines_in_order() {
+    use Way::{Large, Listener, Resend, Shared, Spool, Write, Writer};
+    let clusters: [&[u16]; 4] = [&[MINOR], &[OLD], &[MINOR; 3], &[MINOR, OLD, OLD]];
+    let seeds = if std::env::var_os("QUORATE_SOAK").is_some() { 40 } else { 4 };
+    for (seed, minors) in (7400..7400 + seeds).zip(clusters.into_iter().cycle()) {
+        simulated(async move {
+            let dice = Dice::new(seed);
+            let mut scene = Scene::new(seed, minors, dice.one(&[20, 1_000]).unwrap()).await;
+            let ahead = scene.cluster.client_ahead(30_000).await;
+            let ways = [Write, Write, Writer, Shared, Large, Listener, Resend, Spool];
+            for (round, way) in (1..).zip(ways) {
+                // The client hears of this version while it writes, and must raise its own.
+                if dice.below(2) == 0 {
+                    let line = batch(&format!("m,__name__=m,h=0 v=0 {}", scene.start));
+                    ahead.write("metrics", &line, ahead.options()).await.unwrap();
+                }
+                let (text, bad) =
+                    scene.draw(&dice, round, if matches!(way, Large) { 750 } else { 64 });
+                let refused = scene.send(way, &text).await;
+                assert_eq!(scene.compare().await, Ok(()), "seed {seed}, {way:?}");
+                assert_eq!(refused.unwrap_or(bad), bad, "seed {seed}, {way:?}");
+            }
+            scene.cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn named_rows_take_one_pass_and_rows_that_are_not_judged_are_not_refused() {
+    for minor in [MINOR, OLD] {
+        simulated(async move {
+            let scene = Scene::new(7450, &[minor], 10_000).await;
+            let lines = |n| {
+                let (near, far) = (scene.start + n, scene.start + WEEK - n);
+                format!(
+                    "m,__name__=m,h=0 v=1 {near}\nm,new={n} v=1 {near}\nm,__name__=m,h=0 v=1 {far}\n"
+                )
+            };
+            let text: String = (1..=300).map(lines).collect();
+            let latency = Duration::from_millis(200);
+            scene.cluster.net().set_link(Link { latency, ..Link::default() });
+            let config = GatewayConfig { timeout_ms: 2_000, ..GatewayConfig::default() };
+            let answer = post(&gateway(&scene.client, config).await, &text).await;
+            if minor == OLD {
+                assert_eq!(answer.status, 503, "{}", answer.text());
+            } else {
+                assert_eq!(dropped(&answer), 600);
+                let stored = export(&scene.client, "metrics", None).await.unwrap();
+                assert_eq!(stored.matches(" v=1 ").count(), 300);
+                let options = WriteOptions::default().with_history();
+                let error =
+                    scene.client.write("metrics", &batch(&text), &options).await.unwrap_err();
+                let steps = error.history().unwrap().entries();
+                let parts = steps.iter().filter(|it| matches!(it.step, Step::Started { .. }));
+                assert_eq!(parts.count(), 2, "{steps:#?}");
+            }
+            scene.cluster.finish().await;
+        });
+    }
+}
+
+/// One owner refuses new series and another one future times, so two rows have a quorum each, but none together.
+#[test]
+fn a_row_that_only_a_minority_refuses_is_stored() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|node, config| match node {
+            NodeId(1) => config.shard.max_series_per_database = 0,
+            NodeId(2) => config.future_limit_s = 0,
+            _ => {}
+        });
+        let mut cluster = Cluster::simulated_with(plan, 7451).await;
+        let now = cluster.client_env().clock.wall_ns() as i64;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        let (past, future) = (now - DAY / 1_000, now + DAY / 24);
+        let first = batch(&format!("known v=0 {past}"));
+        client.write("metrics", &first, client.options()).await.unwrap();
+        let all = WriteOptions::at(Level::All);
+        wait_until("a repair", async || client.write("metrics", &first, &all).await.is_ok()).await;
+        let rows = batch(&format!("known v=1 {future}\nnew v=1 {past}\nother v=1 {future}"));
+        let error = client.write("metrics", &rows, client.options()).await.unwrap_err();
+        assert_eq!(Vec::from_iter(error.rows().map(|row| row.measurement)), [2], "{error:?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_field_that_is_refused_or_dropped_lets_no_earlier_line_win() {
+    simulated(async {
+        let (cluster, client) = one_node(7452).await;
+        let options = client.options();
+        let wide: String = (1..MAX_FIELDS).map(|n| format!(",f{n}=0")).collect();
+        let first = batch(&format!("full t=0{wide} 0\nm t=0,gone=0 0"));
+        let version = client.write("metrics", &first, options).await.unwrap().version;
+
+        let rows = batch("full t=850 1\nfull t=21 1\nfull t=99,more=1 1");
+        let error = client.write("metrics", &rows, options).await.unwrap_err();
+        assert_eq!((error.code(), error.rows().count()), (Code::LimitExceeded, 1));
+
+        client.admin().drop_field("metrics", "m", "gone").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let rows = batch("m t=850,gone=1 1\nm t=21 1");
+        let old = WriteOptions { version: Some(version), ..options.clone() };
+        let error = client.write("metrics", &rows, &old).await.unwrap_err();
+        client.resend("metrics", &rows, &error, options).await.unwrap_err();
+
+        let stored = export(&client, "metrics", None).await.unwrap();
+        let stored = Vec::from_iter(stored.lines().filter(|line| line.ends_with(" 1")));
+        assert_eq!(stored, ["full t=21 1", "m t=21 1"]);
+        cluster.finish().await;
+    });
+}
+
+/// The gateway writes such a request twice, because its last batch fails. The batch before it is stored both times.
+#[test]
+fn the_later_sample_of_a_remote_write_wins_beside_a_refused_one() {
+    simulated(async {
+        let mut scene = Scene::new(7453, &[MINOR], 10_000).await;
+        let gateway = gateway(&scene.client, small_batches()).await;
+        let ahead = scene.cluster.client_ahead(30_000).await;
+        for (millis, is_raised) in (scene.start / 1_000_000 + 1..).zip([false, true]) {
+            if is_raised {
+                let line = batch(&format!("m,__name__=m,h=0 v=0 {}", scene.start));
+                ahead.write("metrics", &line, ahead.options()).await.unwrap();
+            }
+            let of = |series, value: f64| {
+                let labels = [("__name__", "m"), ("h", series)];
+                sample(&labels, value.to_bits(), millis as u64)
+            };
+            let body = [of("0", 850.0).repeat(1_500), of("0", 21.0), of("new", 1.0)].concat();
+            let request = Request::new("POST /api/v1/prom/write?db=metrics").body(snappy(&body));
+            let answer = ask(gateway.addr(), &request).await.unwrap();
+            assert!(answer.text().contains("1501 samples are stored"), "{}", answer.text());
+            let stored = export(&scene.client, "metrics", None).await.unwrap();
+            assert!(stored.contains(&format!("=21 {millis}000000")), "{is_raised}: {stored}");
+        }
+        scene.cluster.finish().await;
+    });
+}
