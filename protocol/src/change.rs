@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use self::outcome::Outcome;
 use crate::{
     definition::{Cursor, Definition, Edit, LostAccess, Progress, QueryState},
-    deletion::DeletionRequest,
+    deletion::{Deletion, DeletionRequest},
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
     map::{ClusterMap, Field, NewMove, Wish},
@@ -504,6 +504,20 @@ pub enum Change {
         states: Vec<(DatabaseId, String, QueryState)>,
         /// The version of the restore, which may be ahead of its time.
         version: Version,
+    },
+    /// Like [`Self::Delete`], with the smaller records and weights of minor 6. The leader proposes it in the place of that.
+    DeleteShared {
+        /// The request.
+        request: DeletionRequest,
+        /// The highest version that it covers.
+        version: Version,
+    },
+    /// Like [`RestoreStep::Deletions`], with the weights of minor 6. The leader proposes it in the place of that.
+    RestoreSharedDeletions {
+        /// The new database.
+        database: DatabaseId,
+        /// The records.
+        deletions: Vec<Deletion>,
     },
 }
 

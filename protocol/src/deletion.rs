@@ -20,6 +20,8 @@ use crate::{
 
 mod cover;
 mod part;
+mod reach;
+mod retired;
 mod scope;
 mod set;
 mod shared_map;
@@ -30,6 +32,7 @@ mod weight;
 pub use self::{
     cover::Cover,
     part::{CoveredRows, StripError, Stripped},
+    reach::Reach,
     set::Deletions,
     weight::weight_of,
 };
@@ -114,6 +117,11 @@ impl Predicate {
         }
     }
 
+    /// Everything but the times. Records with equal subjects share their compiled condition.
+    const fn subject(&self) -> (Option<PolicyId>, Option<&Bytes>, Option<&Bytes>, &Condition) {
+        (self.policy, self.measurement.as_ref(), self.field.as_ref(), &self.tags)
+    }
+
     /// Whether the condition tests [`MEASUREMENT_KEY`].
     #[must_use]
     pub fn tests_measurement(&self) -> bool {
@@ -192,9 +200,9 @@ fn listed_measurements(condition: &Condition) -> Option<&[Bytes]> {
     }
 }
 
-/// Equal conditions have equal hashes.
-fn hash_of(condition: &Condition) -> u64 {
-    series_hash(&postcard::to_allocvec(condition).unwrap_or_default())
+/// Equal values have equal hashes.
+fn hash_of<T: Serialize>(value: &T) -> u64 {
+    series_hash(&postcard::to_allocvec(value).unwrap_or_default())
 }
 
 /// A deletion as an admin asks for it.
@@ -253,7 +261,8 @@ pub struct Deletion {
     /// The highest version that it covers.
     pub version: Version,
     /// The ids of dropped fields, ascending. Their values are covered whatever their versions, but only in the
-    /// predicate's policy if it has one, because policies share ids.
+    /// predicate's policy if it has one, because policies share ids. The list `[0, last]` stands for all ids up to
+    /// `last` that the dropped names have had.
     pub retired: Vec<FieldId>,
     /// The index of the command that recorded it.
     pub index: MetaIndex,
@@ -274,7 +283,7 @@ impl Deletion {
     #[must_use]
     pub fn covers(&self, field: FieldId, name: &[u8], time: i64, version: Version) -> bool {
         let predicate = self.predicate();
-        self.retired.binary_search(&field).is_ok()
+        self.retires(field, name)
             || version <= self.version
                 && (predicate.from..predicate.to).contains(&time)
                 && predicate.field.as_ref().is_none_or(|own| own == name)

@@ -48,7 +48,8 @@ pub use self::{
     current::{MetaLog, MetaLogEnd, MetaSync, MetaSynced},
     definitions::{CheckPassword, DefinitionList, ListDefinitions, PasswordChecked},
     delete::{
-        Delete, Deleted, DeletionList, DropList, ListDeletions, ListDrops, ReadVersion, VersionRead,
+        Delete, Deleted, DeletionList, DropList, ListDeletions, ListDrops, ListNewDeletions,
+        NewDeletions, ReadVersion, VersionRead,
     },
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
@@ -181,6 +182,7 @@ ops! {
     0x002c MetaExport => MetaExported: Repair, Unused, Once, Admins, None;
     0x002d ListDefinitions => DefinitionList: Control, Unused, Once, Users, None;
     0x002e CheckPassword => PasswordChecked: Control, Counted, Once, Users, None;
+    0x002f ListNewDeletions => NewDeletions: Control, Unused, Once, Admins, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
     0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;

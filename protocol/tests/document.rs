@@ -37,6 +37,7 @@ messages! {
     HintFate HintFated HandOn HandedOn MetaGet MetaState Propose Proposed Join Joined MetaWatch
     MetaSync MetaSynced MetaLog MetaLogEnd
     Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList
+    ListNewDeletions NewDeletions
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered

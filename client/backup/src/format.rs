@@ -28,6 +28,8 @@ const EXTENDED: u32 = 2;
 /// The format of a manifest with states of continuous queries, which earlier versions would lose, or with a drop in one policy,
 /// whose retired id an earlier cluster would give to that policy again.
 const WITH_STATES: u32 = 3;
+/// The same layout, with a bound of retired ids, which an earlier cluster would take for a list.
+const WITH_BOUNDS: u32 = 4;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
 
@@ -60,6 +62,9 @@ impl Manifest {
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
+        if deletions.iter().any(|it| it.retired_bound().is_some()) {
+            return seal_as(WITH_BOUNDS, &(self, &self.lost, schemas, definitions, query_states));
+        }
         if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some())
         {
             return seal_as(WITH_STATES, &(self, &self.lost, schemas, definitions, query_states));
@@ -73,7 +78,7 @@ impl Manifest {
     /// Reads the file of a complete or an incomplete snapshot.
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
         let opened = open(file, path)?;
-        if let (WITH_STATES, record) = opened {
+        if let (WITH_STATES | WITH_BOUNDS, record) = opened {
             let (manifest, lost, schemas, definitions, query_states): (Self, _, _, _, _) =
                 decode(record, path)?;
             let metadata = Metadata { schemas, definitions, query_states, ..manifest.metadata };

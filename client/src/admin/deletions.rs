@@ -3,19 +3,23 @@
 //! Invariants: all attempts of one call are one request, which the cluster records once. When a call has returned, this
 //! client's new writes have higher versions than the deletion.
 
-use std::ops::RangeBounds;
+use std::{ops::RangeBounds, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
-    deletion::{Deletion, DeletionRequest, MEASUREMENT_KEY, Predicate},
-    message::{Delete, Deleted, ListDeletions},
+    deletion::{Deletion, DeletionRequest, Deletions, MEASUREMENT_KEY, Predicate},
+    map::Database,
+    message::{Delete, Deleted, ListDeletions, ListNewDeletions},
     select::Condition,
 };
 use tokio::time::Instant;
 
 use super::Admin;
 use crate::{error::Error, lookup};
+
+/// A copy of the records is fetched anew once the cluster has forgotten more than one in this many.
+const FORGOTTEN_SHARE: u64 = 64;
 
 /// Selects the values to delete. Names and values are unescaped.
 ///
@@ -189,6 +193,39 @@ impl Admin<'_> {
         self.decode(connection.node(), &list)
     }
 
+    /// The indexed records of a database. Given an earlier answer of the same cluster, it fetches only the newer records.
+    /// A large set may then keep a few that the cluster has replaced, or forgotten with their times.
+    ///
+    /// # Errors
+    /// As [`Self::deletions`].
+    #[doc(hidden)]
+    pub async fn deletion_set(
+        self,
+        of: &Database,
+        known: Option<Arc<Deletions>>,
+    ) -> Result<Arc<Deletions>, Error> {
+        let (database, minor) = (of.id, ListNewDeletions::MINOR);
+        let is_spoken = self.core.pool.up().iter().all(|it| it.welcome().minor >= minor);
+        if let Some(known) = known.clone().filter(|_| is_spoken) {
+            self.fresh_map().await?;
+            let (after, deadline) =
+                (known.newest(), Instant::now() + self.core.config.meta_timeout);
+            let request = |meta_index, _| ListNewDeletions { database, meta_index, after };
+            let (connection, (answer, list)) =
+                self.core.ask_until(minor, request, Bytes::new(), deadline).await?;
+            let set = extended(known, self.decode(connection.node(), &list)?)?;
+            let forgotten = (set.len() as u64).checked_sub(answer.kept);
+            if forgotten.is_some_and(|count| count <= answer.kept / FORGOTTEN_SHARE) {
+                return Ok(set);
+            }
+        }
+        let list = self.deletions(&of.name).await?;
+        match known.filter(|set| set.iter().eq(&list)) {
+            Some(same) => Ok(same),
+            None => extended(Arc::new(Deletions::new(database)), list),
+        }
+    }
+
     async fn send_deletion(self, query: &DeleteQuery, drops: bool) -> Result<Deleted, Error> {
         let predicate = query.predicate()?;
         let map = self.fresh_map().await?;
@@ -215,6 +252,11 @@ impl Admin<'_> {
         self.core.topology.reach(deleted.index, deadline).await;
         Ok(deleted)
     }
+}
+
+fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions>, Error> {
+    let inserted = new.into_iter().try_for_each(|it| Arc::make_mut(&mut set).insert(it));
+    inserted.map(|()| set).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
 }
 
 /// Adds what to do after a deletion has failed.

@@ -122,7 +122,7 @@ impl Admin<'_> {
         (source, name, origin): (&Database, &str, u64),
     ) -> Result<DatabaseId, Error> {
         // An earlier node would take such a deletion, and not know which measurements it is about.
-        let minors = recorded_in(metadata, source).map(|it| it.request.minor());
+        let minors = recorded_in(metadata, source).map(Deletion::minor);
         let has_schemas = metadata.schemas.iter().any(|it| it.database == source.id);
         let minor = minors.chain(has_schemas.then_some(ListDefinitions::MINOR)).max().unwrap_or(0);
         if let Some(earlier) = self.core.pool.up().iter().find(|it| it.welcome().minor < minor) {

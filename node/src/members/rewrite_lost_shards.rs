@@ -197,7 +197,11 @@ fn is_missing(map: &ClusterMap, deletion: &Deletion) -> bool {
     let includes = |known: &Deletion| {
         known.version >= deletion.version && known.predicate().includes(deletion.predicate())
     };
-    map.database(database).is_some() && !map.deletions_in(database).any(includes)
+    // Most records are known by their nonce, which spares the search through all others.
+    let same = map.deletions_of(database).and_then(|set| set.of_nonce(deletion.request.nonce));
+    map.database(database).is_some()
+        && !same.is_some_and(includes)
+        && !map.deletions_in(database).any(includes)
 }
 
 async fn adopt(membership: &Membership, kept: &[ShardId]) -> Result<(), WriterError> {
@@ -281,7 +285,7 @@ fn strip(map: &ClusterMap, place: &ShardPlace<'_>, series: &mut SeriesRows) {
         && let Some(policy) = database.policy_named(Some(&place.policy.name))
         && let Some(deletions) = map.deletions_of(database.id)
     {
-        deletions.cover(policy.id, &series.key).apply(&mut series.rows);
+        deletions.apply(policy.id, &series.key, &mut series.rows);
     }
 }
 

@@ -26,7 +26,9 @@ fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
         Change::RegisterFields { database, .. }
         | Change::RegisterPolicyFields { database, .. }
         | Change::SeparateSchemas { database } => return Some(*database),
-        Change::Delete { request, .. } => return Some(request.database),
+        Change::Delete { request, .. } | Change::DeleteShared { request, .. } => {
+            return Some(request.database);
+        }
         Change::CreateGroups { policy, .. } => of_policy(*policy)?,
         Change::DeleteGroup { group } => of_policy(map.group(*group)?.0.id)?,
         Change::CreatePolicy { database, .. }

@@ -40,7 +40,7 @@ use quorate_protocol::{
 };
 
 pub(crate) use self::withdraw::{Withdrawn, withdraw};
-use self::{replace::Newcomer, tokens::Wanted};
+use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
 /// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that the proposer can wait
@@ -143,7 +143,14 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {
-            deletions::delete(map, (index, *at_ns), request, *version)
+            deletions::delete(map, (index, *at_ns), request, *version, Rules::First)
+        }
+        Change::DeleteShared { request, version } => {
+            deletions::delete(map, (index, *at_ns), request, *version, Rules::Shared)
+        }
+        Change::RestoreSharedDeletions { database, deletions } => {
+            deletions::restore(map, (index, *at_ns), *database, deletions, Rules::Shared)
+                .map(|()| Outcome::Done)
         }
         Change::SeparateSchemas { database } => schemas::separate(map, (index, *at_ns), *database),
         Change::RegisterPolicyFields { database, policy, fields } => {

@@ -288,6 +288,14 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
+        (
+            "change-delete-shared",
+            Change::DeleteShared { request: drop_of_load(), version: Version(300) },
+        ),
+        (
+            "change-restore-shared-deletions",
+            Change::RestoreSharedDeletions { database: DatabaseId(1), deletions: Vec::new() },
+        ),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
             "change-restore",

@@ -17,6 +17,7 @@ use quorate_protocol::{
     change::Change,
     id::NodeId,
     map::{ClusterMap, Node},
+    restore::RestoreStep,
 };
 
 use super::{
@@ -82,8 +83,16 @@ impl Gate {
 
     /// The change to propose for a requested one: its newer, more detailed variant if every member knows that variant.
     pub(super) fn newest(&self, map: &ClusterMap, change: Change) -> Change {
-        let Change::LeaveNode { node } = change else { return change };
-        let later = Change::Leave { node };
+        let later = match &change {
+            Change::LeaveNode { node } => Change::Leave { node: *node },
+            Change::Delete { request, version } => {
+                Change::DeleteShared { request: request.clone(), version: *version }
+            }
+            Change::Restore { step: RestoreStep::Deletions { database, deletions } } => {
+                Change::RestoreSharedDeletions { database: *database, deletions: deletions.clone() }
+            }
+            _ => return change,
+        };
         if self.check(map, &later).is_ok() { later } else { change }
     }
 

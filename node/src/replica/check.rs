@@ -176,7 +176,7 @@ fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
     let Some(place) = snapshot.shard(shard) else { return };
     let Some(deletions) = snapshot.map.deletions_of(place.database) else { return };
     rows.retain_mut(|SeriesRows { key, rows }| {
-        deletions.cover(place.policy, key).apply(rows);
+        deletions.apply(place.policy, key, rows);
         !rows.is_empty()
     });
 }

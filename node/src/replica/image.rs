@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_protocol::{
     code::Code,
-    id::{ShardId, Version},
+    id::{FieldId, ShardId, Version},
     message::Failure,
     restore::is_restoring,
 };
@@ -88,8 +88,9 @@ fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
     let deletions = snapshot.map.deletions_of(database.id).into_iter().flat_map(|set| set.iter());
     let deletions =
         deletions.filter(|it| it.predicate().overlaps(place.policy, i64::MIN, i64::MAX));
-    let dropped = deletions.flat_map(|deletion| &deletion.retired).map(|id| (*id, None));
+    let retired = deletions.filter_map(|deletion| deletion.retired.last()).max();
+    let unlisted_below = FieldId(retired.map_or(0, |last| last.0.saturating_add(1)));
     let live = snapshot.map.schema(database, place.policy).fields();
-    let fields = dropped.chain(live.map(|(_, field)| (field.id, Some(field.clone())))).collect();
-    Some(ImageHome { shards: place.shards, index: place.index, fields })
+    let fields = live.map(|(_, field)| (field.id, field.clone())).collect();
+    Some(ImageHome { shards: place.shards, index: place.index, fields, unlisted_below })
 }

@@ -78,9 +78,13 @@ impl Replicas {
         };
         // The check takes the values of a retired id out, and they must not bring their type back.
         let deletions = map.deletions_of(own.database);
-        let is_retired = |field| deletions.is_some_and(|it| it.is_retired_in(own.policy, field));
+        let is_retired = |name: &[u8], column: &Column| {
+            deletions
+                .is_some_and(|it| it.retires(own.policy, name, (column.field, &column.name[..])))
+        };
         let mut unlisted = Vec::new();
-        for (measurement, column) in columns.into_iter().filter(|(_, it)| !is_retired(it.field)) {
+        for (measurement, column) in columns.into_iter().filter(|(name, it)| !is_retired(name, it))
+        {
             let Some(first) =
                 database.field(&measurement, &column.name).filter(|it| it.id == column.field)
             else {

@@ -14,12 +14,13 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     consistency::Level,
-    deletion::{Deletion, DeletionRequest},
+    deletion::{Deletion, DeletionRequest, Reach},
     grant::Access,
     id::{MetaIndex, NodeId, Version},
     map::{ClusterMap, Shard},
     message::{
-        Delete, Deleted, DeletionList, DropList, Failure, ListDeletions, ListDrops, ReadVersion,
+        Delete, Deleted, DeletionList, DropList, Failure, ListDeletions, ListDrops,
+        ListNewDeletions, NewDeletions, ReadVersion,
     },
 };
 use serde::Serialize;
@@ -167,6 +168,18 @@ impl Core {
         Ok((DeletionList { index: map.index }, self.encoded(&list)?))
     }
 
+    /// Lists the deletions of a database after one that the asker has.
+    pub(crate) async fn new_deletions(
+        &self,
+        request: ListNewDeletions,
+    ) -> Result<(NewDeletions, Bytes), Failure> {
+        let map = self.map_at(request.meta_index).await?;
+        let set = map.deletions_of(request.database);
+        let new = set.into_iter().flat_map(|set| set.after(request.after));
+        let list = Vec::from_iter(new.map(|(deletion, _)| deletion));
+        Ok((NewDeletions { kept: set.map_or(0, |set| set.len() as u64) }, self.encoded(&list)?))
+    }
+
     /// Lists the measurements and fields of which every value up to a version is covered: first those of all policies, and
     /// then those that one policy has dropped.
     pub(crate) async fn drop_list(
@@ -180,7 +193,9 @@ impl Core {
                 format!("the client is not granted to write to database {}", request.database);
             return Err(self.cx.failure(Code::Unauthorised, detail));
         }
-        let newer = map.deletions_in(request.database).filter(|it| request.version <= it.version);
+        let reach = Reach { lowest: request.version, ..Reach::ALL };
+        let near = map.deletions_of(request.database).into_iter().flat_map(|set| set.within(reach));
+        let newer = near.map(|(deletion, _)| deletion).filter(|it| request.version <= it.version);
         let mut names: Vec<(Option<&Bytes>, &Option<Bytes>)> = Vec::new();
         let mut in_policies = Vec::new();
         for Deletion { request, .. } in newer {

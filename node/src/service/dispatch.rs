@@ -15,12 +15,12 @@ use quorate_protocol::{
         Arrivals, BeginUpload, CheckPassword, ClockRead, Contact, Delete, Deliver, DescribeImage,
         DialBack, Failure, Fence, Grants, HandOn, HintFate, HintsDo, HintsVerified, HintsVerify,
         Ingest, InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions,
-        ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet,
-        MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended,
-        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
-        RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadVersion, Recheck, Recover,
-        RecoverStep, Relay, Relayed, Request, ShardList, Shards, Span, Status, Survey, Surveyed,
-        Tokens, Verify, VersionRead, Write, WriteImage,
+        ListDrops, ListMoves, ListNewDeletions, LoadRead, MakeWish, Mark, MarkList, Marks,
+        MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
+        RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
+        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadVersion,
+        Recheck, Recover, RecoverStep, Relay, Relayed, Request, ShardList, Shards, Span, Status,
+        Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -123,6 +123,9 @@ pub(super) async fn dispatch(
         }),
         ListDeletions::OP => {
             answer!(ListDeletions, |body| async move { work.deletion_list(body).await })
+        }
+        ListNewDeletions::OP => {
+            answer!(ListNewDeletions, |body| async move { work.new_deletions(body).await })
         }
         ListDrops::OP => answer!(ListDrops, |body| async move { work.drop_list(peer, body).await }),
         ReadVersion::OP => answer!(ReadVersion, |_body| async move {

@@ -160,6 +160,8 @@ pub const CHANGES: &[Rule] = &[
     change(52, "AllowManyMeasurements", Who::Nodes, Grant::None),
     change(53, "DefineAt", ADMIN, Grant::None),
     change(54, "RestoreQueryStatesAt", Who::Nodes, Grant::None),
+    change(55, "DeleteShared", Who::Nodes, Grant::None),
+    change(56, "RestoreSharedDeletions", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -16,8 +16,9 @@ use std::{
 };
 
 use quorate_protocol::{
-    deletion::{Cover, Deletion, Deletions},
-    id::{DeletionId, PolicyId, ShardId},
+    deletion::{Cover, Deletion, Deletions, Reach},
+    id::{DeletionId, PolicyId, ShardId, Version},
+    rows::Rows,
 };
 
 use super::{Inner, ShardGone, ShardStore, format::summary::Mark, store::slot::Slot};
@@ -37,9 +38,23 @@ pub(crate) struct ShardDeletions {
 }
 
 impl ShardDeletions {
-    /// The deletions that apply to the series with this key.
-    pub(super) fn cover(&self, key: &[u8]) -> Cover<'_> {
-        self.set.cover(self.policy, key)
+    /// The deletions after `purged` that apply to the series with this key.
+    pub(super) fn cover(&self, key: &[u8], purged: DeletionId) -> Cover<'_> {
+        self.set.cover_within(self.policy, key, self.reach(purged))
+    }
+
+    /// Whether a deletion within reach applies to the series with this key.
+    pub(super) fn reaches(&self, key: &[u8], reach: Reach) -> bool {
+        self.set.reaches(self.policy, key, reach)
+    }
+
+    /// Removes the covered values from the rows of a series. Returns whether there were any.
+    pub(super) fn apply(&self, key: &[u8], rows: &mut Rows) -> bool {
+        self.set.apply(self.policy, key, rows)
+    }
+
+    const fn reach(&self, purged: DeletionId) -> Reach {
+        Reach::of(&(self.times.start..=self.times.end), Version(0)).after(purged)
     }
 
     /// Whether a deletion can cover a value of the shard.
@@ -49,12 +64,15 @@ impl ShardDeletions {
 
     /// The deletions after `purged` that can cover a value of the shard.
     pub(super) fn pending(&self, purged: DeletionId) -> impl Iterator<Item = &Deletion> {
-        self.set.after(purged).map(|(deletion, _)| deletion).filter(|it| self.is_reached_by(it))
+        self.set
+            .within(self.reach(purged))
+            .map(|(deletion, _)| deletion)
+            .filter(|it| self.is_reached_by(it))
     }
 
     /// The mark of a shard that is purged of all these deletions up to `id`.
     pub(super) fn mark_at(&self, id: DeletionId) -> Option<Mark> {
-        let last = self.set.iter().rfind(|deletion| deletion.id <= id)?;
+        let last = self.set.last_up_to(id)?;
         Some(Mark { id: last.id, at_ns: last.at_ns })
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: the answer for a released change never changes.
 
 use super::Change;
-use crate::{definition::LostAccess, restore::RestoreStep};
+use crate::{definition::LostAccess, deletion::Deletion, restore::RestoreStep};
 
 impl Change {
     /// The minor version of the protocol that this change came with. Members of an earlier one cannot
@@ -57,6 +57,9 @@ impl Change {
             | Self::Run { .. } => 4,
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
             Self::DefineAt { .. } | Self::RestoreQueryStatesAt { .. } => 6,
+            Self::DeleteShared { .. } | Self::RestoreSharedDeletions { .. } => {
+                Deletion::SHARED_MINOR
+            }
             Self::Withdraw { .. } => LostAccess::MINOR,
             Self::AllowManyFields => 5,
             Self::AllowManyMeasurements => 6,
@@ -70,7 +73,7 @@ impl Change {
         match self {
             Self::Delete { request, .. } => request.minor(),
             Self::Restore { step: RestoreStep::Deletions { deletions, .. } } => {
-                deletions.iter().map(|it| it.request.minor()).fold(self.minor(), u16::max)
+                deletions.iter().map(Deletion::minor).fold(self.minor(), u16::max)
             }
             _ => self.minor(),
         }

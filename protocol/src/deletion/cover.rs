@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::Deletion;
+use super::{Deletion, Reach, reach::Extent};
 use crate::{
     id::{FieldId, Version},
     rows::{Presence, Rows},
@@ -43,12 +43,8 @@ impl<'a> Cover<'a> {
     /// such values need no filter.
     #[must_use]
     pub fn within(&self, times: RangeInclusive<i64>, lowest: Version) -> Self {
-        let may_cover = |deletion: &&Deletion| {
-            let (from, to) = (deletion.predicate().from, deletion.predicate().to);
-            !deletion.retired.is_empty()
-                || lowest <= deletion.version && from <= *times.end() && *times.start() < to
-        };
-        Self(self.0.iter().copied().filter(may_cover).collect())
+        let reach = Reach::of(&times, lowest);
+        Self(self.0.iter().copied().filter(|it| reach.meets(Extent::of(it))).collect())
     }
 
     /// Whether one deletion covers every value within these times whose version is at most `highest`. Such values need

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, iter};
 
 use bytes::Bytes;
 
-use super::Deletions;
+use super::{Deletions, Reach};
 use crate::{
     batch::{
         Batch, DecodeError, DecodedBatch, DecodedMeasurement, DecodedSeries, EncodeError,
@@ -109,9 +109,9 @@ impl Deletions {
     fn find_covered(&self, part: &DecodedBatch, covered: &mut CoveredRows) {
         let (header, mut first) = (&part.header, 0);
         let version = header.part.version;
+        let reach = Reach::of(&(header.min_time..=header.max_time), version);
         for (measurement, series) in series_of(part) {
-            let cover = self.cover(header.part.policy, &series.key);
-            let cover = cover.within(header.min_time..=header.max_time, version);
+            let cover = self.cover_within(header.part.policy, &series.key, reach);
             let is_covered = |row: usize| {
                 let mut columns = measurement.columns.iter().filter(|it| it.present.get(row));
                 columns.any(|it| cover.covers(it.field, &it.name, measurement.times[row], version))
@@ -129,7 +129,7 @@ impl Deletions {
         let (header, mut batch, mut ids) = (&part.header.part, Batch::new(), BTreeMap::new());
         for (measurement, series) in series_of(part) {
             let mut rows = measurement.rows(series, header.version);
-            self.cover(header.policy, &series.key).apply(&mut rows);
+            self.apply(header.policy, &series.key, &mut rows);
             for (row, time) in rows.times.iter().enumerate() {
                 let columns = rows.columns.iter();
                 let fields =

@@ -21,7 +21,10 @@ const LONG: usize = 64;
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) deletion: Deletion,
-    pub(super) matcher: Matcher,
+    /// The records of a set that differ only in their times share it.
+    pub(super) matcher: Arc<Matcher>,
+    /// The hash of the predicate without its times.
+    pub(super) subject: u64,
 }
 
 pub(super) type Entries<K> = SharedMap<K, Arc<Entry>>;

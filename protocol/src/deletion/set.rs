@@ -2,15 +2,18 @@
 //!
 //! Invariants: the index finds every record that applies to a series, and the record's own matcher decides. A series
 //! costs nothing for records of other measurements, and one search for each tag key that records require. Sets share
-//! their parts, so adding or removing a record takes about the same time however many others there are.
+//! their parts, so adding or removing a record takes about the same time however many others there are. Records
+//! that differ only in their times have one *subject*, and a series is tested once for all of them.
 
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
-    Cover, Deletion, DeletionError, MEASUREMENT_KEY, Predicate, conjuncts, hash_of,
+    Cover, Deletion, DeletionError, MEASUREMENT_KEY, Predicate, Reach, conjuncts, hash_of,
     listed_measurements,
+    reach::Extent,
+    retired::Retired,
     scope::{Entries, Entry, Scope},
     shared_map::SharedMap,
 };
@@ -18,25 +21,29 @@ use crate::{
     hash::series_hash,
     id::{DatabaseId, DeletionId, FieldId, PolicyId, Version},
     point::key::{escape_measurement, escape_tag, measurement_of, unescape_measurement},
+    rows::Rows,
     select::Matcher,
 };
+
+const LAST: DeletionId = DeletionId(u64::MAX);
 
 /// The deletions of one database, or some of them.
 #[derive(Clone, Debug, Default)]
 pub struct Deletions {
     database: DatabaseId,
     entries: Entries<DeletionId>,
-    /// By escaped measurement. The empty name, which no measurement has, stands for all of them.
+    by_subject: Entries<(u64, DeletionId)>,
+    /// The oldest record of each subject, by escaped measurement. The empty name stands for all measurements.
     scopes: SharedMap<Bytes, Arc<Scope>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
     /// Each record under each of its [`restrictions`], and then by its first time.
     by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
     weight: usize,
+    shared_weight: usize,
     /// The number of records that test [`MEASUREMENT_KEY`].
     testing_names: usize,
-    /// Every field id that a record has retired, even if that record was removed since.
-    retired: SharedMap<FieldId, ()>,
+    retired: Retired,
 }
 
 /// The key of a record's scope.
@@ -98,7 +105,22 @@ impl Deletions {
 
     /// The records with a higher id than this one, ascending, each with its compiled condition.
     pub fn after(&self, id: DeletionId) -> impl Iterator<Item = (&Deletion, &Matcher)> {
-        self.entries_after(id).map(|entry| (&entry.deletion, &entry.matcher))
+        self.entries_after(id).map(|entry| (&entry.deletion, &*entry.matcher))
+    }
+
+    /// The records within reach, ascending, each with its compiled condition.
+    #[doc(hidden)]
+    pub fn within(&self, reach: Reach) -> impl Iterator<Item = (&Deletion, &Matcher)> {
+        let found =
+            self.entries.search((reach.first_id, LAST), reach, |it| Extent::of(&it.deletion));
+        found.map(|entry| (&entry.deletion, &*entry.matcher))
+    }
+
+    /// The record with the highest id up to this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_up_to(&self, id: DeletionId) -> Option<&Deletion> {
+        self.entries.last_up_to(&id).map(|entry| &entry.deletion)
     }
 
     fn entries_after(&self, id: DeletionId) -> impl Iterator<Item = &Arc<Entry>> {
@@ -154,6 +176,13 @@ impl Deletions {
         self.weight
     }
 
+    /// The weight from minor 6 on, in which the records of a subject share their compiled condition.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn shared_weight(&self) -> usize {
+        self.shared_weight
+    }
+
     /// The highest id, or 0 for an empty set.
     #[must_use]
     pub fn newest(&self) -> DeletionId {
@@ -166,42 +195,105 @@ impl Deletions {
         self.version
     }
 
-    /// Whether values of this version and of these fields may be covered. It is false for ordinary new writes.
+    /// Whether values of this version and of these fields may be covered, whatever their names.
     #[must_use]
     pub fn may_cover(&self, version: Version, mut fields: impl Iterator<Item = FieldId>) -> bool {
         version <= self.version
-            || !self.retired.is_empty() && fields.any(|field| self.retired.get(&field).is_some())
+            || self.retired.highest.is_some_and(|highest| fields.any(|field| field <= highest))
     }
 
-    /// Whether a drop in this policy alone has retired a field id. Other policies may still use the id.
+    /// Whether a drop in this policy alone may have retired a field id. Other policies may still use the id.
     #[must_use]
     pub fn is_retired_in(&self, policy: PolicyId, field: FieldId) -> bool {
-        let retires = |it: &Deletion| {
-            it.request.dropped_in() == Some(policy) && it.retired.binary_search(&field).is_ok()
-        };
-        self.retired.get(&field).is_some() && self.iter().any(retires)
+        let mut drops = self.iter().filter(|it| it.request.dropped_in() == Some(policy));
+        drops.any(|it| it.retires(field, it.predicate().field.as_deref().unwrap_or_default()))
+    }
+
+    /// Whether the id of a field is retired in a policy. Both names are unescaped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retires(&self, policy: PolicyId, measurement: &[u8], field: (FieldId, &[u8])) -> bool {
+        self.retired.has(policy, measurement, field)
+    }
+
+    /// Whether values of this version and of these fields of an escaped measurement may be covered. It is false for
+    /// ordinary new writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_cover_in<'f>(
+        &self,
+        (policy, measurement): (PolicyId, &[u8]),
+        version: Version,
+        mut fields: impl Iterator<Item = (FieldId, &'f [u8])>,
+    ) -> bool {
+        version <= self.version
+            || self.retired.highest.is_some() && self.concern(measurement) && {
+                let measurement = unescape_measurement(measurement);
+                fields.any(|field| self.retires(policy, &measurement, field))
+            }
     }
 
     /// Adds a record, in the place of the one with the same id.
     ///
     /// # Errors
     /// Its predicate is not valid. The set is then unchanged.
-    pub fn insert(&mut self, deletion: Deletion) -> Result<(), DeletionError> {
-        let matcher = deletion.predicate().matcher()?;
+    pub fn insert(&mut self, mut deletion: Deletion) -> Result<(), DeletionError> {
+        let predicate = &mut deletion.request.predicate;
+        let (subject, from, to) = (hash_of(&predicate.subject()), predicate.from, predicate.to);
+        let matcher = match self.oldest(subject, predicate).filter(|_| from < to) {
+            Some(known) => {
+                // The copy shares the bytes of its names and values.
+                *predicate = Predicate { from, to, ..known.deletion.predicate().clone() };
+                Arc::clone(&known.matcher)
+            }
+            None => Arc::new(predicate.matcher()?),
+        };
         self.remove(&[deletion.id]);
-        self.add(Arc::new(Entry { deletion, matcher }));
+        self.add(Arc::new(Entry { deletion, matcher, subject }));
         Ok(())
+    }
+
+    /// The oldest record with the subject of a predicate, which has this hash.
+    fn oldest(&self, subject: u64, predicate: &Predicate) -> Option<Arc<Entry>> {
+        let later = self.by_subject.from(move |key| key.0 < subject);
+        let mut alike = later.take_while(|(key, _)| key.0 == subject).map(|(_, entry)| entry);
+        alike.find(|it| it.deletion.predicate().subject() == predicate.subject()).cloned()
+    }
+
+    /// Adds a record to its subject or removes it, and keeps the oldest one in the scope.
+    fn change_subject(&mut self, entry: &Arc<Entry>, adds: bool) {
+        let (deletion, key) = (&entry.deletion, (entry.subject, entry.deletion.id));
+        let (own, shared) = deletion.split_weight();
+        let before = self.oldest(entry.subject, deletion.predicate());
+        if adds {
+            self.by_subject.insert(key, Arc::clone(entry));
+            self.shared_weight += own;
+        } else {
+            self.by_subject.remove(&key);
+            self.shared_weight -= own;
+        }
+        if before.as_ref().is_some_and(|oldest| oldest.deletion.id < deletion.id) {
+            return;
+        }
+        if let Some(old) = before {
+            self.change_scope(deletion, |scope| scope.remove(old.deletion.id, &old.matcher));
+            self.shared_weight -= shared;
+        }
+        if let Some(new) = self.oldest(entry.subject, deletion.predicate()) {
+            self.change_scope(deletion, |scope| scope.add(&new));
+            self.shared_weight += shared;
+        }
     }
 
     fn add(&mut self, entry: Arc<Entry>) {
         let (deletion, id, predicate) =
             (&entry.deletion, entry.deletion.id, entry.deletion.predicate());
-        self.change_scope(deletion, |scope| scope.add(&entry));
+        self.change_subject(&entry, true);
         self.by_nonce.insert((deletion.request.nonce, id), ());
         for hash in restrictions(predicate) {
             self.by_restriction.insert((hash, predicate.from, id), ());
         }
-        deletion.retired.iter().for_each(|field| self.retired.insert(*field, ()));
+        self.retired.add(&entry);
         self.version = self.version.max(deletion.version);
         self.weight += deletion.weight();
         self.testing_names += usize::from(predicate.tests_measurement());
@@ -223,7 +315,8 @@ impl Deletions {
         for &id in ids {
             let Some(entry) = self.entries.remove(&id) else { continue };
             let (deletion, predicate) = (&entry.deletion, entry.deletion.predicate());
-            self.change_scope(deletion, |scope| scope.remove(id, &entry.matcher));
+            self.change_subject(&entry, false);
+            self.retired.remove(deletion);
             self.by_nonce.remove(&(deletion.request.nonce, id));
             for hash in restrictions(predicate) {
                 self.by_restriction.remove(&(hash, predicate.from, id));
@@ -265,14 +358,50 @@ impl Deletions {
     /// The records that apply to the series with this canonical key in this policy.
     #[must_use]
     pub fn cover(&self, policy: PolicyId, series: &[u8]) -> Cover<'_> {
-        let (mut found, series) = (Vec::new(), &*self.with_name(series));
-        for Entry { deletion, matcher } in self.candidates(series) {
-            let in_policy = deletion.predicate().policy.is_none_or(|own| own == policy);
-            if in_policy && matcher.decide(series) == Some(true) {
-                found.push(deletion);
-            }
-        }
-        Cover::new(found)
+        self.cover_within(policy, series, Reach::ALL)
+    }
+
+    /// Like [`Self::cover`], with only the records within reach. Years of other records cost next to nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cover_within(&self, policy: PolicyId, series: &[u8], reach: Reach) -> Cover<'_> {
+        let series = self.with_name(series);
+        Cover::new(self.applying(policy, &series, reach).collect())
+    }
+
+    /// Whether [`Self::cover_within`] has any record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reaches(&self, policy: PolicyId, series: &[u8], reach: Reach) -> bool {
+        let series = self.with_name(series);
+        self.applying(policy, &series, reach).next().is_some()
+    }
+
+    /// Removes the covered values from the rows of a series, as [`Cover::apply`] does.
+    #[doc(hidden)]
+    pub fn apply(&self, policy: PolicyId, series: &[u8], rows: &mut Rows) -> bool {
+        let Some((first, last)) = rows.time_range() else { return false };
+        let lowest = rows.versions.iter().copied().min().unwrap_or_default();
+        self.cover_within(policy, series, Reach::of(&(first..=last), lowest)).apply(rows)
+    }
+
+    /// The records within reach that apply to a series, some perhaps twice. The key is that of [`Self::with_name`].
+    fn applying<'s>(
+        &'s self,
+        policy: PolicyId,
+        series: &[u8],
+        reach: Reach,
+    ) -> impl Iterator<Item = &'s Deletion> {
+        let subjects = self.candidates(series).filter(move |oldest| {
+            oldest.deletion.predicate().policy.is_none_or(|own| own == policy)
+                && oldest.matcher.decide(series) == Some(true)
+        });
+        subjects.flat_map(move |oldest| {
+            let keys = ((oldest.subject, reach.first_id), (oldest.subject, LAST));
+            let found = self.by_subject.search(keys, reach, |it| Extent::of(&it.deletion));
+            // Another subject may have the same hash.
+            found.filter(move |it| Arc::ptr_eq(&it.matcher, &oldest.matcher)).map(|it| &it.deletion)
+        })
     }
 
     /// The key of a series as conditions see it: with the name of its measurement as its first tag, if any record tests that.
@@ -291,7 +420,7 @@ impl Deletions {
         self.scopes_of(measurement_of(series)).flat_map(move |scope| scope.candidates(series))
     }
 
-    /// The number of records that the index cannot rule out for a series.
+    /// The number of subjects that the index cannot rule out for a series.
     #[cfg(test)]
     pub(super) fn work(&self, series: &[u8]) -> usize {
         self.candidates(series).count()

@@ -5,13 +5,45 @@
 //!
 //! Invariants: no chunk is empty or longer than [`CHUNK`], and the keys ascend through all chunks.
 
-use std::sync::Arc;
+use std::{
+    ops::Deref,
+    sync::{Arc, OnceLock},
+};
+
+use super::{Reach, reach::Extent};
 
 const CHUNK: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(super) struct SharedMap<K, V> {
-    chunks: Vec<Arc<Vec<(K, V)>>>,
+    chunks: Vec<Arc<Chunk<K, V>>>,
+}
+
+#[derive(Clone, Debug)]
+struct Chunk<K, V> {
+    items: Vec<(K, V)>,
+    /// The extent of the items, once a search has needed it.
+    extent: OnceLock<Extent>,
+}
+
+impl<K, V> Deref for Chunk<K, V> {
+    type Target = [(K, V)];
+
+    fn deref(&self) -> &Self::Target {
+        &self.items
+    }
+}
+
+impl<K: Clone, V: Clone> Chunk<K, V> {
+    fn of(items: Vec<(K, V)>) -> Arc<Self> {
+        Arc::new(Self { items, extent: OnceLock::new() })
+    }
+
+    fn edit(chunk: &mut Arc<Self>) -> &mut Vec<(K, V)> {
+        let own = Arc::make_mut(chunk);
+        own.extent.take();
+        &mut own.items
+    }
 }
 
 impl<K, V> Default for SharedMap<K, V> {
@@ -31,7 +63,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// The chunk and the position in it at which a key is, or belongs. `is_before` holds for all lower keys.
     fn position(&self, is_before: impl Fn(&K) -> bool) -> (usize, usize) {
-        let is_passed = |chunk: &Arc<Vec<(K, V)>>| chunk.last().is_some_and(|it| is_before(&it.0));
+        let is_passed = |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|it| is_before(&it.0));
         let chunk = self.chunks.partition_point(is_passed).min(self.chunks.len().saturating_sub(1));
         let items = self.chunks.get(chunk).map_or(&[][..], |items| &items[..]);
         (chunk, items.partition_point(|(key, _)| is_before(key)))
@@ -50,6 +82,36 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.chunks[chunk..].iter().flat_map(move |items| &items[std::mem::take(&mut at)..])
     }
 
+    /// The values from the key `first` to the key `last` that are within reach. It passes over whole chunks, because the
+    /// successive records of a job have similar times and versions.
+    pub(super) fn search(
+        &self,
+        (first, last): (K, K),
+        reach: Reach,
+        extent_of: fn(&V) -> Extent,
+    ) -> impl Iterator<Item = &V> {
+        let (start, end) = (self.position(|it| *it < first), self.position(|it| *it <= last));
+        let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(start.0);
+        let near = chunks.filter(move |(_, chunk)| {
+            let join = || chunk.iter().map(|it| extent_of(&it.1)).fold(Extent::NONE, Extent::join);
+            reach.meets(*chunk.extent.get_or_init(join))
+        });
+        let items = near.flat_map(move |(at, chunk)| {
+            let from = if at == start.0 { start.1 } else { 0 };
+            &chunk.items[from..if at == end.0 { end.1 } else { chunk.len() }]
+        });
+        items.map(|it| &it.1).filter(move |it| reach.meets(extent_of(it)))
+    }
+
+    /// The value of the highest key up to this one.
+    pub(super) fn last_up_to(&self, key: &K) -> Option<&V> {
+        let item = match self.position(|known| known <= key) {
+            (chunk, 0) => self.chunks.get(chunk.checked_sub(1)?)?.last(),
+            (chunk, at) => self.chunks[chunk].get(at - 1),
+        };
+        item.map(|it| &it.1)
+    }
+
     pub(super) fn get(&self, key: &K) -> Option<&V> {
         self.from(|known| known < key).next().filter(|it| it.0 == *key).map(|it| &it.1)
     }
@@ -57,8 +119,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// Sets the value of a key.
     pub(super) fn insert(&mut self, key: K, value: V) {
         let (chunk, at) = self.position(|known| *known < key);
-        let Some(items) = self.chunks.get_mut(chunk).map(Arc::make_mut) else {
-            return self.chunks.push(Arc::new(vec![(key, value)]));
+        let Some(items) = self.chunks.get_mut(chunk).map(Chunk::edit) else {
+            return self.chunks.push(Chunk::of(vec![(key, value)]));
         };
         match items.get_mut(at).filter(|it| it.0 == key) {
             Some(known) => known.1 = value,
@@ -67,14 +129,14 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         if items.len() > CHUNK {
             let upper = items.split_off(CHUNK / 2);
             items.shrink_to_fit();
-            self.chunks.insert(chunk + 1, Arc::new(upper));
+            self.chunks.insert(chunk + 1, Chunk::of(upper));
         }
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.get(key)?;
         let (chunk, at) = self.position(|known| known < key);
-        let items = Arc::make_mut(&mut self.chunks[chunk]);
+        let items = Chunk::edit(&mut self.chunks[chunk]);
         let (_, value) = items.remove(at);
         if items.is_empty() {
             self.chunks.remove(chunk);
@@ -121,6 +183,7 @@ mod tests {
             assert!(shared.missing_in(&old).copied().eq(only(&plain, &old_plain)));
             assert!(old.missing_in(&shared).copied().eq(only(&old_plain, &plain)));
             assert_eq!(shared.len(), plain.len());
+            assert_eq!(shared.last_up_to(&key), plain.range(..=key).next_back().map(|it| it.1));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Deletes values, and lists the deletions that the cluster keeps. All ops came with minor 3.
+//! Deletes values, and lists the deletions that the cluster keeps. The ops came with minor 3, unless they say otherwise.
 //!
 //! Invariant: a deletion is answered only when a quorum of the owners of each of its shards knows it. After a failure,
 //! the deletion may or may not be recorded, and the same request may be sent again.
@@ -47,6 +47,29 @@ pub struct ListDeletions {
 pub struct DeletionList {
     /// The index of the map.
     pub index: MetaIndex,
+}
+
+/// Asks for the deletions of a database that the asker lacks. Op `0x002f`, on its own stream. It came with minor 6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListNewDeletions {
+    /// The database.
+    pub database: DatabaseId,
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+    /// Only the records with a higher id are wanted.
+    pub after: DeletionId,
+}
+
+impl ListNewDeletions {
+    /// The minor version that this op came with.
+    pub const MINOR: u16 = 6;
+}
+
+/// The payload is as that of [`DeletionList`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewDeletions {
+    /// The number of all records of the database.
+    pub kept: u64,
 }
 
 /// Asks a member for the highest version that it has accepted, in copies or in hints. Op `0x002a`.

@@ -326,6 +326,8 @@ pub(crate) fn cases() -> Vec<Case> {
         case("delete", 60, Delete { meta_index: MetaIndex(12), deadline_ms: 5000 }, b"<request>"),
         case("deleted", 60, Deleted { id: DeletionId(13), version: Version(300), index: MetaIndex(14) }, b""),
         case("list-deletions", 60, ListDeletions { database: DatabaseId(1), meta_index: MetaIndex(12) }, b""),
+        case("list-new-deletions", 60, ListNewDeletions { database: DatabaseId(1), meta_index: MetaIndex(12), after: DeletionId(9) }, b""),
+        case("new-deletions", 60, NewDeletions { kept: 3 }, b"\0"),
         case("deletion-list", 60, DeletionList { index: MetaIndex(12) }, b"\0"),
         case("read-version", 60, ReadVersion {}, b""),
         case("version-read", 60, VersionRead { highest: Version(300) }, b""),

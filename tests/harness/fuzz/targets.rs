@@ -119,6 +119,7 @@ messages! {
     Ping Pong ReadClock ClockRead Write Written Deliver Delivered Mark Marked HintFate HintFated HandOn HandedOn
     MetaSync MetaSynced MetaLog MetaLogEnd
     Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList
+    ListNewDeletions NewDeletions
     MetaGet MetaState Propose Proposed Join Joined MetaWatch MetaChanged Grants GrantList Tokens TokenList Scan
     message::Rows Aggregate Aggregated Digest Digested Verify Verified Shards ShardList Follow Followed
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use quorate_protocol::{
     definition::History,
-    deletion::{Deletion, Deletions},
-    id::{DeletionId, MetaIndex, PolicyId, Version},
+    deletion::{Deletion, Deletions, Reach},
+    id::{MetaIndex, PolicyId, Version},
     map::ClusterMap,
     point::key::SeriesName,
     select::Matcher,
@@ -61,7 +61,7 @@ impl<'a> Losses<'a> {
         let first_end = query.schedule.window(times.start).end;
         for origin in &query.lineage.origins {
             let Some((policy, set)) = of_place(&origin.place) else { continue };
-            for (deletion, matcher) in set.after(DeletionId(0)) {
+            for (deletion, matcher) in set.within(Reach::of(&(read.start..=read.end), Version(0))) {
                 let predicate = deletion.predicate();
                 let name = predicate.measurement.as_deref().map(String::from_utf8_lossy);
                 if !predicate.overlaps(policy, read.start, read.end)

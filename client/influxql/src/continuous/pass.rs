@@ -106,16 +106,9 @@ impl Computer {
             let set = match known.filter(|(_, set)| set.database() == database.id) {
                 Some((cached, set)) if cached >= as_of => set,
                 known => {
-                    let list = self.client.admin().deletions(name).await?;
-                    let set = match known.filter(|(_, set)| set.iter().eq(&list)) {
-                        Some((_, set)) => set,
-                        None => {
-                            let mut set = Deletions::new(database.id);
-                            let inserted = list.into_iter().try_for_each(|it| set.insert(it));
-                            inserted.map_err(|why| Error::statement(why.to_string()))?;
-                            Arc::new(set)
-                        }
-                    };
+                    // A reloaded map may be that of a recovered cluster, which has other records.
+                    let known = known.filter(|(cached, _)| cached.0 == as_of.0).map(|(_, set)| set);
+                    let set = Box::pin(self.client.admin().deletion_set(database, known)).await?;
                     let mut cache = lock(&self.deletions);
                     cache.insert(name.clone(), (as_of, Arc::clone(&set)));
                     if cache.len() > map.databases.len() {

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a request is recorded once. Ids grow within a database, so its newest record is kept for as long as the
 //! database is. Any other record is forgotten only if a later one includes it, or if its groups are gone. The records of
-//! a cluster take at most [`Deletion::MAX_TOTAL_WEIGHT`].
+//! a database take at most [`Deletion::MAX_TOTAL_WEIGHT`], and those of a cluster [`Deletion::MAX_CLUSTER_WEIGHT`].
 
 use std::collections::BTreeSet;
 
@@ -12,6 +12,8 @@ use quorate_protocol::{
     deletion::{Deletion, DeletionError, DeletionRequest, weight_of},
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
     map::{ClusterMap, Database, Policy},
+    name::shell_word,
+    restore::is_restoring,
 };
 
 use super::{Refusal, refuse, schemas};
@@ -19,11 +21,21 @@ use super::{Refusal, refuse, schemas};
 /// What one record may weigh.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 
+/// The rules of a command. Old logs replay by the first ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rules {
+    /// A record lists all its retired ids and counts in full, and the databases have one limit together.
+    First,
+    /// The rules of minor 6.
+    Shared,
+}
+
 pub(super) fn delete(
     map: &mut ClusterMap,
     (index, at_ns): (u64, u64),
     request: &DeletionRequest,
     version: Version,
+    rules: Rules,
 ) -> Result<Outcome, Refusal> {
     let (id, predicate) = (request.database, &request.predicate);
     let database =
@@ -40,25 +52,39 @@ pub(super) fn delete(
     }
     let mut included =
         map.deletions_of(id).map(|set| set.included_in(predicate)).unwrap_or_default();
-    // A record takes over the retired ids of those that it replaces, and other policies may still use the ids of such a drop.
-    included.retain(|known| {
-        known.version <= version && (request.drops || known.request.dropped_in().is_none())
-    });
+    // A new leader may propose the first command once more, which must not take a bound for a list.
+    let is_short = rules == Rules::Shared || included.iter().any(|it| it.retired_bound().is_some());
+    // A record takes over the retired ids of those that it replaces. Other policies may still use the ids of a drop in one
+    // policy, and other names those below a bound, so only a wider drop can take these over.
+    let needs_drop = |known: &Deletion| {
+        known.request.dropped_in().is_some() || is_short && !known.retired.is_empty()
+    };
+    included.retain(|known| known.version <= version && (request.drops || !needs_drop(known)));
     let dropped = dropped_fields(map, database, request);
     let inherited = included.iter().flat_map(|known| &known.retired);
-    let mut retired: Vec<FieldId> = inherited.chain(&dropped).copied().collect();
-    retired.sort_unstable();
-    retired.dedup();
+    let retired = retire(inherited.chain(&dropped).copied().collect(), is_short);
     let deletion = record(map, (index, at_ns), request.clone(), version, retired);
-    check_room(map, [&deletion], included.iter().copied().map(Deletion::weight).sum())?;
-
     let included: Vec<DeletionId> = included.iter().map(|known| known.id).collect();
-    map.insert_deletion(deletion).map_err(invalid)?;
-    map.remove_deletions(id, &included);
+    check_size(&deletion)?;
+    change_records(map, id, rules, |map| {
+        map.insert_deletion(deletion)?;
+        map.remove_deletions(id, &included);
+        Ok(())
+    })?;
     if !dropped.is_empty() {
         schemas::drop_fields(map, (id, predicate.policy), &dropped);
     }
     Ok(Outcome::Done)
+}
+
+/// What a record keeps of these ids: their list, or their bound if that may stand for them and is shorter.
+fn retire(mut ids: Vec<FieldId>, is_short: bool) -> Vec<FieldId> {
+    ids.sort_unstable();
+    ids.dedup();
+    match ids[..] {
+        [_, _, .., last] if is_short => Deletion::all_up_to(last),
+        _ => ids,
+    }
 }
 
 fn is_recorded(map: &ClusterMap, database: DatabaseId, nonce: u128) -> bool {
@@ -69,21 +95,25 @@ fn is_recorded(map: &ClusterMap, database: DatabaseId, nonce: u128) -> bool {
 /// predicates must name its new policies. Deletions that it has already are skipped.
 pub(super) fn restore(
     map: &mut ClusterMap,
-    index: u64,
-    at_ns: u64,
+    command: (u64, u64),
     database: DatabaseId,
     deletions: &[Deletion],
+    rules: Rules,
 ) -> Result<(), Refusal> {
-    let deletions = deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce));
-    check_room(map, deletions.clone(), 0)?;
-    let mut restored = map.clone();
-    for Deletion { request, version, retired, .. } in deletions {
-        let request = DeletionRequest { database, ..request.clone() };
-        let deletion = record(&restored, (index, at_ns), request, *version, retired.clone());
-        restored.insert_deletion(deletion).map_err(invalid)?;
+    if !is_restoring(map, database) {
+        return Err(super::restore::ended());
     }
-    *map = restored;
-    Ok(())
+    let new =
+        Vec::from_iter(deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce)));
+    new.iter().copied().try_for_each(check_size)?;
+    change_records(map, database, rules, |map| {
+        for Deletion { request, version, retired, .. } in new {
+            let request = DeletionRequest { database, ..request.clone() };
+            let deletion = record(map, command, request, *version, retired.clone());
+            map.insert_deletion(deletion)?;
+        }
+        Ok(())
+    })
 }
 
 /// Forgets the records whose policy is dropped, or whose groups are gone and whose times have expired by `now_ns`.
@@ -143,30 +173,62 @@ fn dropped_fields(
     fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
 }
 
-/// Refuses new records that do not fit, once records of the weight `freed` are gone.
-fn check_room<'d>(
-    map: &ClusterMap,
-    new: impl IntoIterator<Item = &'d Deletion>,
-    freed: usize,
-) -> Result<(), Refusal> {
-    let mut total = map.deletions.iter().map(|set| set.weight()).sum::<usize>() - freed;
-    for deletion in new {
-        if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
-            let detail =
-                "the condition of the deletion takes more than 1 MiB; split it into several";
-            return Err(refuse(Code::TooLarge, detail));
-        }
-        total += deletion.weight();
+fn check_size(deletion: &Deletion) -> Result<(), Refusal> {
+    if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
+        let detail = "the condition of the deletion takes more than 1 MiB; split it into several";
+        return Err(refuse(Code::TooLarge, detail));
     }
-    if total <= Deletion::MAX_TOTAL_WEIGHT {
+    Ok(())
+}
+
+/// Changes the records of a database, and takes the change back if it fails or does not fit.
+fn change_records(
+    map: &mut ClusterMap,
+    database: DatabaseId,
+    rules: Rules,
+    change: impl FnOnce(&mut ClusterMap) -> Result<(), DeletionError>,
+) -> Result<(), Refusal> {
+    let before = map.deletions.clone();
+    let changed = change(map).map_err(invalid).and_then(|()| check_room(map, database, rules));
+    changed.inspect_err(|_| map.deletions = before)
+}
+
+fn check_room(map: &ClusterMap, database: DatabaseId, rules: Rules) -> Result<(), Refusal> {
+    let own = map.deletions_of(database).map_or(0, |set| set.shared_weight());
+    let (keeper, (used, most)) = match rules {
+        Rules::Shared if own > Deletion::MAX_TOTAL_WEIGHT => {
+            ("database", (own, Deletion::MAX_TOTAL_WEIGHT))
+        }
+        _ => ("cluster", cluster_weight(map, rules)),
+    };
+    if used <= most {
         return Ok(());
     }
-    let detail = format!(
-        "the cluster keeps {} MiB of deletions, which is the limit; 'quorate deletions DATABASE' lists them, and a \
-         wider deletion, such as of a whole measurement or time range, replaces those that it includes",
-        Deletion::MAX_TOTAL_WEIGHT >> 20
-    );
+    let (most, way_out) = (most >> 20, way_out(map));
+    let detail =
+        format!("the {keeper} keeps {most} MiB of deletions, which is the limit; {way_out}");
     Err(refuse(Code::LimitExceeded, detail))
+}
+
+/// What the records of the cluster weigh, and what they may.
+pub(super) fn cluster_weight(map: &ClusterMap, rules: Rules) -> (usize, usize) {
+    let sets = map.deletions.iter();
+    match rules {
+        Rules::First => (sets.map(|set| set.weight()).sum(), Deletion::MAX_TOTAL_WEIGHT),
+        Rules::Shared => (sets.map(|set| set.shared_weight()).sum(), Deletion::MAX_CLUSTER_WEIGHT),
+    }
+}
+
+/// Says how to make room in the database whose records weigh the most.
+pub(super) fn way_out(map: &ClusterMap) -> String {
+    let heaviest = map.deletions.iter().max_by_key(|set| set.shared_weight());
+    let name =
+        heaviest.and_then(|set| map.database(set.database())).map_or("DATABASE", |it| &it.name);
+    format!(
+        "'quorate deletions {}' lists them, and a wider deletion, such as of a job's condition for all its past times, \
+         replaces those that it includes",
+        shell_word(name)
+    )
 }
 
 fn invalid(error: DeletionError) -> Refusal {

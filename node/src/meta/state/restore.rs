@@ -54,8 +54,7 @@ fn take(
             groups.iter().try_for_each(|group| add_group(map, *database, group))?;
         }
         RestoreStep::Deletions { database, deletions } => {
-            restoring(map, *database)?;
-            deletions::restore(map, index, at_ns, *database, deletions)?;
+            deletions::restore(map, (index, at_ns), *database, deletions, deletions::Rules::First)?;
         }
         RestoreStep::Loaded { shards } => mark_loaded(map, shards),
         RestoreStep::Finish { databases, durations, grants, tokens } => {

@@ -92,7 +92,10 @@ fn register_one(
     room.take(database, new, &[measurement, database.measurement(&new.measurement)])?;
     let namesakes =
         map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
-    let is_retired = |field| map.deletions_of(id).is_some_and(|it| it.is_retired_in(policy, field));
+    let is_retired = |field| {
+        map.deletions_of(id)
+            .is_some_and(|it| it.retires(policy, &new.measurement, (field, &new.field[..])))
+    };
     let namesakes = Vec::from_iter(namesakes.filter(|it| !is_retired(it.id)));
     // Until its inventory ends, the policy may store the name under its first id.
     let is_bound = own.inventory.is_some();

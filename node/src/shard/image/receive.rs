@@ -68,8 +68,10 @@ pub(crate) struct ImageHome {
     /// The number of shards in the group, and this shard's position among them.
     pub(crate) shards: usize,
     pub(crate) index: usize,
-    /// The fields of the policy. Dropped fields are `None`; the file may still have their values.
-    pub(crate) fields: BTreeMap<FieldId, Option<Field>>,
+    /// The fields of the policy.
+    pub(crate) fields: BTreeMap<FieldId, Field>,
+    /// A lower id that the policy does not list may be that of a dropped field, whose values the file may still have.
+    pub(crate) unlisted_below: FieldId,
 }
 
 /// A received file that has passed all checks.
@@ -252,7 +254,7 @@ impl ImageHome {
             let Ok(view) = View::parse(block) else { return Ok(Some("a block is damaged".into())) };
             for head in view.heads() {
                 let is_same = |field: &Field| field.name == head.name && field.kind == head.kind;
-                if !self.fields.get(&head.field).is_some_and(|it| it.as_ref().is_none_or(is_same)) {
+                if !self.fields.get(&head.field).map_or(head.field < self.unlisted_below, is_same) {
                     let name = head.name.escape_ascii();
                     return Ok(Some(format!("its field '{name}' is no field of this database")));
                 }

@@ -60,8 +60,7 @@ impl<'a> Pending<'a> {
 
     /// The deletions to apply to the stored rows of a series, unless none of them is pending.
     pub(super) fn cover(&self, key: &[u8]) -> Option<Cover<'a>> {
-        let cover = self.deletions.cover(key);
-        cover.deletions().last().is_some_and(|last| last.id > self.purged).then_some(cover)
+        Some(self.deletions.cover(key, self.purged)).filter(|cover| !cover.is_empty())
     }
 }
 

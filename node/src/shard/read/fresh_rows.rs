@@ -73,10 +73,17 @@ impl FreshRows {
     }
 
     /// Leaves the values that deletions cover out of all rows. Ordinary new batches are ruled out here, and cost no more.
-    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>) {
+    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &Scope) {
         let may_cover = |deletions: &&ShardDeletions| {
             self.sources.iter().flatten().any(|source| {
-                deletions.set.may_cover(source.version, source.columns.iter().map(|it| it.field))
+                let (set, fields) =
+                    (&deletions.set, source.columns.iter().map(|it| (it.field, &it.name[..])));
+                match scope.measurement.as_deref() {
+                    Some(name) => {
+                        set.may_cover_in((deletions.policy, name), source.version, fields)
+                    }
+                    None => set.may_cover(source.version, fields.map(|(id, _)| id)),
+                }
             })
         };
         self.deletions = deletions.filter(may_cover).cloned();
@@ -104,7 +111,6 @@ impl FreshRows {
         pieces.extend(near.iter().filter_map(piece));
         // Usually the pieces do not overlap, so there is one part.
         let apart = pieces.chunk_by(|((_, last), ..), ((first, _), ..)| last < first);
-        let cover = self.deletions.as_ref().map(|it| it.cover(&series.key)).unwrap_or_default();
         let mut parts = Vec::new();
         for mut rest in apart {
             let mut count = rest.len();
@@ -115,7 +121,9 @@ impl FreshRows {
                     continue;
                 }
                 let mut rows = join(taken);
-                cover.apply(&mut rows);
+                if let Some(deletions) = &self.deletions {
+                    deletions.apply(&series.key, &mut rows);
+                }
                 parts.push(rows);
                 rest = &rest[count..];
                 count = rest.len().min(2 * count);

@@ -142,7 +142,7 @@ fn collect(
     scope: &Scope,
 ) -> Result<Option<FreshRows>, ShardError> {
     let Some(mut fresh) = collector.advance(access, scope)? else { return Ok(None) };
-    fresh.hide(access.deletions.as_ref());
+    fresh.hide(access.deletions.as_ref(), scope);
     access.store.probe.at(Step::ScanBegins)?;
     Ok(Some(fresh))
 }

@@ -60,10 +60,10 @@ impl Source {
 /// The only shard of a database with the fields of [`Source::write`].
 fn home() -> ImageHome {
     let field = |id, name: &'static str, kind| {
-        (FieldId(id), Some(Field { id: FieldId(id), name: name.into(), kind }))
+        (FieldId(id), Field { id: FieldId(id), name: name.into(), kind })
     };
     let fields = [field(1, "f0", FieldType::Integer), field(2, "f1", FieldType::Float)].into();
-    ImageHome { shards: 1, index: 0, fields }
+    ImageHome { shards: 1, index: 0, fields, unlisted_below: FieldId(2) }
 }
 
 /// Sends the second half of a file first.
@@ -221,7 +221,7 @@ fn a_file_that_does_not_belong_into_the_shard_is_refused() {
     let [mut unknown, mut retyped, mut dropped] = [home(), home(), home()];
     unknown.fields.remove(&FieldId(2));
     assert!(refusal(&file, unknown).contains("'f1'"));
-    retyped.fields.get_mut(&FieldId(1)).unwrap().as_mut().unwrap().kind = FieldType::Float;
+    retyped.fields.get_mut(&FieldId(1)).unwrap().kind = FieldType::Float;
     assert!(refusal(&file, retyped).contains("'f0'"));
     for garbage in [Bytes::new(), file.slice(..file.len() / 2), vec![7; 20_000].into()] {
         refusal(&garbage, home());
@@ -232,7 +232,8 @@ fn a_file_that_does_not_belong_into_the_shard_is_refused() {
         assert!(matches!(written, Err(ShardError::BadImage { .. })));
     }
     assert!(!store.has_runs(SHARD));
-    dropped.fields.insert(FieldId(2), None);
+    dropped.fields.remove(&FieldId(2));
+    dropped.unlisted_below = FieldId(3);
     upload(&store, &file, xxh3_128(&file), dropped).unwrap();
 }
 

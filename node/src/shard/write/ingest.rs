@@ -104,7 +104,7 @@ impl Inner {
             for mut one in rows {
                 work.check_cancelled()?;
                 if let Some(deletions) = &deletions {
-                    deletions.cover(&one.key).apply(&mut one.rows);
+                    deletions.apply(&one.key, &mut one.rows);
                 }
                 gathered.add_rows(&one.key, one.rows, &identifier);
             }

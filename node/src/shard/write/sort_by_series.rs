@@ -8,7 +8,7 @@
 use std::{ops::Range, sync::OnceLock};
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch, EncodedColumn, EncodedSeries, LazyMeasurement},
+    batch::{DecodeError, EncodedBatch, EncodedSeries, LazyMeasurement},
     deletion::{Deletions, StripError},
     id::Version,
     rows::Rows,
@@ -48,12 +48,15 @@ pub(super) fn measurements<'a>(
     batch: &'a EncodedBatch,
     (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
 ) -> Result<Vec<LazyMeasurement<EncodedSeries<'a>>>, StripError> {
-    let (version, measurements) = (batch.header().part.version, batch.decode_times()?);
-    let fields =
-        measurements.iter().flat_map(|measurement| &measurement.columns).map(EncodedColumn::field);
-    let Some(deletions) = deletions.filter(|it| it.may_cover(version, fields)) else {
+    let (part, measurements) = (batch.header().part, batch.decode_times()?);
+    let Some(deletions) = deletions else { return Ok(measurements) };
+    let may_cover = batch.measurement_names()?.into_iter().zip(&measurements).any(|(name, it)| {
+        let fields = it.columns.iter().map(|column| (column.field(), &column.name()[..]));
+        deletions.may_cover_in((part.policy, name), part.version, fields)
+    });
+    if !may_cover {
         return Ok(measurements);
-    };
+    }
     let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
     Ok(stripped.get_or_init(|| kept).decode_times()?)
 }

@@ -5,7 +5,7 @@
 
 use std::ops::Bound;
 
-use quorate_protocol::{batch::Column, id::Version, rows::Rows};
+use quorate_protocol::{batch::Column, deletion::Reach, id::Version, rows::Rows};
 
 use crate::{
     lmdb::EnvError,
@@ -90,7 +90,7 @@ impl<'a> Sieve<'a> {
                 for entry in ids.range(txn, &range).map_err(|error| env.wrap(error))? {
                     let (id, key) = entry.map_err(|error| env.wrap(error))?;
                     if let Ok(id) = id.try_into()
-                        && !deletions.cover(key).is_empty()
+                        && deletions.reaches(key, Reach::ALL)
                     {
                         series.insert(SeriesId::from_be_bytes(id));
                     }
@@ -151,19 +151,16 @@ impl<'a> Sieve<'a> {
         versions: Option<&VersionTable>,
     ) -> Result<Option<Caught>, CursorError> {
         let (first, last) = view.time_range();
-        let mut covers = Vec::new();
-        for (series, key) in self.keys(view)? {
-            let cover = self.deletions.cover(&key).within(first..=last, Version(0));
-            covers.extend((!cover.is_empty()).then_some((series, key, cover)));
-        }
-        if covers.is_empty() {
+        let (mut reached, reach) = (self.keys(view)?, Reach::of(&(first..=last), Version(0)));
+        reached.retain(|(_, key)| self.deletions.reaches(key, reach));
+        if reached.is_empty() {
             return Ok(None);
         }
         let group = run::decode(block.key, &block.bytes, versions).ok_or_else(|| damaged(block))?;
-        let cuts = covers.into_iter().filter_map(|(series, key, cover)| {
+        let cuts = reached.into_iter().filter_map(|(series, key)| {
             let mut rest = group.rows_of(group.span_of(series)?);
             let before = values(&rest.columns);
-            cover.apply(&mut rest).then(|| Cut {
+            self.deletions.apply(&key, &mut rest).then(|| Cut {
                 series,
                 key,
                 covered: before - values(&rest.columns),

@@ -1,0 +1,66 @@
+//! Rules out records by their times, versions and ids, many at a time.
+//!
+//! Invariant: a [`Reach`] that misses the [`Extent`] of some records has no value that one of them covers.
+
+use std::ops::RangeInclusive;
+
+use super::Deletion;
+use crate::id::{DeletionId, Version};
+
+/// What a search for records is about.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Reach {
+    /// The first and the last time of the values.
+    pub times: (i64, i64),
+    /// The lowest version of the values.
+    pub lowest: Version,
+    /// The lowest id of the wanted records.
+    pub first_id: DeletionId,
+}
+
+impl Reach {
+    /// Every record.
+    pub const ALL: Self = Self::of(&(i64::MIN..=i64::MAX), Version(0));
+
+    /// The records that may cover a value within these times whose version is at least `lowest`.
+    #[must_use]
+    pub const fn of(times: &RangeInclusive<i64>, lowest: Version) -> Self {
+        Self { times: (*times.start(), *times.end()), lowest, first_id: DeletionId(0) }
+    }
+
+    /// Only the records with a higher id than this one.
+    #[must_use]
+    pub const fn after(self, id: DeletionId) -> Self {
+        Self { first_id: DeletionId(id.0.saturating_add(1)), ..self }
+    }
+
+    pub(super) fn meets(&self, extent: Extent) -> bool {
+        self.lowest <= extent.version && extent.from <= self.times.1 && self.times.0 < extent.to
+    }
+}
+
+/// The times and the highest version that some records cover.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Extent {
+    from: i64,
+    to: i64,
+    version: Version,
+}
+
+impl Extent {
+    pub(super) const NONE: Self = Self { from: i64::MAX, to: i64::MIN, version: Version(0) };
+
+    pub(super) fn of(deletion: &Deletion) -> Self {
+        if !deletion.retired.is_empty() {
+            return Self { from: i64::MIN, to: i64::MAX, version: Version(u64::MAX) };
+        }
+        let predicate = deletion.predicate();
+        Self { from: predicate.from, to: predicate.to, version: deletion.version }
+    }
+
+    pub(super) fn join(self, other: Self) -> Self {
+        let version = self.version.max(other.version);
+        Self { from: self.from.min(other.from), to: self.to.max(other.to), version }
+    }
+}

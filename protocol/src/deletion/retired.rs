@@ -1,0 +1,121 @@
+//! The field ids that drops have retired, and an index of them by name.
+//!
+//! A drop leaves its names without any id, and new ids are higher than all earlier ones. So one bound says as much as a list
+//! of every id that the names have had. No field has the id 0, and the list `[0, last]` stands for the bound `last`.
+//!
+//! Invariant: a bound counts only for the policy, the measurements and the field of its record, because other names keep
+//! their lower ids.
+
+use std::sync::Arc;
+
+use super::{
+    Deletion, Predicate,
+    scope::{Entries, Entry},
+};
+use crate::{
+    hash::series_hash,
+    id::{DeletionId, FieldId, PolicyId},
+};
+
+impl Deletion {
+    /// The minor version from which a record may have a bound of retired ids, and the cluster counts shared weights.
+    #[doc(hidden)]
+    pub const SHARED_MINOR: u16 = 6;
+
+    /// The value of [`Self::retired`] for all ids up to this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_up_to(last: FieldId) -> Vec<FieldId> {
+        vec![FieldId(0), last]
+    }
+
+    /// The id up to which the record retires all ids of its names, unless it lists them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retired_bound(&self) -> Option<FieldId> {
+        match self.retired[..] {
+            [FieldId(0), last] => Some(last),
+            _ => None,
+        }
+    }
+
+    /// The minor version that all members must speak, so that they agree on what the record covers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn minor(&self) -> u16 {
+        self.retired_bound().map_or_else(|| self.request.minor(), |_| Self::SHARED_MINOR)
+    }
+
+    /// Whether it retires the id of a field in a series that it applies to.
+    pub(super) fn retires(&self, field: FieldId, name: &[u8]) -> bool {
+        match self.retired_bound() {
+            Some(last) => {
+                field <= last && self.predicate().field.as_ref().is_none_or(|own| own == name)
+            }
+            None => self.retired.binary_search(&field).is_ok(),
+        }
+    }
+}
+
+/// The records that retire ids.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Retired {
+    /// By the hashes of an unescaped measurement and of a field. The empty name stands for all.
+    by_name: Entries<(u64, u64, DeletionId)>,
+    /// No record has ever retired a higher id.
+    pub(super) highest: Option<FieldId>,
+}
+
+fn keys(deletion: &Deletion) -> Vec<(u64, u64, DeletionId)> {
+    let predicate = deletion.predicate();
+    let field = series_hash(predicate.field.as_deref().unwrap_or_default());
+    let key = |measurement: &[u8]| (series_hash(measurement), field, deletion.id);
+    match predicate.measurements_in_policy() {
+        _ if deletion.retired.is_empty() => Vec::new(),
+        Some(names) => names.iter().map(|name| key(name)).collect(),
+        None => vec![key(b"")],
+    }
+}
+
+fn applies(predicate: &Predicate, policy: PolicyId, measurement: &[u8]) -> bool {
+    predicate.policy.is_none_or(|own| own == policy)
+        && predicate
+            .measurements_in_policy()
+            .is_none_or(|all| all.iter().any(|it| it == measurement))
+}
+
+impl Retired {
+    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+        self.highest = self.highest.max(entry.deletion.retired.last().copied());
+        for key in keys(&entry.deletion) {
+            self.by_name.insert(key, Arc::clone(entry));
+        }
+    }
+
+    pub(super) fn remove(&mut self, deletion: &Deletion) {
+        for key in keys(deletion) {
+            self.by_name.remove(&key);
+        }
+    }
+
+    pub(super) fn has(
+        &self,
+        policy: PolicyId,
+        measurement: &[u8],
+        (id, name): (FieldId, &[u8]),
+    ) -> bool {
+        let is_under = |names: (&[u8], &[u8])| {
+            let key = (series_hash(names.0), series_hash(names.1));
+            let listed = self.by_name.from(move |it| (it.0, it.1) < key);
+            listed.take_while(|(it, _)| (it.0, it.1) == key).any(|(_, entry)| {
+                entry.deletion.retires(id, name)
+                    && applies(entry.deletion.predicate(), policy, measurement)
+            })
+        };
+        let all: &[u8] = b"";
+        Some(id) <= self.highest
+            && [(measurement, name), (measurement, all), (all, name), (all, all)]
+                .into_iter()
+                .any(is_under)
+    }
+}
