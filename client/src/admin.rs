@@ -35,6 +35,7 @@ mod repair;
 mod restore;
 mod shards;
 mod status;
+mod still_new;
 mod tokens;
 mod turn;
 mod usage;

@@ -519,6 +519,9 @@ pub enum Change {
         /// The records.
         deletions: Vec<Deletion>,
     },
+    /// Lets a cluster without any database so far stay [new](crate::restore::is_new) if its restores are given up. A cluster
+    /// that is not new refuses it.
+    StayNew,
 }
 
 impl Change {

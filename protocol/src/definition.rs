@@ -51,6 +51,8 @@ pub enum Definition {
     Recovered(Recovered),
     /// What a holder was given after a recovery.
     Marks(AccessMarks),
+    /// The cluster has had only unfinished restores, and has revoked nothing since the first of them.
+    StillNew,
 }
 
 /// Identifies a definition.
@@ -69,6 +71,8 @@ pub enum DefinitionKey {
     Recovered(ClusterId),
     /// The marks of this holder.
     Marks(Holder),
+    /// The note that the cluster is still new.
+    StillNew,
 }
 
 /// What the cluster knows of a certificate, so that an admin can revoke it by name and without the CA.
@@ -189,6 +193,7 @@ impl Definition {
             Self::Certificate(it) => DefinitionKey::Certificate(it.serial.clone()),
             Self::Recovered(it) => DefinitionKey::Recovered(it.lost),
             Self::Marks(it) => DefinitionKey::Marks(it.holder.clone()),
+            Self::StillNew => DefinitionKey::StillNew,
         }
     }
 
@@ -196,7 +201,11 @@ impl Definition {
     #[must_use]
     pub const fn database(&self) -> Option<DatabaseId> {
         match self {
-            Self::User(_) | Self::Certificate(_) | Self::Recovered(_) | Self::Marks(_) => None,
+            Self::User(_)
+            | Self::Certificate(_)
+            | Self::Recovered(_)
+            | Self::Marks(_)
+            | Self::StillNew => None,
             Self::Query(ContinuousQuery { database, .. })
             | Self::Subscription(Subscription { database, .. })
             | Self::StatedCopies { database, .. } => Some(*database),
@@ -206,7 +215,7 @@ impl Definition {
     /// Whether only nodes may get it. Clients of earlier versions could not read it.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
-        matches!(self, Self::Recovered(_) | Self::Marks(_))
+        matches!(self, Self::Recovered(_) | Self::Marks(_) | Self::StillNew)
     }
 
     /// The user, if this is one.

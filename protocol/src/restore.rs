@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     change::PolicySpec,
-    definition::{Definition, QueryState},
+    definition::{Definition, DefinitionKey, QueryState},
     deletion::Deletion,
     grant::ClientGrants,
     id::{ClusterId, DatabaseId, Epoch, FieldId, MetaIndex, NodeId, PolicyId, ShardId},
@@ -144,11 +144,13 @@ pub fn is_loaded(shard: &Shard) -> bool {
 }
 
 /// Whether a cluster has never had a database, apart from those that are being restored. Only such a cluster gets the
-/// tokens of a backup, because any other one may have had and revoked them.
+/// tokens of a backup, because any other one may have had and revoked them. The map of a node also knows whether the
+/// cluster has [stayed new](crate::change::Change::StayNew) through restores that were given up.
 #[must_use]
 pub fn is_new(map: &ClusterMap) -> bool {
     let restoring = map.databases.iter().filter(|it| Unfinished::of(it).is_some()).count();
     map.next.database as usize == restoring + 1
+        || map.definition(&DefinitionKey::StillNew).is_some()
 }
 
 /// A shard group that is restored with its bounds and its number of shards.

@@ -1,6 +1,9 @@
 //! An older snapshot gives no right back that a newer one knows to be revoked.
 
+use std::task::Poll;
+
 use quorate_client::admin::{Change, GrantScope};
+use quorate_protocol::definition::Edit;
 use quorate_tests::harness::ql::ql;
 
 use super::*;
@@ -92,4 +95,82 @@ fn the_tokens_of_a_backup_may_take_more_than_other_commands() {
         assert_eq!(client.admin().tokens(TIME_LIMIT).await.unwrap().len(), 50);
         new.finish().await;
     });
+}
+
+#[test]
+fn a_cluster_stays_new_through_abandoned_restores_until_it_has_a_database_or_a_revocation() {
+    simulated(async {
+        let (mut old, dir) = (Cluster::simulated(1, 7440).await, TempDir::new().unwrap());
+        let client = old.client().await;
+        create_database(&client, DATABASE, 1).await;
+        put(&client, EPOCH, 0..10, 0).await;
+        let rights = TokenRights::default().admin(true).all(Access::ALL);
+        client.admin().create_token("token", &rights).await.unwrap();
+        let create = || Edit::CreateUser { name: "ann".to_owned(), password: None, admin: true };
+        client.admin().define(create()).await.unwrap();
+        back_up(&client, &dir).await;
+        old.finish().await;
+
+        for (nodes, between) in [
+            (3, "nothing"),
+            (1, "a restart"),
+            (1, "token"),
+            (1, "user"),
+            (1, "database"),
+            (1, "restore"),
+        ] {
+            let mut new = Cluster::simulated(nodes, 7441).await;
+            let client = new.client().await;
+            let admin = client.admin();
+            abandon_restore(&client, &dir).await;
+            match between {
+                "a restart" => {
+                    new.stop(NodeId(1)).await;
+                    new.restart(NodeId(1)).await;
+                    new.wait_up(&client, &[NodeId(1)]).await;
+                }
+                "token" => {
+                    admin.create_token("token", &rights).await.unwrap();
+                    admin.revoke_token("token").await.unwrap();
+                }
+                "user" => {
+                    admin.define(create()).await.unwrap();
+                    admin.define(Edit::DropUser { name: "ann".to_owned() }).await.unwrap();
+                }
+                "database" => {
+                    ql(&client, "CREATE DATABASE test; DROP DATABASE test").await;
+                }
+                "restore" => {
+                    restore(&client, dir.path(), RestoreOptions::default()).await.unwrap();
+                    admin.drop_database(DATABASE).await.unwrap();
+                }
+                _ => {}
+            }
+            abandon_restore(&client, &dir).await;
+            let last =
+                Restore::prepare(&client, dir.path(), RestoreOptions::default()).await.unwrap();
+            let is_new = matches!(between, "nothing" | "a restart");
+            assert_eq!(last.omits_grants(), !is_new, "{between}");
+            last.run().await.unwrap();
+            let holders = if is_new || between == "restore" { "ann token " } else { "" };
+            assert_eq!(
+                readers(&client, DATABASE).await,
+                format!("{holders}app cut free"),
+                "{between}"
+            );
+            new.finish().await;
+        }
+    });
+}
+
+/// Interrupts a restore as soon as its database exists, and drops that.
+async fn abandon_restore(client: &Client, dir: &TempDir) {
+    let mut running = Box::pin(restore(client, dir.path(), RestoreOptions::default()));
+    let name = std::future::poll_fn(|context| {
+        assert!(running.as_mut().poll(context).is_pending(), "the restore has ended");
+        client.map().databases.first().map_or(Poll::Pending, |it| Poll::Ready(it.name.clone()))
+    })
+    .await;
+    drop(running);
+    client.admin().drop_database(&name).await.unwrap();
 }

@@ -117,7 +117,11 @@ impl Restore {
         let (root, number, database) = (dir.to_owned(), options.snapshot, options.database.clone());
         let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
         let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
-        let restore = Self { run, chosen, options, is_new_cluster: is_new(&map) };
+        // Only the nodes know whether all dropped databases were unfinished restores. After a drop, the command changes nothing.
+        let may_be_new = map.databases.iter().all(|it| Unfinished::of(it).is_some());
+        let is_new_cluster =
+            is_new(&map) || may_be_new && run.retry(|| client.admin().stay_new()).await?;
+        let restore = Self { run, chosen, options, is_new_cluster };
         restore.sources().try_for_each(|source| restore.check_name(&map, source))?;
         Ok(restore)
     }
@@ -239,6 +243,9 @@ impl Restore {
         let sources =
             Vec::from_iter(wanted.iter().map(|it| (it, self.name_of(it), self.chosen.origin(it))));
         let admin = self.run.client.admin();
+        if self.is_new_cluster {
+            self.run.retry(|| admin.stay_new()).await?;
+        }
         self.run.retry(|| admin.begin_restores(&self.chosen.metadata, &sources)).await
     }
 

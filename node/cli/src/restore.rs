@@ -104,7 +104,7 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
     }
     if restore.omits_grants() {
         tell(
-            "note: this cluster has had databases, so no tokens or grants are created; with --with-grants, existing ones get \
+            "note: this cluster has had databases or revocations, so no tokens or grants are created; with --with-grants, existing ones get \
              their rights in the restored databases",
         );
     }

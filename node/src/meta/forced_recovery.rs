@@ -165,6 +165,8 @@ fn go_on(
     map.index = MetaIndex(last.saturating_add(stride(cluster)));
     let mut gaps: Vec<Gap> = store.get_in(txn, GAPS)?.unwrap_or_default();
     gaps.push(Gap { cluster: lost, from, to: map.next });
+    // The lost nodes may have had databases and revocations.
+    map.definitions.retain(|it| **it != Definition::StillNew);
     // A member of an earlier version could not read the record. Returning nodes then leave their revocations to an operator.
     if level >= LostAccess::MINOR || gate.check_minor(&map, LostAccess::MINOR, None).is_ok() {
         let (index, next_database) = (map.index.0, DatabaseId(map.next.database));

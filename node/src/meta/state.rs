@@ -20,6 +20,7 @@ mod policies;
 mod replace;
 mod restore;
 mod schemas;
+mod still_new;
 mod tokens;
 mod truncate;
 mod turn;
@@ -52,6 +53,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
     }
     if !matches!(outcome, Outcome::Refused { .. }) {
         marks::note(map, index, &command.change);
+        still_new::note(map, &command.change);
     }
     if matches!(command.change, Change::DropDatabase { .. } | Change::DropPolicy { .. }) {
         schemas::forget_gone(map);
@@ -141,6 +143,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::Wish { wish } => wishes::wish(map, *wish),
         Change::SetRoom { node, has_room } => Ok(wishes::set_room(map, *node, *has_room)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
+        Change::StayNew => still_new::begin(map),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {
             deletions::delete(map, (index, *at_ns), request, *version, Rules::First)

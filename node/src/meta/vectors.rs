@@ -284,6 +284,7 @@ fn changes() -> Vec<(&'static str, Change)> {
             "change-restore-query-states-at",
             Change::RestoreQueryStatesAt { states: Vec::new(), version: Version(300) },
         ),
+        ("change-stay-new", Change::StayNew),
         ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),

@@ -162,6 +162,7 @@ pub const CHANGES: &[Rule] = &[
     change(54, "RestoreQueryStatesAt", Who::Nodes, Grant::None),
     change(55, "DeleteShared", Who::Nodes, Grant::None),
     change(56, "RestoreSharedDeletions", Who::Nodes, Grant::None),
+    change(57, "StayNew", ADMIN, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

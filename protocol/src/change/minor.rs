@@ -55,6 +55,7 @@ impl Change {
             | Self::Define { .. }
             | Self::RestoreDefinitions { .. }
             | Self::Run { .. } => 4,
+            Self::StayNew => 6,
             Self::Checkpoint { .. } | Self::RestoreQueryStates { .. } => 5,
             Self::DefineAt { .. } | Self::RestoreQueryStatesAt { .. } => 6,
             Self::DeleteShared { .. } | Self::RestoreSharedDeletions { .. } => {

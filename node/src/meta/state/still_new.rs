@@ -1,0 +1,46 @@
+//! Keeps a cluster new while it has had only unfinished restores, so that the next restore creates users and tokens.
+//!
+//! Invariants: the note is made only before the first database, so it never returns once it has ended. It ends with the first
+//! usable database, and with the first revocation, which may concern a user that an unfinished restore has created.
+
+use quorate_protocol::{
+    change::{Change, Outcome},
+    code::Code,
+    definition::{Definition, Edit},
+    grant::Access,
+    map::ClusterMap,
+    restore::{RestoreStep, is_new},
+};
+
+use super::{Refusal, refuse};
+
+pub(super) fn begin(map: &mut ClusterMap) -> Result<Outcome, Refusal> {
+    if !is_new(map) {
+        return Err(refuse(Code::Invalid, "the cluster is not new"));
+    }
+    if map.databases.is_empty() {
+        map.define(Definition::StillNew);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Ends the note if this command, which was not refused, calls for that.
+pub(super) fn note(map: &mut ClusterMap, change: &Change) {
+    let ends = match change {
+        Change::CreateDatabase { .. }
+        | Change::Restore { step: RestoreStep::Finish { .. } }
+        | Change::RevokeToken { .. }
+        | Change::Revoke { .. }
+        | Change::ForgetGrants { .. }
+        | Change::Define { edit: Edit::DropUser { .. } | Edit::SetAdmin { admin: false, .. } } => {
+            true
+        }
+        Change::Define { edit: Edit::SetAccess { removed, added, .. } } => {
+            removed.without(*added) != Access::NONE
+        }
+        _ => false,
+    };
+    if ends {
+        map.definitions.retain(|it| **it != Definition::StillNew);
+    }
+}
