@@ -76,7 +76,7 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
         let shards = cluster.data(ONE).join("shards");
         let files = |shard: ShardId| shards.join(shard.to_string());
 
-        // The node answers reads of a missing shard with nothing.
+        // The node refuses reads of a missing shard.
         put(&client, EPOCH, 0..10, 0).await;
         let all = lines(&client, DATABASE).await;
         while_stopped(&mut cluster, &client, || fs::remove_dir_all(files(old)).unwrap()).await;

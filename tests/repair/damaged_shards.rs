@@ -255,7 +255,7 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
 }
 
 #[test]
-fn an_only_owner_answers_with_what_is_left_and_keeps_damaged_files_in_place() {
+fn an_only_owner_refuses_reads_until_a_loss_is_accepted_and_keeps_damaged_files_in_place() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(1), 5403).await;
         let client = cluster.client().await;
@@ -268,10 +268,24 @@ fn an_only_owner_answers_with_what_is_left_and_keeps_damaged_files_in_place() {
         cluster.restart(ONE).await;
         cluster.wait_up(&client, &[ONE]).await;
         let detail = told(&client, ONE, "damaged", true).await.unwrap();
-        assert!(detail.contains("reads are answered without them"), "{detail}");
-        assert_eq!(export(&client, "db", None).await.unwrap(), "");
+        let shard = client.map().shards().next().unwrap().shard.id;
+        let advice = format!("'quorate repair {shard} --accept-loss'");
+        assert!(detail.contains(&advice), "{detail}");
         let ledger = Ledger::new();
         write_some(&client, 2, &ledger).await;
+        for _ in 0..2 {
+            for node in [None, Some(ONE)] {
+                let refusal = export(&client, "db", node).await.unwrap_err().to_string();
+                assert!(refusal.contains(&advice), "{refusal}");
+            }
+            sleep(TRIMMED).await;
+            cluster.stop(ONE).await;
+            cluster.restart(ONE).await;
+            cluster.wait_up(&client, &[ONE]).await;
+        }
+        let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+        client.repair(shard, ONE, range, |_| {}).await.unwrap();
+        told(&client, ONE, "damaged", false).await;
         ledger.check(&exports(&client, "db", &[ONE]).await).assert_whole();
 
         sleep(TRIMMED).await;

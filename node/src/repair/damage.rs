@@ -115,9 +115,10 @@ impl Repairs {
         let alone = snapshot.shard(shard).is_some_and(|place| place.owners.len() == 1);
         let is_stopped = self.shards.damaged().contains(&shard);
         let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {
-            "no other node has them, so reads are answered without them: load them from an export with \
-             'quorate write DB FILE'; backups are incomplete until 'quorate repair SHARD --accept-loss'"
-                .to_owned()
+            format!(
+                "no other node has them: load them from an export with 'quorate write DB FILE'; reads of the shard fail, and \
+                 backups are incomplete, until 'quorate repair {shard} --accept-loss'"
+            )
         } else if alone {
             "no other node has them: load them from an export with 'quorate write DB FILE'"
                 .to_owned()

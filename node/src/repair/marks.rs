@@ -188,7 +188,10 @@ pub(super) async fn accept_own_loss(
     if let Some(seen) = repairs.marks.seen().into_iter().find(|seen| seen.mark.key() == key) {
         repairs.marks.end(seen).await.map_err(|error| cx.failure(Code::Io, error.to_string()))?;
         tracing::warn!(%shard, "an operator has accepted the loss of its points");
-        repairs.mark_ended(&seen.mark).await;
+    }
+    // Reads must work again also if the mark has covered only some of the shard's times.
+    if shards.lacks(shard) {
+        repairs.has_all_back(shard).await;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the node moves damaged files away only once every other owner has confirmed that it owns the shard, and
 //! one of them can read it. An only owner keeps its files, and the shard stays stopped. A shard that was reset refuses
-//! reads that another owner can answer, until a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
+//! reads until its loss is accepted, or a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
 //! are removed under the same conditions, and their shard then counts as reset. The former owner of a move counts as
 //! another owner until it is released.
 
@@ -125,16 +125,25 @@ async fn have_others(cx: &Context, shard: ShardId) -> bool {
 }
 
 impl Repairs {
-    /// Refuses a read of a shard that was reset and is not refilled yet, if another owner can answer it.
+    /// Refuses a read of a shard that was reset, until it is refilled or its loss is accepted.
     pub(crate) fn has_back(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
-        let is_alone =
-            || owners.len() < 2 && self.cx.routing.current().map.releasing(shard).is_none();
-        if !self.shards.lacks(shard) || is_alone() {
+        if !self.shards.lacks(shard) {
             return Ok(());
         }
-        let detail = format!(
-            "shard {shard}: its files on this node were damaged or gone, and not everything is back yet"
-        );
+        let is_alone = owners.len() < 2 && self.cx.routing.current().map.releasing(shard).is_none();
+        // While the damaged files of an only copy are in place, the store refuses the read and names them.
+        if is_alone && self.shards.damaged().contains(&shard) {
+            return Ok(());
+        }
+        let next = if is_alone {
+            format!(
+                "it has no other copy; 'quorate repair {shard} --accept-loss' lets it go on with what is left"
+            )
+        } else {
+            "not everything is back yet".to_owned()
+        };
+        let detail =
+            format!("shard {shard}: its files on this node were damaged or gone, and {next}");
         Err(self.cx.failure(Code::Io, detail))
     }
 

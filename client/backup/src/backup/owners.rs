@@ -49,8 +49,8 @@ impl<'a> Owners<'a> {
         Level::Quorum.required(self.shard.owners.len())
     }
 
-    /// Whether the only owner has lost values. It answers reads with what it has left, where one of several owners would
-    /// refuse them.
+    /// Whether the only owner has lost values. Unless the shard's files were gone, it answers reads with what it has left,
+    /// where one of several owners would refuse them. A node of 0.1.4 does so in either case.
     pub(super) async fn answers_despite_loss(&self) -> Result<bool, Error> {
         match self.shard.owners[..] {
             [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED)),
