@@ -68,8 +68,8 @@ pub struct NodeConfig {
     /// the node from creating a second cluster. Default: `cluster.json` in the certificate directory. It must
     /// not be on the data disk.
     pub cluster_file: Option<PathBuf>,
-    /// How long a node with `--bootstrap`, an empty data directory and a `cluster_file` looks for its cluster
-    /// before it creates a new one, in seconds. Default 8. Keep it longer than `transport.backoff_max`, the
+    /// How long a first node without data listens for its earlier cluster, in seconds. It waits beyond that while
+    /// a member that `cluster_file` lists is silent. Default 8. Keep it longer than `transport.backoff_max`, the
     /// longest pause between two dials of a lost node.
     pub found_after_s: u64,
     /// The address for `/metrics` and `/health` over HTTP; none by default. It must be a loopback address,

@@ -406,7 +406,30 @@ fn machines_that_all_lost_their_disks_make_a_new_cluster_at_once() {
     });
 }
 
-/// No peer answered when the first node started, because the others were down too.
+#[test]
+fn a_first_node_that_lost_its_disk_waits_for_members_that_are_down() {
+    simulated(async {
+        let mut scene = Scene::start(9_306).await;
+        scene.lose_first().await;
+        for node in std::mem::take(&mut scene.nodes) {
+            node.shutdown().await;
+        }
+        let first = tokio::spawn(scene.world.start(&scene.machines[0], StartMode::Bootstrap));
+        sleep(Duration::from_secs(200)).await;
+        assert!(!first.is_finished(), "it has not waited");
+        for machine in &scene.machines[1..] {
+            scene.nodes.push(scene.world.start(machine, StartMode::Restart).await.unwrap());
+        }
+        let first = first.await.unwrap().unwrap();
+        let nodes = [ALL[1], ALL[2], first.id()];
+        scene.nodes.push(first);
+        wait_healthy(&scene.client, &nodes).await;
+        scene.ledger.check(&exports(&scene.client, "db", &nodes).await).assert_whole();
+        scene.finish().await;
+    });
+}
+
+/// The first node has lost its cluster file too, and the others were down when it started.
 #[test]
 fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
     simulated(async {
@@ -415,9 +438,8 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         for node in std::mem::take(&mut scene.nodes) {
             node.shutdown().await;
         }
-        let begun = Instant::now();
+        fs::remove_file(scene.world.file(&scene.machines[0])).unwrap();
         let second = scene.world.start(&scene.machines[0], StartMode::Bootstrap).await.unwrap();
-        assert!(begun.elapsed() >= Duration::from_secs(8), "it has not listened");
         let other = scene.world.client(&[1]).await;
         create_database(&other, "db", 3).await;
         let (options, late) = (WriteOptions::default(), Ledger::new());
@@ -483,7 +505,7 @@ fn a_client_with_seeds_of_two_clusters_stays_with_one() {
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 
-/// All nodes were down, the first one's disk was lost, and it came up first.
+/// All nodes were down, the first one's disk was lost, and its operator has started it afresh.
 #[test]
 fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
     real(async {
@@ -493,6 +515,16 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         assert_eq!(formed.code, Some(0), "{}", formed.stderr);
         cluster.kill_all(&ALL).await;
         fs::remove_dir_all(cluster.data(NodeId(1))).unwrap();
+        cluster.respawn(NodeId(1));
+        let file = wait_for("the advice", TIME_LIMIT, async || {
+            let log = cluster.log(NodeId(1));
+            let advice =
+                log.split_once("stop this node and delete ").and_then(|it| it.1.split_once(';'));
+            advice.map(|it| it.0.to_owned()).ok_or(log.clone())
+        })
+        .await;
+        cluster.kill(NodeId(1)).await;
+        fs::remove_file(file).unwrap();
         cluster.restart(NodeId(1)).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;

@@ -225,10 +225,7 @@ impl Host {
 
     /// The addresses of the other members, as the node knew them last.
     fn members(&self) -> Vec<String> {
-        let file = fs::read(self.cluster_file()).unwrap_or_default();
-        let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
-        let members = file["members"].as_array().into_iter().flatten();
-        members.filter_map(|it| it["addr"].as_str().map(str::to_owned)).collect()
+        members_in(&self.cluster_file())
     }
 
     /// The addresses and the certificate with which commands on this host reach its cluster, if it has one.
@@ -259,6 +256,14 @@ impl Host {
             .env(env.clone())
             .connect_lazy()?)
     }
+}
+
+/// The addresses of the other members in a cluster file.
+pub(crate) fn members_in(file: &Path) -> Vec<String> {
+    let file = fs::read(file).unwrap_or_default();
+    let file: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
+    let members = file["members"].as_array().into_iter().flatten();
+    members.filter_map(|it| it["addr"].as_str().map(str::to_owned)).collect()
 }
 
 fn write(file: &Path, text: &str) -> Result<(), Fail> {

@@ -2,8 +2,8 @@
 //!
 //! A lost disk looks like a new machine, and the command line still says `--bootstrap`. So the node asks the members
 //! that its cluster file ([`crate::members::cluster_file`]) and the setting `members` name. It also listens for as long
-//! as members take to dial a lost node. Invariants: a node that a running cluster knows founds no other. If nothing
-//! names other members, the node does not wait.
+//! as members take to dial a lost node. Invariants: a node that a running cluster knows founds no other. It waits
+//! while a member of its cluster file is silent. If nothing names other members, the node does not wait.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -29,6 +29,18 @@ use crate::{config::NodeConfig, data::Identity, members::cluster_file::ClusterFi
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
 /// Pause between attempts to come back into a cluster that refuses this node for now.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+/// How often a node that waits for silent members says so, and checks that its cluster file still exists.
+const REMIND_EVERY: Duration = Duration::from_secs(30);
+
+/// The result of a search for the node's cluster.
+enum Found {
+    /// The node at this address is in a cluster.
+    Member(String),
+    /// All nodes have answered, and none is in a cluster.
+    NoCluster,
+    /// The time is over.
+    Silence,
+}
 
 /// The members that a node asks before it founds a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -111,7 +123,8 @@ async fn rejoin(
     }
     let until = Instant::now() + config.join_timeout();
     while Instant::now() < until {
-        if let Some(living) = search(dialer, startup, &through, config.found_after()).await {
+        if let Found::Member(living) = search(dialer, startup, &through, config.found_after()).await
+        {
             through.insert(0, living);
             return come_back(config, dialer, identity, advertise, &through).await;
         }
@@ -133,23 +146,34 @@ async fn look_for_cluster(
     if members == Members::default() {
         return Ok(None);
     }
-    let timeout =
+    let mut timeout =
         if members.had_others { config.found_after() } else { config.transport.connect_timeout };
     let asked = members.addresses.join(",");
-    let file = config.cluster_file.as_deref().unwrap_or(Path::new("")).display();
+    let path = config.cluster_file.as_deref().unwrap_or(Path::new(""));
+    let file = path.display();
     if members.had_others {
         tracing::warn!(
             "{file} says that this node belongs to a cluster, and its data directory is empty: looking for \
-             that cluster for up to {timeout:?} ({asked}) before it makes a new one"
+             that cluster ({asked})"
         );
     } else {
         tracing::info!("asking {asked} for a cluster before this node makes one");
     }
-    let Some(living) = search(dialer, startup, &members.addresses, timeout).await else {
-        if members.had_others {
-            tracing::warn!("nobody there is in a cluster: this node makes a new one");
+    let living = loop {
+        match search(dialer, startup, &members.addresses, timeout).await {
+            Found::Member(living) => break living,
+            _ if !members.had_others => return Ok(None),
+            Found::Silence if path.exists() => tracing::warn!(
+                "this node waits for a member of its cluster ({asked}), and makes no second cluster: start the other \
+                 nodes, or mount this node's disk and restart it. To give that cluster up and start afresh, stop this \
+                 node and delete {file}; after 'quorate init' or in a container, run 'quorate reset' instead"
+            ),
+            _ => {
+                tracing::warn!("nobody there is in a cluster: this node makes a new one");
+                return Ok(None);
+            }
         }
-        return Ok(None);
+        timeout = REMIND_EVERY;
     };
     tracing::warn!("a cluster lives, {living} answers: this node makes no other one");
     let mut through = members.addresses;
@@ -158,14 +182,13 @@ async fn look_for_cluster(
     come_back(config, dialer, identity, advertise, &through).await.map(Some)
 }
 
-/// Returns the address of a node that is in a cluster. Returns `None` if no node that was asked is in one, or none
-/// answered in time.
+/// Asks these nodes for their cluster, and listens for members that dial this node.
 async fn search(
     dialer: &Arc<Dialer>,
     startup: &StartupService,
     addresses: &[String],
     timeout: Duration,
-) -> Option<String> {
+) -> Found {
     let until = Instant::now() + timeout;
     let mut asked = JoinSet::new();
     for address in addresses {
@@ -179,16 +202,16 @@ async fn search(
     let answers = async {
         while let Some(answer) = asked.join_next().await {
             if let Ok(Some(living)) = answer {
-                return Some(living);
+                return Found::Member(living);
             }
         }
-        if addresses.is_empty() { std::future::pending().await } else { None }
+        if addresses.is_empty() { std::future::pending().await } else { Found::NoCluster }
     };
     tokio::select! {
         biased;
-        member = startup.sought() => Some(member.to_string()),
+        member = startup.sought() => Found::Member(member.to_string()),
         living = answers => living,
-        () = sleep_until(until) => None,
+        () = sleep_until(until) => Found::Silence,
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use quorate_node::{
     disk::SystemDisk,
-    tools::{DataDir, DataError},
+    tools::{CLUSTER_FILE, DataDir, DataError},
 };
 use tokio::time::{Instant, sleep};
 
@@ -20,6 +20,7 @@ use super::{POLL, directory::DevDir};
 use crate::{
     children::{Cluster, node_name},
     fail::Fail,
+    host::members_in,
     node::directories::has_identity,
     tell,
 };
@@ -65,6 +66,15 @@ pub(super) async fn start(
     }
     dir.save_nodes(&addresses)?;
     order.sort_by_key(|index| !has_identity(&data(*index)));
+    // If all members have lost their data, n1 would wait for those that start only after it.
+    let remembered = dir.pki().join(node_name(0)).join(CLUSTER_FILE);
+    let is_ours =
+        |member: &String| member.parse::<SocketAddr>().is_ok_and(|it| addresses.contains(&it));
+    if !order.iter().any(|index| has_identity(&data(*index)))
+        && members_in(&remembered).iter().all(is_ours)
+    {
+        let _ = std::fs::remove_file(remembered);
+    }
     let mut failures = Vec::new();
     for index in order {
         let (name, preferred) = (node_name(index), addresses[index]);
