@@ -12,6 +12,7 @@ use quorate_tests::harness::{
     load::{sample, write},
     observe::{TIME_LIMIT, create_database, wait_drained, wait_for, wait_healthy, wait_until},
     process::Processes,
+    ql::ql,
 };
 use serde_json::Value;
 use tokio::{
@@ -238,6 +239,51 @@ fn requests_that_are_none_do_no_harm() {
         wait_health(addr, 200, "").await;
         let client = cluster.client().await;
         wait_healthy(&client, &cluster.ids()).await;
+        client.close().await;
+    });
+}
+
+#[test]
+fn no_line_stays_of_a_shard_a_node_or_a_database_that_is_gone() {
+    real(async {
+        let config = "http = \"127.0.0.1:0\"\ngateway = \"127.0.0.1:0\"\nhousekeeping_s = 1\n";
+        let mut cluster =
+            Processes::start_with(env!("CARGO_BIN_EXE_quorate-under-test"), 3, config).await;
+        let client = cluster.client().await;
+        wait_healthy(&client, &[ONE, TWO, THREE]).await;
+        create_database(&client, "db", 3).await;
+        let (options, ledger) = (WriteOptions::default(), Ledger::new());
+        write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
+        cluster.terminate(THREE).await;
+        write(&client, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
+        let query = "CREATE CONTINUOUS QUERY q ON db BEGIN SELECT sum(v) INTO s FROM m GROUP BY time(1h) END";
+        ql(&client, query).await;
+
+        let labels = ["name=\"q\"", "target=\"3\"", "shard=", "database=\"db\""];
+        let pages = [ONE, TWO].map(|node| cluster.http(node));
+        let only = async |from: usize| {
+            wait_for("the labels", TIME_LIMIT, async || {
+                let mut lines = scrape(pages[0]).await;
+                lines.extend(scrape(pages[1]).await);
+                let found = Vec::from_iter(
+                    labels.into_iter().filter(|label| lines.keys().any(|it| it.contains(*label))),
+                );
+                if found[..] == labels[from..] {
+                    Ok(())
+                } else {
+                    Err(format!("step {from}: {found:?}"))
+                }
+            })
+            .await;
+        };
+        only(0).await;
+        ql(&client, "DROP CONTINUOUS QUERY q ON db").await;
+        only(1).await;
+        let removed = cluster.quorate(&["node-ctl", "remove", "n3", "--yes"]).await;
+        assert_eq!(removed.code, Some(0), "{removed:?}");
+        only(2).await;
+        client.admin().drop_database("db").await.unwrap();
+        only(4).await;
         client.close().await;
     });
 }

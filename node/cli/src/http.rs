@@ -11,6 +11,7 @@ mod process;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod transient;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -28,6 +29,7 @@ use tokio::{
 use quorate_gateway::Gateway;
 use quorate_node::config::HttpConfig;
 
+use self::transient::{Router, Transient};
 use crate::fail::Fail;
 
 pub(crate) use subject::Subject;
@@ -51,6 +53,7 @@ pub(crate) enum HttpError {
 /// The metrics and the health that requests are answered from.
 struct Source {
     metrics: PrometheusHandle,
+    transient: Transient,
     config: HttpConfig,
     /// The node or gateway whose health is reported. It is set once that serves, and again after each restart.
     subject: ArcSwapOption<Subject>,
@@ -63,8 +66,16 @@ impl Source {
             subject.publish();
         }
         crate::memory::publish();
+        self.tidy();
+        self.metrics.render() + &self.transient.page() + &process::page()
+    }
+
+    /// Bounds the memory of the metrics, also while nobody reads them.
+    fn tidy(&self) {
         self.metrics.run_upkeep();
-        self.metrics.render() + &process::page()
+        let subject = self.subject.load_full();
+        self.transient
+            .forget(|label, value| subject.as_ref().is_some_and(|it| it.is_gone(label, value)));
     }
 }
 
@@ -100,15 +111,23 @@ impl Http {
             let bound = TcpListener::bind(addr).await;
             listener = Some(bound.map_err(|source| HttpError::Bind { addr, source })?);
         }
-        let metrics = PrometheusBuilder::new().install_recorder();
-        let metrics = metrics.map_err(|error| HttpError::Recorder(error.to_string()))?;
+        let (exporter, transient) =
+            (PrometheusBuilder::new().build_recorder(), Transient::default());
+        let metrics = (exporter.handle(), transient.clone());
+        metrics::set_global_recorder(Router { transient, exporter })
+            .map_err(|error| HttpError::Recorder(error.to_string()))?;
         help::describe();
         Ok(Self::serve(listener, metrics, config))
     }
 
-    fn serve(listener: Option<TcpListener>, metrics: PrometheusHandle, config: HttpConfig) -> Self {
+    fn serve(
+        listener: Option<TcpListener>,
+        (metrics, transient): (PrometheusHandle, Transient),
+        config: HttpConfig,
+    ) -> Self {
         let addr = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-        let source = Arc::new(Source { metrics, config, subject: ArcSwapOption::empty() });
+        let source =
+            Arc::new(Source { metrics, transient, config, subject: ArcSwapOption::empty() });
         let task = tokio::spawn(accept_all(listener, Arc::clone(&source)));
         Self { addr, source, task }
     }
@@ -144,7 +163,7 @@ async fn accept_all(listener: Option<TcpListener>, source: Arc<Source>) {
     upkeep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = upkeep.tick() => source.metrics.run_upkeep(),
+            _ = upkeep.tick() => source.tidy(),
             Some(_) = connections.join_next() => {}
             accepted = accept(listener.as_ref(), &slots) => if let Some((stream, slot)) = accepted {
                 connections.spawn(serve_one(stream, slot, Arc::clone(&source)));

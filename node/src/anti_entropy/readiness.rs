@@ -181,7 +181,7 @@ impl AntiEntropy {
         };
         let live: BTreeSet<ShardId> = shards.iter().map(|proof| proof.shard).collect();
         let mut published = locked(&self.published);
-        // A gauge cannot be removed, and the last time of a dropped shard would raise alerts.
+        // The last time of a shard that is no longer compared would raise alerts. NaN ends its line in `/metrics`.
         published.difference(&live).for_each(|shard| set(*shard, f64::NAN));
         shards.iter().for_each(|proof| set(proof.shard, (proof.proved_ms / 1_000) as f64));
         *published = live;

@@ -15,7 +15,7 @@ mod space;
 use std::sync::Weak;
 
 use quorate_protocol::{
-    id::{MetaIndex, NodeId},
+    id::{MetaIndex, NodeId, ShardId},
     message::Notice,
 };
 use serde::Serialize;
@@ -95,6 +95,21 @@ pub struct View {
 }
 
 impl View {
+    /// Whether the label of a metric names a dropped database, a former member, or a shard that this node does not own.
+    #[doc(hidden)]
+    pub fn is_gone(&self, label: &str, value: &str) -> bool {
+        let Some(core) = self.core.upgrade() else { return false };
+        let snapshot = core.cx.routing.current();
+        match (label, value.parse::<u64>()) {
+            ("database", _) => snapshot.map.database_named(value).is_none(),
+            ("target", Ok(id)) => core.cx.has_left(NodeId(id)),
+            ("shard", Ok(id)) => {
+                snapshot.shard(ShardId(id)).is_none_or(|it| !it.owners.contains(&core.cx.node))
+            }
+            _ => false,
+        }
+    }
+
     /// The node's present health.
     pub fn health(&self) -> Health {
         self.core.upgrade().map_or_else(Health::stopping, |core| core.health())

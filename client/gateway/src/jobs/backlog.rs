@@ -229,7 +229,9 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        self.publish(0, false);
+        // NaN ends a line in `/metrics`.
+        metrics::gauge!("quorate_gateway_continuous_query_lag_seconds", &self.labels).set(f64::NAN);
+        metrics::gauge!("quorate_gateway_continuous_query_failing", &self.labels).set(f64::NAN);
     }
 }
 

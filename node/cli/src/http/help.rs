@@ -24,6 +24,11 @@ type Metric = (&'static str, Kind, &'static str);
 
 const TABLES: [&[Metric]; 4] = [client::METRICS, gateway::METRICS, node::METRICS, shard::METRICS];
 
+/// The meaning of a metric.
+pub(super) fn meaning(name: &str) -> &'static str {
+    TABLES.into_iter().flatten().find(|metric| metric.0 == name).map_or("", |metric| metric.2)
+}
+
 /// Describes all metrics to the current recorder.
 pub(crate) fn describe() {
     for &(name, kind, help) in TABLES.into_iter().flatten() {

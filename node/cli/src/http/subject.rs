@@ -25,6 +25,11 @@ impl Subject {
         }
     }
 
+    /// Whether the label of a metric names something that is gone. A gateway ends its own lines.
+    pub(super) fn is_gone(&self, label: &str, value: &str) -> bool {
+        matches!(self, Self::Node(node) if node.is_gone(label, value))
+    }
+
     /// Updates the gauges whose values change without any event.
     pub(super) fn publish(&self) {
         if let Self::Node(node) = self {

@@ -1,0 +1,118 @@
+//! Keeps the metrics of single shards, nodes and databases apart from the exporter, which can never forget a line.
+//!
+//! Invariant: such a line, and its memory, go when its subject is gone or its gauge is set to NaN. The code that sets it must
+//! therefore not keep its handle.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use metrics::{
+    Counter, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString, Unit,
+};
+use metrics_exporter_prometheus::{
+    PrometheusRecorder,
+    formatting::{sanitize_description, sanitize_label_value},
+};
+
+use super::help;
+
+/// The labels that name something which can go.
+const LABELS: [&str; 3] = ["database", "shard", "target"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Counter,
+    /// The value has the bits of a float.
+    Gauge,
+}
+
+type Lines = BTreeMap<(String, Vec<Label>), (Kind, Arc<AtomicU64>)>;
+
+/// The counters and gauges that have one of [`LABELS`]. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Transient(Arc<Mutex<Lines>>);
+
+impl Transient {
+    fn lines(&self) -> MutexGuard<'_, Lines> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The value of a line, if the line belongs here.
+    fn value(&self, key: &Key, kind: Kind) -> Option<Arc<AtomicU64>> {
+        key.labels().find(|label| LABELS.contains(&label.key()))?;
+        let key = (key.name().to_owned(), key.labels().cloned().collect());
+        Some(Arc::clone(&self.lines().entry(key).or_insert_with(|| (kind, Arc::default())).1))
+    }
+
+    /// Forgets the lines that have ended. `is_gone` gets the name and the value of a label.
+    pub(super) fn forget(&self, is_gone: impl Fn(&str, &str) -> bool) {
+        self.lines().retain(|(_, labels), (kind, value)| {
+            let is_nan =
+                *kind == Kind::Gauge && f64::from_bits(value.load(Ordering::Acquire)).is_nan();
+            !is_nan && !labels.iter().any(|label| is_gone(label.key(), label.value()))
+        });
+    }
+
+    /// The lines, as Prometheus reads them.
+    pub(super) fn page(&self) -> String {
+        let lines = self.lines();
+        let (mut page, mut last) = (String::new(), None);
+        for ((name, labels), (kind, value)) in lines.iter() {
+            let bits = value.load(Ordering::Acquire);
+            let (kind, value) = match kind {
+                Kind::Counter => ("counter", bits.to_string()),
+                Kind::Gauge => ("gauge", f64::from_bits(bits).to_string()),
+            };
+            if last.replace(name) != Some(name) {
+                let help = sanitize_description(help::meaning(name));
+                page += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+            }
+            let pair =
+                |it: &Label| format!("{}=\"{}\"", it.key(), sanitize_label_value(it.value()));
+            page += &format!(
+                "{name}{{{}}} {value}\n",
+                Vec::from_iter(labels.iter().map(pair)).join(",")
+            );
+        }
+        page
+    }
+}
+
+/// The recorder of the process, which gives all other metrics to the exporter.
+pub(super) struct Router {
+    pub(super) transient: Transient,
+    pub(super) exporter: PrometheusRecorder,
+}
+
+impl Recorder for Router {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_counter(name, unit, help);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_gauge(name, unit, help);
+    }
+
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_histogram(name, unit, help);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        let value = self.transient.value(key, Kind::Counter);
+        value.map_or_else(|| self.exporter.register_counter(key, metadata), Counter::from_arc)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        let value = self.transient.value(key, Kind::Gauge);
+        value.map_or_else(|| self.exporter.register_gauge(key, metadata), Gauge::from_arc)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        self.exporter.register_histogram(key, metadata)
+    }
+}
