@@ -10,6 +10,7 @@ const HELPER: &str = env!("CARGO_BIN_EXE_quorate-helper-under-test");
 /// Certificates, grants and tokens, and peers that misbehave.
 mod access {
     mod abuse;
+    mod endless_certificates;
     mod garbage;
     mod grants;
     pub(crate) mod revoked_certificates;

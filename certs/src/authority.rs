@@ -25,6 +25,7 @@ use crate::publish::{Existing, NewFile, PublishError, publish};
 use crate::revocation::{self, CRL};
 use crate::validity::{Moment, Standing, Validity};
 
+mod extend;
 mod invite;
 mod renew;
 mod revoke;
@@ -108,10 +109,7 @@ impl Authority {
     ) -> Result<Self, IssueError> {
         let cluster = valid_name(cluster)?.to_owned();
         let validity = lasting(config.ca_validity_days, &config, now);
-        let mut params = params(&cluster, validity)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.subject_alt_names = vec![uri(cluster_uri(&cluster))?];
+        let params = root_params(&cluster, validity)?;
         let certificate = params.self_signed(&key)?;
         Ok(Self {
             cluster,
@@ -312,17 +310,37 @@ impl Authority {
         }
         let mut validity = lasting(self.config.leaf_validity_days, &self.config, now);
         validity.not_after = validity.not_after.min(self.validity.not_after);
-        let mut params = params(identity.name(), validity)?;
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = usages;
-        params.use_authority_key_identifier_extension = true;
-        params.subject_alt_names = vec![uri(identity.to_string())?];
-        params.subject_alt_names.extend(names);
-        params.serial_number = Some(serial()?);
-        let certificate = params.signed_by(key, &self.issuer)?;
-        Ok((validity, certificate))
+        // A certificate without an end must not depend on the clock at all.
+        if validity.not_after == Validity::ALWAYS.not_after {
+            validity = Validity::ALWAYS;
+        }
+        let params = leaf_params((identity.clone(), names, usages), validity, serial()?)?;
+        Ok((validity, params.signed_by(key, &self.issuer)?))
     }
+}
+
+fn root_params(cluster: &str, validity: Validity) -> Result<CertificateParams, IssueError> {
+    let mut params = params(cluster, validity)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.subject_alt_names = vec![uri(cluster_uri(cluster))?];
+    Ok(params)
+}
+
+fn leaf_params(
+    (identity, names, usages): Wanted,
+    validity: Validity,
+    serial: SerialNumber,
+) -> Result<CertificateParams, IssueError> {
+    let mut params = params(identity.name(), validity)?;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = usages;
+    params.use_authority_key_identifier_extension = true;
+    params.subject_alt_names = vec![uri(identity.to_string())?];
+    params.subject_alt_names.extend(names);
+    params.serial_number = Some(serial);
+    Ok(params)
 }
 
 /// A unique serial number. By default the number would be derived from the key, so revoking one certificate would

@@ -291,7 +291,13 @@ fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
 }
 
 fn remake_hint(dir: &Path, identity: &Identity) -> String {
-    let place = dir_and_name(dir);
+    let (place, name) = (dir_and_name(dir), identity.name());
+    // A directory that is not named after its holder is not the one that the CA has made.
+    if !dir.ends_with(name) {
+        return format!(
+            "get a new one from the CA, with 'quorate invite' or 'quorate certs renew --dir DIR --name {name}'"
+        );
+    }
     match &identity.kind {
         Kind::Node { .. } => format!("run 'quorate certs node {place} --force'"),
         Kind::Client { roles, .. } => {

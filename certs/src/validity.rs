@@ -70,6 +70,10 @@ pub enum Standing {
 }
 
 impl Validity {
+    /// From 1970 to the end of 9999, which RFC 5280 takes for a certificate without an end.
+    #[doc(hidden)]
+    pub const ALWAYS: Self = Self { not_before: Moment(0), not_after: Moment(253_402_300_799) };
+
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
         let validity = certificate.validity();
         Self {

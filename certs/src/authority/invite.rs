@@ -8,7 +8,7 @@ use std::path::Path;
 use super::{Authority, CA_CERT, IssueError, LEAF_CERT, LEAF_KEY};
 use crate::{
     Bearer, Invitation, UnixTime,
-    identity::valid_name,
+    identity::{parse_der, valid_name},
     invitation::certificates,
     load::read_certificates,
     publish::{Existing, NewFile, publish},
@@ -57,7 +57,9 @@ impl Invitation {
     /// Files of another CA, or an I/O error.
     pub fn install(&self, dir: &Path) -> Result<(), IssueError> {
         if let Ok((trusted, _)) = read_certificates(&dir.join(CA_CERT), &String::new)
-            && !certificates(&self.ca).iter().any(|root| trusted.contains(root))
+            && !certificates(&self.ca)
+                .iter()
+                .any(|root| trusted.iter().any(|it| key_of(it) == key_of(root)))
         {
             return Err(IssueError::OtherAuthority(dir.to_owned()));
         }
@@ -68,6 +70,11 @@ impl Invitation {
         ];
         Ok(publish(dir, &files, Existing::Replace)?)
     }
+}
+
+/// The public key of a CA, which stays when the CA is extended.
+fn key_of(root: &[u8]) -> Option<Vec<u8>> {
+    Some(parse_der(root).ok()?.public_key().raw.to_vec())
 }
 
 #[cfg(test)]

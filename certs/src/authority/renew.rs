@@ -14,12 +14,13 @@ use rustls_pki_types::UnixTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use super::{Authority, CA_KEY, IssueError, LEAF_CERT, LEAF_KEY};
+use super::{Authority, CA_KEY, DAY_S, IssueError, LEAF_CERT, LEAF_KEY};
 use crate::credentials::SERVER_NAME;
 use crate::identity::{Identity, Kind, parse_der};
 use crate::load::{LoadError, damaged, read_certificates};
 use crate::publish::{Existing, NewFile, publish};
 use crate::revocation::Revocations;
+use crate::validity::Validity;
 
 /// What a certificate says of its holder.
 pub(super) struct Holder {
@@ -27,6 +28,7 @@ pub(super) struct Holder {
     /// Additional names, of a node.
     pub(super) sans: Vec<String>,
     key: SubjectPublicKeyInfo,
+    validity: Validity,
 }
 
 impl Authority {
@@ -39,7 +41,7 @@ impl Authority {
     /// No certificate there, one of another cluster, one that is revoked and whose key is elsewhere, or as
     /// [`Self::issue_node`].
     pub fn renew(&self, dir: &Path, name: &str, now: UnixTime) -> Result<PathBuf, IssueError> {
-        let Holder { identity, sans, key } = self.holder(dir, name)?;
+        let Holder { identity, sans, key, .. } = self.holder(dir, name)?;
         self.rewrite_old_key(dir);
         if !dir.join(name).join(LEAF_KEY).exists() {
             let revoked = Revocations::load(dir, &self.roots, &default_provider())?;
@@ -57,6 +59,18 @@ impl Authority {
             Kind::Client { name, roles } => self.sign_client(name, *roles, now)?,
         };
         leaf.write(dir, self, Existing::Replace)
+    }
+
+    /// The days for which `dir/name/tls.crt` was made.
+    ///
+    /// # Errors
+    /// No certificate there, or one of another cluster.
+    #[doc(hidden)]
+    pub fn days(&self, dir: &Path, name: &str) -> Result<u32, IssueError> {
+        let Validity { not_before, not_after } = self.holder(dir, name)?.validity;
+        let seconds =
+            not_after.0.abs_diff(not_before.0).saturating_sub(self.config.backdate_s.into());
+        Ok(u32::try_from(seconds.div_ceil(DAY_S)).unwrap_or(u32::MAX))
     }
 
     /// Replaces `dir/ca.key` by version 1 of the same key, if it is this CA's key in version 2. A link is left alone,
@@ -106,12 +120,12 @@ impl Authority {
         }
         let parsed = parse_der(leaf).map_err(|e| damaged(&file, &e.to_string()))?;
         let key = SubjectPublicKeyInfo::from_der(parsed.public_key().raw)?;
-        Ok(Holder { identity, sans: additional(&parsed), key })
+        Ok(Holder { identity, sans: additional(&parsed), key, validity: Validity::of(&parsed) })
     }
 }
 
 /// The names that were given with `--san`.
-fn additional(certificate: &X509Certificate<'_>) -> Vec<String> {
+pub(super) fn additional(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else {
         return Vec::new();
     };

@@ -69,13 +69,13 @@ impl Authority {
     }
 
     /// Whether this root is the certificate of the key that signs here.
-    fn is(&self, root: &[u8]) -> bool {
+    pub(super) fn is(&self, root: &[u8]) -> bool {
         let key = rcgen::PublicKeyData::der_bytes(self.issuer.key());
         parse_der(root).is_ok_and(|root| *root.public_key().subject_public_key.data == *key)
     }
 
     /// Whether the key that signs here has signed this certificate.
-    fn has_signed(&self, leaf: &[u8]) -> bool {
+    pub(super) fn has_signed(&self, leaf: &[u8]) -> bool {
         let provider = rustls::crypto::aws_lc_rs::default_provider();
         let key = rcgen::PublicKeyData::der_bytes(self.issuer.key());
         parse_der(leaf).is_ok_and(|leaf| {
@@ -88,7 +88,7 @@ impl Authority {
 }
 
 /// One certificate's part of a PEM text.
-fn section(pem: &str, at: usize) -> Option<String> {
+pub(super) fn section(pem: &str, at: usize) -> Option<String> {
     const END: &str = "-----END CERTIFICATE-----";
     let part = pem.split_inclusive(END).nth(at)?;
     let begin = part.find("-----BEGIN CERTIFICATE-----")?;

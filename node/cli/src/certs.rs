@@ -13,7 +13,7 @@ use quorate_certs::{
 use quorate_client::Env;
 use serde_json::json;
 
-use super::{connect::unix_time, fail::Fail, output::Output};
+use super::{connect::unix_time, fail::Fail, host::extend, output::Output};
 
 mod renew;
 mod revoke;
@@ -58,6 +58,8 @@ pub(crate) enum Certs {
     Sign(Sign),
     /// Replace certificates with new ones that last longer
     Renew(renew::Renew),
+    /// Make the certificates of a single node that has its CA's key valid at all times
+    Extend(extend::Extend),
     /// Revoke certificates, so that nodes and clients refuse them
     Revoke(revoke::Revoke),
     /// Replace the CA while the cluster runs
@@ -230,6 +232,7 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
             let made = leaf.authority()?.issue_client(&leaf.dir, &leaf.name, roles, now, existing);
             leaf.common.made("client", &leaf.name, &made.map_err(Fail::failed)?)
         }
+        Certs::Extend(args) => extend::run(args),
         Certs::Request(asked) => {
             let made = request(&asked.dir, &asked.name, &asked.san, asked.common.existing());
             asked.common.made("request of", &asked.name, &made.map_err(Fail::failed)?)

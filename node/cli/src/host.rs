@@ -2,13 +2,14 @@
 //!
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
 //! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of
-//! the image. `reset` undoes it.
+//! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
 
 mod addresses;
 pub(crate) mod container;
+pub(crate) mod extend;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
@@ -50,7 +51,7 @@ const RECORD: &str = "host.json";
 /// The name of the first admin, of its directory, and of the first token.
 const ADMIN: &str = "admin";
 
-/// The certificates of these commands last as long as their CA.
+/// The certificates of these commands last ten years, unless their CA ends earlier.
 fn lasting() -> Config {
     let config = Config::default();
     Config { leaf_validity_days: config.ca_validity_days, ..config }

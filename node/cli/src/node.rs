@@ -241,6 +241,7 @@ async fn run_once(
     // clap requires --certs unless --print-config is given, which never gets here.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
     directories::check(&settings.node.data, &certs)?;
+    crate::host::extend::before_start(&certs);
     let time = Some(world.env.certificate_time());
     let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
     let credentials = watched.credentials().clone();

@@ -32,17 +32,21 @@ pub(crate) struct Renew {
     /// Renew all certificates in the directory
     #[arg(long, conflicts_with = "name")]
     all: bool,
-    /// Days until the certificates expire
-    #[arg(long, value_name = "DAYS", default_value_t = Config::default().leaf_validity_days)]
-    days: u32,
+    /// Days until the certificates expire [default: as many as each was made for, and at least 365]
+    #[arg(long, value_name = "DAYS")]
+    days: Option<u32>,
     /// Print JSON for scripts, one object per certificate
     #[arg(long)]
     json: bool,
 }
 
 pub(super) fn run(args: &Renew, now: UnixTime) -> Result<(), Fail> {
-    let config = Config { leaf_validity_days: args.days, ..Config::default() };
-    let ca = Authority::open(&args.dir, config).map_err(Fail::failed)?;
+    let open = |days| {
+        Authority::open(&args.dir, Config { leaf_validity_days: days, ..Config::default() })
+            .map_err(Fail::failed)
+    };
+    let usual = Config::default().leaf_validity_days;
+    let ca = open(usual)?;
     let names = if args.all {
         Authority::names(&args.dir).map_err(Fail::failed)?
     } else {
@@ -50,7 +54,8 @@ pub(super) fn run(args: &Renew, now: UnixTime) -> Result<(), Fail> {
     };
     let mut out = Output::new();
     for name in names {
-        let dir = ca.renew(&args.dir, &name, now).map_err(Fail::failed)?;
+        let days = args.days.unwrap_or(ca.days(&args.dir, &name).map_err(Fail::failed)?.max(usual));
+        let dir = open(days)?.renew(&args.dir, &name, now).map_err(Fail::failed)?;
         if args.json {
             out.json(&json!({"renewed": name, "dir": dir.to_string_lossy()}))?;
         } else {

@@ -22,7 +22,13 @@ const RENEW_BEFORE: Duration = Duration::from_secs(90 * 86_400);
 
 /// Makes sure that the CA, the first `nodes` nodes and the client have valid certificates.
 pub(super) fn ensure(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), Fail> {
-    issue_missing(pki, nodes, now).map_err(|error| {
+    let names = (0..nodes).map(node_name).chain([ADMIN.to_owned()]);
+    let holders = Vec::from_iter(names.map(|name| (name.clone(), pki.join(name))));
+    // Without the CA's key, the certificates work until they end.
+    let extend =
+        || drop(Authority::open(pki, Config::default()).and_then(|ca| ca.extend(pki, &holders)));
+    extend();
+    issue_missing(pki, nodes, now).map(|()| extend()).map_err(|error| {
         let pki = pki.display();
         Fail::failed(format!(
             "cannot create certificates: {error}; if you delete {pki}, the next start creates new \
@@ -84,15 +90,12 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_kept_until_they_near_their_end() {
+    fn certificates_outlast_any_time_and_a_first_start_under_a_fast_clock() {
         let root = tempfile::tempdir().unwrap();
-        let first = ensure_on(root.path(), 0);
-        assert_eq!(ensure_on(root.path(), 200), first);
-        for number in [300, 2_000] {
-            let [ca, node] = ensure_on(root.path(), number);
-            assert!(ca == first[0] && node != first[1], "day {number}");
+        let first = ensure_on(root.path(), 1_000);
+        for number in [0, 1_300, 40_000] {
+            assert_eq!(ensure_on(root.path(), number), first, "day {number}");
         }
-        assert_ne!(ensure_on(root.path(), 4_000)[0], first[0], "the CA has expired");
     }
 
     #[test]

@@ -132,6 +132,8 @@ pub(super) fn certify(
     sans: &[String],
     now: UnixTime,
 ) -> Result<(), Fail> {
+    // An earlier run may have had a wrong clock.
+    host.try_to_extend();
     if host.has_run() {
         return Ok(());
     }
@@ -144,7 +146,9 @@ pub(super) fn certify(
     let issue = |name, holder, dir: &Path| ca.invite(&pki, name, holder, now)?.install(dir);
     issue(ADMIN, (Bearer::Client(Role::Admin.into()), &[]), &host.dir.join(ADMIN))
         .map_err(Fail::failed)?;
-    issue(name, (Bearer::Node, sans), &host.certs()).map_err(Fail::failed)
+    issue(name, (Bearer::Node, sans), &host.certs()).map_err(Fail::failed)?;
+    host.try_to_extend();
+    Ok(())
 }
 
 /// Tells the cluster of the certificates of [`certify`].

@@ -66,6 +66,8 @@ impl Host {
 
     /// Starts the node unless it runs, and returns when it and its gateway work.
     pub(super) async fn start(&self, record: &Record, client: &Client) -> Result<(), Fail> {
+        // A node that runs already may just have got the certificate of an invitation.
+        self.try_to_extend();
         let flags = record.start_flags();
         let mut child = if self.is_system() {
             Some(self.start_unit(&flags)?)

@@ -2,6 +2,7 @@
 //!
 //! Invariant: scripts read the plain report, so these columns and words stay as they were released.
 
+use quorate_certs::validity::Validity;
 use quorate_memory::format_size;
 use quorate_protocol::{id::NodeId, map::Node, message::QueueStatus};
 use quorate_status::{PolicyName, PolicyTotals, Snapshot};
@@ -110,7 +111,11 @@ pub(super) fn late_syncs(status: &Snapshot) -> impl Iterator<Item = (&str, u64)>
 pub(super) fn expiry_line(status: &Snapshot) -> Option<String> {
     let ends = status.survey.answers().map(|node| (node.certificate_expires_s, node.node));
     let (seconds, node) = ends.min()?;
-    let at = i64::try_from(seconds).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
+    let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+    if seconds >= Validity::ALWAYS.not_after.0 {
+        return Some("certificates: no node's ever ends".to_owned());
+    }
+    let at = seconds.saturating_mul(1_000_000_000);
     let name = status.survey.name(node);
     Some(format!("certificates: {name}'s ends first, on {}", format_time(at)))
 }
