@@ -228,6 +228,7 @@ mod writes {
     mod order_model;
     mod resend;
     mod series_limit;
+    mod trusted_time;
     mod versions;
     mod wrong_clocks;
     mod years_of_history;

@@ -36,6 +36,7 @@ mod restore;
 mod shards;
 mod status;
 mod still_new;
+mod time;
 mod tokens;
 mod turn;
 mod usage;
@@ -73,6 +74,7 @@ pub use self::{
     restore::{Restore, RestoredShard},
     shards::{BucketDigest, DigestRange},
     status::ClusterReport,
+    time::ClusterTime,
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
     usage::{DatabaseUsage, Figure, MeasurementUsage},
 };

@@ -19,6 +19,7 @@ mod refusals;
 mod shard_finder;
 mod subscribers;
 pub(crate) mod topology;
+mod trusted_time;
 pub(crate) mod versions;
 
 use std::sync::{
@@ -40,7 +41,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::{
     backlog::Backlog, clock_check::ClockCheck, connection_check::ClientGreeter, lineage::Lineage,
     lockout::Lockout, metadata_requests::MetadataRequests, probes::Probes, refusals::Refusals,
-    subscribers::Subscribers, topology::Topology, versions::Versions,
+    subscribers::Subscribers, topology::Topology, trusted_time::TrustedTime, versions::Versions,
 };
 pub(crate) use self::{hedge::Asking, ranking::Rank};
 use crate::{config::ClientConfig, error::Error};
@@ -61,6 +62,7 @@ pub(crate) struct Core {
     pub(crate) metadata_requests: MetadataRequests,
     pub(crate) versions: Arc<Versions>,
     clock_check: ClockCheck,
+    trusted_time: TrustedTime,
     /// The write budget: bytes of encoded parts that may still be sent.
     pub(crate) budget: Arc<Semaphore>,
     /// The shares of the budget that wait for slow owners.
@@ -122,6 +124,7 @@ impl Core {
             subscribers: Subscribers::default(),
             versions,
             clock_check: ClockCheck::default(),
+            trusted_time: TrustedTime::default(),
             gave_up: AtomicBool::new(false),
             certificates: Notify::new(),
             tasks: TaskTracker::new(),

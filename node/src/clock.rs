@@ -1,14 +1,17 @@
 //! The time of the cluster: the median of its members' clocks.
 //!
-//! It judges the versions of live writes, retention, and the age of hints. So one wrong clock, this node's or
-//! the leader's, refuses and deletes nothing. [`median`] computes it when some clocks are unknown, [`ask`] reads
-//! the other clocks. Invariants: setting this node's clock does not move the others', because their last
+//! One wrong clock, this node's or the leader's, thus refuses and deletes nothing. [`median`] computes it when some
+//! clocks are unknown, and [`ask`] reads the other clocks. [`trusted`] protects old data against a wrong median.
+//!
+//! Invariants: setting this node's clock does not move the others', because their last
 //! readings continue by a clock that nobody can set. Without a median nothing expires. The clock of a member
 //! that is down continues from its last reading. A member with minor version 0 cannot tell its clock, and does
 //! not count.
 
 mod ask;
 mod median;
+mod trust;
+mod trusted;
 
 use std::{
     collections::BTreeMap,
@@ -20,12 +23,11 @@ use arc_swap::ArcSwap;
 use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
-use self::median::{Median, Others};
+use self::{
+    median::{Median, Others},
+    trusted::Trusted,
+};
 
-/// A clock that advances by more than this within a second was set.
-const STEP_NS: u64 = 60_000_000_000;
-/// How long nothing expires after the only known clock was set ahead.
-const DOUBT_NS: u64 = 3600 * 1_000_000_000;
 /// How long a node may take to find the others before it reports that it knows no median.
 const STARTUP_GRACE_NS: u64 = 15 * 1_000_000_000;
 
@@ -34,17 +36,11 @@ pub(crate) struct Clocks {
     own: Arc<dyn Clock>,
     readings: Mutex<Readings>,
     known: ArcSwap<Estimate>,
+    trusted: Trusted,
 }
 
-/// The last readings of all clocks.
-#[derive(Default)]
-struct Readings {
-    peers: BTreeMap<NodeId, PeerClock>,
-    /// This node's wall clock and the steady one, when they were last compared.
-    last: Option<(u64, u64)>,
-    /// Both clocks before the wall clock was set ahead.
-    before_step: Option<(u64, u64)>,
-}
+/// The last readings of the other members' clocks.
+type Readings = BTreeMap<NodeId, PeerClock>;
 
 /// The last answer of one member.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +54,8 @@ enum PeerClock {
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     wall_ns: u64,
+    /// The member's trusted time, or 0 if it has told none.
+    trusted_ns: u64,
     /// The time of the reading, by this node's steady clock.
     at_ns: u64,
     /// The largest possible error of the reading.
@@ -73,8 +71,6 @@ struct Estimate {
     /// The time of the estimate, by the steady clock.
     at_ns: u64,
     error_ns: u64,
-    /// The wall and steady clocks before a step ahead that no member can confirm. Expiry continues from there.
-    doubt: Option<(u64, u64)>,
     /// Since when there has been no median, by the steady clock.
     unknown_since: Option<u64>,
 }
@@ -82,10 +78,16 @@ struct Estimate {
 impl Clocks {
     pub(crate) fn new(own: Arc<dyn Clock>) -> Self {
         let at_ns = own.steady_ns();
+        let trusted = Trusted::new(&*own);
         // There may be other members, so one unknown clock is assumed.
         let (others, unknown_since) = (Others::new(Vec::new(), 1), Some(at_ns));
-        let known = Estimate { others, at_ns, error_ns: 0, doubt: None, unknown_since };
-        Self { own, readings: Mutex::default(), known: ArcSwap::from_pointee(known) }
+        let known = Estimate { others, at_ns, error_ns: 0, unknown_since };
+        Self {
+            own,
+            readings: Mutex::default(),
+            known: ArcSwap::from_pointee(known),
+            trusted,
+        }
     }
 
     /// The best estimate of the time, for timestamps and other uses where an error does no harm.
@@ -94,12 +96,9 @@ impl Clocks {
         own.clamp(median.earliest.unwrap_or(0), median.latest.unwrap_or(u64::MAX))
     }
 
-    /// A lower bound of the time, for deletions. Returns `None` if too few clocks are known.
+    /// A lower bound of the median. Returns `None` if too few clocks are known.
     pub(crate) fn earliest(&self) -> Option<u64> {
-        let known = self.known.load();
-        let earliest = self.median(&known).1.earliest?;
-        let in_doubt = known.doubt.map(|(wall, at)| wall + self.own.steady_ns().saturating_sub(at));
-        Some(earliest.min(in_doubt.unwrap_or(u64::MAX)))
+        self.median(&self.known.load()).1.earliest
     }
 
     /// An upper bound of the time by the known clocks, for refusals.
@@ -125,7 +124,7 @@ impl Clocks {
     /// Whether a member's clock has not been read over this connection, or not within `every`.
     fn is_due(&self, node: NodeId, connection: u64, every: Duration) -> bool {
         let every = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
-        match self.readings().peers.get(&node) {
+        match self.readings().get(&node) {
             Some(PeerClock::Clock(reading)) => {
                 let age = self.own.steady_ns().saturating_sub(reading.at_ns);
                 reading.connection != connection || age >= every
@@ -135,14 +134,13 @@ impl Clocks {
     }
 
     fn record(&self, node: NodeId, clock: PeerClock) {
-        self.readings().peers.insert(node, clock);
+        self.readings().insert(node, clock);
     }
 
     /// Computes a new estimate from the readings of these other members.
     fn judge_by(&self, others: &[NodeId]) {
         let (wall, at_ns) = (self.own.wall_ns(), self.own.steady_ns());
-        let mut readings = self.readings();
-        let Readings { peers, last, before_step } = &mut *readings;
+        let mut peers = self.readings();
         peers.retain(|node, _| others.contains(node));
         let (mut clocks, mut unknown, mut error_ns) = (Vec::new(), 0, 0);
         for node in others {
@@ -156,25 +154,12 @@ impl Clocks {
                 None => unknown += 1,
             }
         }
-        let goes_on = |(wall, at): (u64, u64)| wall.saturating_add(at_ns.saturating_sub(at));
-        if let Some(last) = *last
-            && wall > goes_on(last).saturating_add(STEP_NS)
-        {
-            before_step.get_or_insert(last);
-        }
-        *last = Some((wall, at_ns));
-        let over = |before: &mut (u64, u64)| {
-            wall <= goes_on(*before).saturating_add(STEP_NS)
-                || at_ns.saturating_sub(before.1) >= DOUBT_NS
-        };
-        before_step.take_if(over);
-        let doubt = before_step.filter(|_| clocks.is_empty());
         let others = Others::new(clocks, unknown);
         let is_known = others.median(wall, 0).earliest.is_some();
         let unknown_since = self.known.load().unknown_since.unwrap_or(at_ns);
         let unknown_since = (!is_known).then_some(unknown_since);
-        drop(readings);
-        self.known.store(Arc::new(Estimate { others, at_ns, error_ns, doubt, unknown_since }));
+        drop(peers);
+        self.known.store(Arc::new(Estimate { others, at_ns, error_ns, unknown_since }));
         let ahead = i128::from(wall) - i128::from(self.now());
         metrics::gauge!("quorate_clock_offset_seconds").set(ahead as f64 / 1e9);
     }
@@ -188,14 +173,6 @@ impl Clocks {
         let tolerance = u64::try_from(tolerance.as_nanos()).unwrap_or(u64::MAX);
         let tolerance = tolerance.saturating_add(known.error_ns);
         let mut troubles = Vec::new();
-        if let Some((wall, at)) = known.doubt {
-            let steady = self.own.steady_ns().saturating_sub(at);
-            let by = span(own.saturating_sub(wall.saturating_add(steady)));
-            troubles.push(format!(
-                "the clock of {name} was set ahead by {by}, and no other member can confirm it: no data \
-                 expires for an hour; if it is wrong, {SET}"
-            ));
-        }
         let (Some(earliest), Some(latest)) = (median.earliest, median.latest) else {
             let since = known.unknown_since.unwrap_or(known.at_ns);
             if self.own.steady_ns().saturating_sub(since) >= STARTUP_GRACE_NS {

@@ -40,6 +40,7 @@ mod machine;
 mod map_history;
 mod membership;
 mod network;
+mod newest_time;
 mod position;
 mod pre_vote;
 mod quorum;

@@ -19,6 +19,7 @@ mod repair;
 pub(crate) mod schemas;
 mod status;
 mod survey;
+mod times;
 mod tokens;
 pub(crate) mod turn;
 mod watch;

@@ -64,6 +64,17 @@ pub(crate) async fn follow_clocks(cx: &Context) {
     }
 }
 
+/// Keeps the file of the trusted time current.
+pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
+    loop {
+        if let Err(error) = cx.clocks.save(&data, false).await {
+            tracing::warn!(%error, "the trusted time could not be saved");
+            sleep(60 * CLOCK_POLL).await;
+        }
+        sleep(CLOCK_POLL).await;
+    }
+}
+
 /// Keeps the free space current that notices and metrics report.
 pub(crate) async fn follow_space(data: Arc<DataDir>) {
     loop {
@@ -137,7 +148,7 @@ pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks:
     };
     loop {
         timer.tick().await;
-        let Some(now) = cx.clocks.earliest() else { continue };
+        let Some(now) = cx.clocks.trusted() else { continue };
         match handoff.expire(now, &marks, range_of).await {
             Ok(given_up) if given_up.expired + given_up.quarantined > 0 => {
                 tracing::warn!(given_up.expired, given_up.quarantined, "hints were too old");

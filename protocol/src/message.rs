@@ -36,6 +36,7 @@ mod repair;
 mod select;
 mod status;
 mod survey;
+mod times;
 mod tokens;
 mod turn;
 mod usage;
@@ -88,6 +89,7 @@ pub use self::{
     select::{List, Names, Select, Selected},
     status::{NodeStatus, QueueStatus, RaftRole, Status},
     survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
+    times::{ConfirmTime, ReadTimes, TimeConfirmed, TimesRead},
     tokens::{TokenList, Tokens},
     turn::{
         ArrivedTimes, ArrivedTimesList, CheckpointRead, KeepTurn, ListArrivedTimes, ReadCheckpoint,
@@ -162,6 +164,8 @@ ops! {
     0x0002 Ping => Pong: Control, Unused, Once, Everybody, None;
     0x0004 ReadClock => ClockRead: Control, Unused, Once, Everybody, None;
     0x0005 ReadVitals => Vitals: Control, Unused, Once, Everybody, None;
+    0x0006 ReadTimes => TimesRead: Control, Unused, Once, Everybody, None;
+    0x0007 ConfirmTime => TimeConfirmed: Control, Unused, Once, Admins, None;
     0x0010 Write => Written: Write, Credited, Once, Writers, Shard;
     0x0011 Deliver => Delivered: Drain, Credited, Once, Nodes, None;
     0x0012 Mark => Marked: Control, Unused, Once, Writers, Shard;

@@ -185,6 +185,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
         }
         // The data expires by the time of the majority.
         cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 5 * 3_600 * SECOND));
+        cluster.confirm_time().await;
         wait_for("what is over to go", TIME_LIMIT, async || match groups(&client) {
             0 => Ok(()),
             left => Err(format!("{left} groups")),

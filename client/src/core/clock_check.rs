@@ -2,7 +2,7 @@
 //!
 //! Invariants: versions are taken back only if this machine's clock and the cluster's agree that no node can have accepted
 //! them. No later write is sent before every open spool has tried to record that, so a crash cannot reverse their order. A
-//! client whose clock was always right asks only before it drops points for their age.
+//! client whose clock was always right never asks.
 
 use std::{
     sync::{
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{code::Code, id::Version, message::ReadClock};
+use quorate_protocol::{code::Code, message::ReadClock};
 use tokio::time::{Instant, timeout_at};
 
 use super::Core;
@@ -53,19 +53,6 @@ impl Core {
         if self.versions.is_in_doubt() || self.clock_check.is_renewing.load(Ordering::SeqCst) {
             self.check_clock(deadline).await;
         }
-    }
-
-    /// The time by which a write with this version may drop points for their age. That is the version, unless it is too far
-    /// ahead of the cluster's time. It is 0 if no node tells that time.
-    pub(crate) async fn time_for_retention(
-        self: &Arc<Self>,
-        version: Version,
-        deadline: Instant,
-    ) -> Version {
-        if !self.versions.is_credible(version) {
-            self.check_clock(deadline).await;
-        }
-        self.versions.time_for_retention(version)
     }
 
     async fn check_clock(self: &Arc<Self>, deadline: Instant) {

@@ -200,17 +200,6 @@ impl Versions {
         self.order().renew(wall.max(cluster), wall.min(cluster))
     }
 
-    /// Whether the cluster's time is known, and allows this version.
-    pub(super) fn is_credible(&self, version: Version) -> bool {
-        self.read_time(u64::MAX).is_some_and(|time| version.0 <= time.saturating_add(self.skew))
-    }
-
-    /// See [`Core::time_for_retention`](super::Core::time_for_retention).
-    pub(super) fn time_for_retention(&self, version: Version) -> Version {
-        let time = Version(self.read_time(u64::MAX).unwrap_or(0));
-        if self.is_credible(version) { version } else { time }
-    }
-
     /// Counts the `count` places of a spool as writes that have just begun. Returns the ticket of the first place.
     pub(super) fn inherit(&self, versions: RangeInclusive<Version>, count: u64) -> u64 {
         self.order().inherit(versions, count)

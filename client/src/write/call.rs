@@ -111,8 +111,8 @@ pub(super) struct Call<'a> {
     pub(super) version: Version,
     /// Whether the version is the one with which all attempts are sent.
     pub(super) stamped: bool,
-    /// Rows are dropped for their age by this time, if it is earlier than the version.
-    pub(super) latest_time: Version,
+    /// Rows are dropped for their age by this time: the client's clock, or the trusted time if that is earlier.
+    pub(super) latest_time: u64,
     /// The position of a live write among the client's writes. A write that was given its version has none.
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether the live write ends with this call. A writer makes further attempts itself.
@@ -145,7 +145,7 @@ impl<'a> Call<'a> {
             started,
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
-            latest_time: Version(u64::MAX),
+            latest_time: core.env.clock.wall_ns(),
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             drops: Drops::default(),
@@ -324,8 +324,8 @@ impl<'a> Call<'a> {
         let mut routed = self.stamp_and_route(map, database, policy, only).await;
         if routed.dropped.is_some() {
             // No node sees these rows, so none would notice a clock that is far ahead.
-            let time = self.core.time_for_retention(self.version, self.halfway_deadline()).await;
-            if time < self.version {
+            let time = self.core.trusted_time(self.halfway_deadline()).await.unwrap_or(0);
+            if time < self.latest_time {
                 self.latest_time = time;
                 routed = self.stamp_and_route(map, database, policy, only).await;
             }
@@ -372,13 +372,8 @@ impl<'a> Call<'a> {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
             self.core.heard(&owners, self.halfway_deadline()).await;
         }
-        let version = self.ticket.as_deref().map_or(self.version, Ticket::send);
-        if version == self.version {
-            return routed;
-        }
-        // The retention horizon depends on the version, so route again.
-        self.version = version;
-        self.route(map, database, policy, only)
+        self.version = self.ticket.as_deref().map_or(self.version, Ticket::send);
+        routed
     }
 
     fn take_version(&mut self) {
@@ -408,7 +403,7 @@ impl<'a> Call<'a> {
                 (database, map.schema(database, policy.id)),
                 policy,
                 self.batch,
-                self.version.min(self.latest_time),
+                self.latest_time,
                 &self.drops,
                 only,
             ),

@@ -1,11 +1,10 @@
 //! Which shard each row of a batch goes to, by one snapshot of the map.
 //!
-//! This module does no I/O. It takes a map, a batch and a version, and returns the rows of each shard, and the rows
+//! This module does no I/O. It takes a map, a batch and the time, and returns the rows of each shard, and the rows
 //! that are dropped, refused or waiting for metadata.
 //!
 //! Invariants: each row has exactly one fate. A row with one conflicting field is refused as a whole, before any of it
-//! is sent. Only the row's time, the version and the policy decide whether a row is dropped, so a resend decides the
-//! same.
+//! is sent. Only the row's time, the given time and the policy decide whether a row is dropped.
 //!
 //! Rows of one series and time wait together, because only within one part does the later row win.
 
@@ -15,7 +14,7 @@ use quorate_protocol::{
     batch::{Batch, MeasurementBuilder},
     change::NewField,
     code::Code,
-    id::{Epoch, GroupId, NodeId, ShardId, Version},
+    id::{Epoch, GroupId, NodeId, ShardId},
     map::{Database, Field, Group, Policy, Schema},
     schema::FieldType,
 };
@@ -65,14 +64,14 @@ pub(crate) fn route(
     (database, schema): (&Database, Schema<'_>),
     policy: &Policy,
     batch: &Batch,
-    version: Version,
+    now_ns: u64,
     drops: &Drops,
     only: Option<&Selection>,
 ) -> Routed {
     let measurements = batch.measurements().len();
     let mut router = Router {
         policy,
-        horizon: i128::from(version.0) - i128::from(policy.duration),
+        horizon: i128::from(now_ns) - i128::from(policy.duration),
         groups: Vec::new(),
         by_id: HashMap::new(),
         last: 0,
@@ -373,12 +372,12 @@ mod tests {
         batch
     }
 
-    fn run(database: &Database, batch: &Batch, version: u64) -> Routed {
+    fn run(database: &Database, batch: &Batch, now_ns: u64) -> Routed {
         route(
             (database, database.schema()),
             &database.policies[0],
             batch,
-            Version(version),
+            now_ns,
             &Drops::default(),
             None,
         )
@@ -394,14 +393,14 @@ mod tests {
             let value = || Value::Float(1.0);
             let batch = batch(&[("a", "f", value(), first), ("b", "f", value(), second)]);
             let routed = |only: Option<&Selection>| {
-                let version = Version(HOUR as u64 + 10);
+                let now_ns = HOUR as u64 + 10;
                 format!(
                     "{:?}",
                     route(
                         (&database, database.schema()),
                         &database.policies[0],
                         &batch,
-                        version,
+                        now_ns,
                         &Drops::default(),
                         only
                     )
@@ -494,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_depends_on_time_version_and_policy_alone() {
+    fn dropping_depends_on_the_times_and_the_policy_alone() {
         let database = database(100);
         let batch = batch(&[
             ("a", "f", Value::Float(1.0), 49),
@@ -522,7 +521,7 @@ mod tests {
             (&database, database.schema()),
             policy,
             &batch,
-            Version(1),
+            1,
             &Drops::default(),
             Some(&only),
         );

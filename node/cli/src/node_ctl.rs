@@ -1,8 +1,9 @@
 //! `quorate node-ctl`: manages the members of the cluster, their votes and zones, and the moves of their shards.
 //!
-//! Invariant: each command makes its change with a single metadata command, and everything before that can be
+//! Invariant: no command needs more than one metadata command for its change, and everything before that can be
 //! repeated.
 
+mod confirm_time;
 mod leave;
 mod ls;
 mod moves;
@@ -31,6 +32,7 @@ Examples:
   quorate node-ctl recover               most nodes are lost: continue with the others
   quorate node-ctl demote n1             n1 stays, without a vote on metadata
   quorate node-ctl zone n2 rack-b        spread replicas of new shard groups over zones
+  quorate node-ctl confirm-time          the clocks are right after a jump: let data expire
 
 A node that lost its disk needs none of these. Start it with its usual command line and an empty --data
 directory: it takes its old place. A node that has left keeps its name and id. To use its machine again,
@@ -54,6 +56,7 @@ pub(crate) enum NodeCtl {
     /// Take away a node's vote on metadata; it keeps its shards
     Demote(voting::Voting),
     Zone(zone::Zone),
+    ConfirmTime(confirm_time::ConfirmTime),
 }
 
 pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
@@ -69,5 +72,6 @@ pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
         NodeCtl::Promote(args) => voting::run(args, true, env).await,
         NodeCtl::Demote(args) => voting::run(args, false, env).await,
         NodeCtl::Zone(args) => zone::run(args, env).await,
+        NodeCtl::ConfirmTime(args) => confirm_time::run(args, env).await,
     }
 }

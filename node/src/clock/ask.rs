@@ -5,7 +5,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::{id::NodeId, map::Node, message::ReadClock};
+use quorate_protocol::{
+    id::NodeId,
+    map::Node,
+    message::{ReadClock, ReadTimes},
+};
 use quorate_transport::{connection::Connection, pool::Pool};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -38,6 +42,11 @@ impl Clocks {
             }
         }
         while asked.join_next().await.is_some() {}
+        self.judge(own, meta);
+    }
+
+    /// Computes the median and the trusted time from the last readings.
+    pub(crate) fn judge(&self, own: NodeId, meta: &Meta) {
         let map = meta.map();
         // The members are unknown before the first map.
         if map.index.0 > 0 {
@@ -45,7 +54,12 @@ impl Clocks {
             // A member of minor version 0 cannot report its clock, so it does not count even while it is down.
             let reports =
                 |node: &&Node| meta.minor_of(node.id).is_none_or(|it| it >= ReadClock::MINOR);
-            self.judge_by(&others.filter(reports).map(|node| node.id).collect::<Vec<NodeId>>());
+            let others = Vec::from_iter(others.filter(reports).map(|node| node.id));
+            self.judge_by(&others);
+            // A map from before this node has joined may lack other members too.
+            if map.node(own).is_some() {
+                self.advance_trust(others.len());
+            }
         }
     }
 
@@ -53,13 +67,19 @@ impl Clocks {
     async fn read(&self, connection: &Connection, timeout: Duration) {
         let asked_ns = self.own.steady_ns();
         let deadline = Instant::now() + timeout;
-        // Without an answer, the last reading stays in use.
-        let Ok((said, _)) = connection.request(&ReadClock {}, Bytes::new(), deadline).await else {
-            return;
+        let answer = if connection.welcome().minor >= ReadTimes::MINOR {
+            let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
+            answer.map(|(said, _)| (said.clock.wall_ns, said.trusted_ns))
+        } else {
+            let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;
+            answer.map(|(said, _)| (said.wall_ns, 0))
         };
+        // Without an answer, the last reading stays in use.
+        let Ok((wall_ns, trusted_ns)) = answer else { return };
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
-        let (wall_ns, at_ns) = (said.wall_ns, asked_ns + error_ns);
-        let reading = Reading { wall_ns, at_ns, error_ns, connection: connection.stable_id() };
+        let at_ns = asked_ns + error_ns;
+        let reading =
+            Reading { wall_ns, trusted_ns, at_ns, error_ns, connection: connection.stable_id() };
         self.record(connection.node(), PeerClock::Clock(reading));
     }
 }

@@ -46,7 +46,7 @@ fn clocks() -> (Arc<Hands>, Clocks) {
 /// Another member's clock is so much ahead of what is right.
 fn tell(clocks: &Clocks, node: u64, wall_ns: u64) {
     let at_ns = clocks.own.steady_ns();
-    let reading = Reading { wall_ns, at_ns, error_ns: 0, connection: 1 };
+    let reading = Reading { wall_ns, trusted_ns: 0, at_ns, error_ns: 0, connection: 1 };
     clocks.record(NodeId(node), PeerClock::Clock(reading));
 }
 
@@ -116,27 +116,21 @@ fn two_that_disagree_delete_by_the_earlier_and_refuse_by_the_later() {
 }
 
 #[test]
-fn the_only_clock_that_is_set_ahead_deletes_nothing_for_an_hour() {
+fn the_only_clock_that_is_set_ahead_deletes_nothing_until_it_is_confirmed() {
     let (hands, clocks) = clocks();
     clocks.judge_by(&[]);
-    assert_eq!(clocks.earliest(), Some(NOW));
+    clocks.advance_trust(0);
     hands.set(NOW + 30 * DAY);
-    clocks.judge_by(&[]);
-    assert_eq!(clocks.earliest(), Some(NOW));
-    let troubles = clocks.troubles("n1", TOLERANCE);
-    assert!(troubles[0].contains("ahead by 30 days"), "{troubles:?}");
-    // It is set back: all is well at once.
-    hands.set(NOW);
-    clocks.judge_by(&[]);
-    assert!(clocks.troubles("n1", TOLERANCE).is_empty());
-    // Nobody sets it back: it was wrong before.
-    hands.set(NOW + 30 * DAY);
-    clocks.judge_by(&[]);
-    hands.pass(DOUBT_NS - SECOND);
-    clocks.judge_by(&[]);
-    assert_eq!(clocks.earliest(), Some(NOW + DOUBT_NS - SECOND));
+    assert_eq!(clocks.trusted(), Some(NOW), "the node has not even noticed the jump");
+    clocks.advance_trust(0);
     hands.pass(SECOND);
-    clocks.judge_by(&[]);
-    assert_eq!(clocks.earliest(), Some(NOW + 30 * DAY + DOUBT_NS));
-    assert!(clocks.troubles("n1", TOLERANCE).is_empty());
+    let text = clocks.doubt().unwrap().describe(2);
+    assert!(text.contains("ahead by 30 days") && text.contains("24 h"), "{text}");
+    clocks.confirm(NOW + DAY);
+    assert_eq!(clocks.trusted(), Some(NOW + SECOND));
+    clocks.confirm(NOW + 31 * DAY);
+    assert_eq!(clocks.trusted(), Some(NOW + 30 * DAY + SECOND));
+    assert!(clocks.doubt().is_none());
+    hands.set(NOW);
+    assert_eq!(clocks.trusted(), Some(NOW));
 }

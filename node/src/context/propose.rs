@@ -128,12 +128,12 @@ impl Context {
         self.ask_leader(leader, &request, change, deadline).await
     }
 
-    /// The time at which a change is applied. A change that deletes by age gets the earliest time that it can be.
+    /// The time at which a change is applied. A change that deletes by age gets the trusted time.
     fn time_for(&self, change: &Change) -> Result<u64, Failure> {
         match change {
             Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
                 let detail = "too few members' clocks are known to tell what is over";
-                self.clocks.earliest().ok_or_else(|| self.failure(Code::NotReady, detail))
+                self.clocks.trusted().ok_or_else(|| self.failure(Code::NotReady, detail))
             }
             _ => Ok(self.clocks.now()),
         }

@@ -12,15 +12,15 @@ use quorate_protocol::{
     frame::{Frame, Message},
     id::{ClusterId, NodeId},
     message::{
-        Arrivals, BeginUpload, CheckPassword, ClockRead, Contact, Delete, Deliver, DescribeImage,
-        DialBack, Failure, Fence, Grants, HandOn, HintFate, HintsDo, HintsVerified, HintsVerify,
-        Ingest, InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions,
-        ListDrops, ListMoves, ListNewDeletions, LoadRead, MakeWish, Mark, MarkList, Marks,
-        MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
+        Arrivals, BeginUpload, CheckPassword, ClockRead, ConfirmTime, Contact, Delete, Deliver,
+        DescribeImage, DialBack, Failure, Fence, Grants, HandOn, HintFate, HintsDo, HintsVerified,
+        HintsVerify, Ingest, InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions,
+        ListDeletions, ListDrops, ListMoves, ListNewDeletions, LoadRead, MakeWish, Mark, MarkList,
+        Marks, MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
         RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
-        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadVersion,
-        Recheck, Recover, RecoverStep, Relay, Relayed, Request, ShardList, Shards, Span, Status,
-        Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes,
+        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, Request, ShardList, Shards,
+        Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -60,6 +60,14 @@ pub(super) async fn dispatch(
         ReadClock::OP => answer!(ReadClock, |_body| async move {
             let (wall_ns, median_ns) = (work.cx.env.clock.wall_ns(), work.cx.clocks.now());
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
+        }),
+        ReadTimes::OP => answer!(ReadTimes, |_body| async move { Ok(bare(work.read_times())) }),
+        ConfirmTime::OP => answer!(ConfirmTime, |body| async move {
+            let action = (body.up_to_ns > 0).then(|| "confirm the time".to_owned());
+            let entry = Entry::begin(peer, action);
+            entry
+                .end_if(work.confirm_time(body).await, |it| it.trusted_ns == it.median_ns)
+                .map(bare)
         }),
         Write::OP => match frame.message_with_more::<Write, bool>() {
             Ok((body, is_ahead)) => {

@@ -156,6 +156,7 @@ pub(super) async fn open(
     )
     .await?
     .watched_by(data.watch().clone());
+    clocks.resume(&data, &meta);
     if has_forgotten {
         meta.set_forgotten(true).await?;
     }

@@ -27,16 +27,16 @@ pub(crate) async fn expire(cx: Arc<Context>) {
     loop {
         timer.tick().await;
         let is_over = |now| is_due(&cx.meta.map(), now, grace_ns);
-        if cx.meta.role() == RaftRole::Leader && cx.clocks.earliest().is_some_and(is_over) {
+        if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_over) {
             // The clocks are read again, so that a clock that was corrected since deletes nothing.
             cx.read_clocks(Duration::ZERO).await;
-            if cx.clocks.earliest().is_some_and(is_over) {
+            if cx.clocks.trusted().is_some_and(is_over) {
                 ask(&cx, Change::ExpireGroups { grace_ns }).await;
             }
         }
         let keep_ns = cx.config.tombstone_keep_ns();
         let is_old = |now| has_old(&cx.meta.map(), now, keep_ns);
-        if cx.meta.role() == RaftRole::Leader && cx.clocks.earliest().is_some_and(is_old) {
+        if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_old) {
             ask(&cx, Change::PruneTombstones { keep_ns }).await;
         }
     }

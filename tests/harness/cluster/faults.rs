@@ -27,6 +27,20 @@ impl Cluster {
         }
     }
 
+    /// Sets the wall clocks of all simulated nodes and clients `skew_ms` ahead, also of those that come later.
+    pub fn set_all_clocks(&mut self, skew_ms: i64) {
+        self.plan.skew_ms = (1..=u64::from(u8::MAX)).map(|id| (NodeId(id), skew_ms)).collect();
+        self.plan.client_skew_ms = skew_ms;
+        self.clocks.values().for_each(|clock| clock.set(skew_ms));
+    }
+
+    /// Has every running node believe the clocks, so that data expires after a jump without a day's wait.
+    pub async fn confirm_time(&mut self) {
+        for node in self.members.values().filter_map(|member| member.running.as_ref()) {
+            observe::wait_until("a median of the clocks", async || node.confirm_time().await).await;
+        }
+    }
+
     /// Gives the disk of a simulated node a fault, until it is healed or the node ends.
     pub fn spoil_disk(&self, id: NodeId, fault: DiskFault) {
         self.node(id).set_disk_fault(Some(fault));

@@ -119,8 +119,16 @@ fn share_lines(sections: &mut [Section; 5], room: usize) {
 }
 
 fn headline(status: &Snapshot, problems: &[(Severity, String)]) -> Line {
+    // Every cluster that was off for a night waits, and that needs no operator.
+    let is_wait = |text: &str| {
+        let mut notices = status.survey.notices.values().flatten();
+        notices.any(|it| it.kind == "clock_jump" && text.contains(&it.detail))
+    };
     let (style, verdict) = match problems.first() {
         None => (GOOD, "healthy".to_owned()),
+        Some(_) if problems.iter().all(|(_, text)| is_wait(text)) => {
+            (WARNING, "healthy, but retention waits".to_owned())
+        }
         Some((worst, _)) => (colour(*worst).bold(), count(problems.len(), "problem", "problems")),
     };
     (style, format!("{}: {verdict}", title(status)))

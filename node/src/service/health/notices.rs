@@ -26,6 +26,7 @@ impl Core {
         all.extend(self.repairs.aside_notice());
         all.extend(self.anti_entropy.comparison_notice());
         all.extend(self.clock_notice());
+        all.extend(self.clock_jump_notice());
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());

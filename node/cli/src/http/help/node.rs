@@ -14,6 +14,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Seconds that this node's clock is ahead of the median of the members' clocks.",
     ),
     (
+        "quorate_clock_unconfirmed_seconds",
+        Gauge,
+        "Seconds by which retention lags, because this node does not believe a jump of the clocks yet.",
+    ),
+    (
         "quorate_compare_pending_shards",
         Gauge,
         "Shards of this node whose comparison after a start is outstanding, or keeps failing.",

@@ -1,0 +1,103 @@
+//! Reads the cluster's time, and confirms it after a jump of the clocks.
+//!
+//! Invariants: a confirmation names its time, so it does not cover a jump that comes after the operator has looked. Both
+//! calls need more than half of the members, and wait only a moment for the others.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    message::{ConfirmTime, ReadClock, TimeConfirmed},
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::Admin;
+use crate::{config::deadline_in, error::Error};
+
+/// How much later than the confirmed time the cluster's may be, in ns. Nodes believe a step of this size anyway.
+const LEEWAY_NS: u64 = 3_600_000_000_000;
+/// How long the other members may take once a majority has answered.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The time of a cluster, in ns since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterTime {
+    /// The median of the members' clocks.
+    pub now_ns: u64,
+    /// The time by which data expires. It is earlier than `now_ns` while a member does not believe a jump of the clocks yet.
+    pub trusted_ns: u64,
+}
+
+impl Admin<'_> {
+    /// Has the members compare their clocks, and returns the time of the one whose trusted time lags most.
+    ///
+    /// # Errors
+    /// The failure of a member, unless more than half of them answer. The call needs the role `admin`.
+    pub async fn cluster_time(self) -> Result<ClusterTime, Error> {
+        self.confirm_up_to(0).await
+    }
+
+    /// Confirms that the time is `now_ns`, so that the cluster believes a jump of its clocks without waiting for a day. The
+    /// data that has expired by that time is then deleted.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with [`Code::Invalid`] if the clocks have jumped to more than an hour after `now_ns`. Otherwise
+    /// as [`Self::cluster_time`].
+    pub async fn confirm_time(self, now_ns: u64) -> Result<ClusterTime, Error> {
+        let time = self.confirm_up_to(now_ns.saturating_add(LEEWAY_NS)).await?;
+        self.core.forget_trusted_time();
+        if time.trusted_ns < time.now_ns {
+            let detail = "the cluster's time is more than an hour after the confirmed one; check the clocks of the nodes";
+            return Err(Error::refused(Code::Invalid, detail));
+        }
+        Ok(time)
+    }
+
+    /// The time by which anything may be given up for its age, from a reading that is renewed every ten seconds. Returns `None`
+    /// if no node has ever told it. Every role may call this.
+    #[doc(hidden)]
+    pub async fn trusted_time(self, timeout: Duration) -> Option<u64> {
+        self.core.trusted_time(deadline_in(timeout)).await
+    }
+
+    async fn confirm_up_to(self, up_to_ns: u64) -> Result<ClusterTime, Error> {
+        let mut deadline = deadline_in(self.core.config.meta_timeout);
+        self.core.reached(deadline).await?;
+        let mut asked = FuturesUnordered::new();
+        for node in &self.core.topology.map().nodes {
+            if node.is_member() {
+                asked.push(self.confirm_on(node.id, up_to_ns));
+            }
+        }
+        let (half, mut answers) = (asked.len() / 2, Vec::new());
+        let mut failure =
+            Error::refused(Code::Unavailable, "too few nodes answer; see 'quorate status'");
+        while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
+            match answer {
+                Ok(answer) => answers.push(answer),
+                Err(error) if error.code() == Code::Unauthorised => return Err(error),
+                Err(error) => failure = error,
+            }
+            if answers.len() > half {
+                deadline = deadline.min(Instant::now() + PATIENCE);
+            }
+        }
+        let last = answers.iter().max_by_key(|it| it.median_ns.saturating_sub(it.trusted_ns));
+        let last = last.filter(|_| answers.len() > half).ok_or(failure)?;
+        Ok(ClusterTime { now_ns: last.median_ns, trusted_ns: last.trusted_ns })
+    }
+
+    async fn confirm_on(self, node: NodeId, up_to_ns: u64) -> Result<TimeConfirmed, Error> {
+        let timeout = self.core.config.meta_timeout;
+        let connection = self.core.dialled_connection(node, deadline_in(timeout)).await?;
+        if connection.welcome().minor >= ConfirmTime::MINOR {
+            return self.request(node, &ConfirmTime { up_to_ns }, timeout).await;
+        }
+        // An earlier node believes its median at once.
+        let median_ns = self.request(node, &ReadClock {}, timeout).await?.median_ns;
+        Ok(TimeConfirmed { median_ns, trusted_ns: median_ns })
+    }
+}

@@ -1,0 +1,81 @@
+//! Learns the cluster's trusted time, by which points may be dropped for their age.
+//!
+//! Invariants: a reading goes on by the steady clock, so no jump of this machine's clock moves it. A client that has no old
+//! points never asks.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::message::{ReadClock, ReadTimes};
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Asking, Core};
+
+/// How long the nodes may take to tell the time.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// For so many ns, a reading is used without asking again.
+const READING_LASTS: u64 = 10_000_000_000;
+
+#[derive(Default)]
+pub(super) struct TrustedTime {
+    /// Held by the call that asks.
+    turn: tokio::sync::Mutex<()>,
+    /// The last answer, and when the node was asked for it, by the steady clock.
+    reading: Mutex<Option<(u64, u64)>>,
+}
+
+impl TrustedTime {
+    fn reading(&self) -> MutexGuard<'_, Option<(u64, u64)>> {
+        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Core {
+    /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever told it.
+    pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
+        let deadline = deadline.min(Instant::now() + TIMEOUT);
+        // Without an answer, the last reading stays in use. The box keeps the future of every write small.
+        let _ = timeout_at(deadline, Box::pin(self.renew_trusted_time(deadline))).await;
+        let (time, asked) = (*self.trusted_time.reading())?;
+        Some(time.saturating_add(self.env.clock.steady_ns().saturating_sub(asked)))
+    }
+
+    /// Makes the next use ask again, because the time was confirmed.
+    pub(crate) fn forget_trusted_time(&self) {
+        *self.trusted_time.reading() = None;
+    }
+
+    async fn renew_trusted_time(&self, deadline: Instant) {
+        let _turn = self.trusted_time.turn.lock().await;
+        let (now, last) = (self.env.clock.steady_ns(), *self.trusted_time.reading());
+        if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LASTS) {
+            return;
+        }
+        let Some(newest) = self.pool.up().iter().map(|it| it.welcome().minor).max() else { return };
+        let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };
+        let attempt = |connection: Arc<Connection>| async move {
+            let asked = self.env.clock.steady_ns();
+            let time = self.ask_trusted_time(&connection, deadline).await;
+            time.filter(|time| *time > 0).map(|time| (time, asked)).ok_or(())
+        };
+        if let Some(reading) = self.first_answer(asking, attempt, |()| true).await {
+            *self.trusted_time.reading() = Some(reading);
+        }
+    }
+
+    /// Earlier nodes believe their median at once, and those of the first release tell no time at all.
+    async fn ask_trusted_time(&self, node: &Connection, deadline: Instant) -> Option<u64> {
+        let minor = node.welcome().minor;
+        Some(if minor >= ReadTimes::MINOR {
+            node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?.0.trusted_ns
+        } else if minor >= ReadClock::MINOR {
+            node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
+        } else {
+            self.env.clock.wall_ns()
+        })
+    }
+}

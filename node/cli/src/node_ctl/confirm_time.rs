@@ -1,0 +1,62 @@
+//! `quorate node-ctl confirm-time`: ends the wait after a jump of the clocks.
+//!
+//! Invariant: the command confirms only the time that it has shown.
+
+use clap::Args;
+use quorate_client::Env;
+use quorate_protocol::map::Policy;
+use serde_json::json;
+
+use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output, time::format_time};
+
+const ABOUT: &str = "\
+After its clocks have jumped ahead by more than an hour, or after it was off for that long, a cluster
+expires nothing by the new time until that has held for a day of running. This command ends the wait.
+It shows the cluster's time and the number of shard groups that will be deleted, and asks first.
+  quorate node-ctl confirm-time";
+
+/// Confirm that the cluster's time is right after a jump, so that data expires by it
+#[derive(Args, Debug)]
+#[command(after_help = ABOUT)]
+pub(crate) struct ConfirmTime {
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(super) async fn run(args: ConfirmTime, env: Env) -> Result<(), Fail> {
+    let date = |ns: u64| format_time((ns - ns % 1_000_000_000).cast_signed());
+    let read = args.connect.with(&env, async |client| {
+        let time = client.admin().cluster_time().await?;
+        let over = |policy: &Policy| {
+            policy.groups.iter().filter(|group| policy.is_over(group, time.now_ns, 0)).count()
+        };
+        let groups: usize = client.map().policies().map(over).sum();
+        Ok((time, groups))
+    });
+    let (time, groups) = read.await?;
+    let (waits, now) = (time.trusted_ns < time.now_ns, date(time.now_ns));
+    if waits {
+        if !args.yes {
+            eprintln!("The cluster's clocks say {now}, and it trusts {}.", date(time.trusted_ns));
+            eprintln!("Shard groups that the later time deletes for good: {groups}");
+            confirm("yes")?;
+        }
+        let confirmed = args.connect.with(&env, async |client| {
+            client.admin().confirm_time(time.now_ns).await?;
+            Ok(())
+        });
+        confirmed.await?;
+    }
+    let mut out = Output::new();
+    if args.connect.json {
+        out.json(&json!({"time_ns": time.now_ns, "confirmed": waits, "expired_groups": groups}))?;
+    } else if waits {
+        out.line(&format!("confirmed {now}; data expires by this time"))?;
+    } else {
+        out.line(&format!("the cluster already trusts its time, {now}"))?;
+    }
+    out.flush()
+}

@@ -1,0 +1,175 @@
+//! The rule of the trusted time, by which data is given up for its age.
+//!
+//! Pure. Invariants: the trusted time follows the median back at once, and ahead by steps of up to an hour. After a larger
+//! jump it goes on by the steady clock, until the new time has held for a day of running. Each jump has its own wait, so a
+//! machine that is off every night lags by a few days and no more.
+
+use serde::{Deserialize, Serialize};
+
+const MINUTE_NS: u64 = 60_000_000_000;
+/// A larger step ahead is a jump.
+const JUMP_NS: u64 = 60 * MINUTE_NS;
+/// For how long the time after a jump must hold.
+const HOLD_NS: u64 = 24 * JUMP_NS;
+/// A further jump replaces the latest one, which delays no earlier one.
+const MAX_JUMPS: usize = 32;
+
+/// The trusted time, and the later times that wait to be believed. This is also the content of the saved file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Trust {
+    time_ns: u64,
+    /// Ascending by time.
+    jumps: Vec<Jump>,
+    /// The median has fallen before the trusted time, and has not jumped since. Such a median does not contradict the jumps,
+    /// or a machine that starts in 1970 every morning would never finish a wait.
+    #[serde(skip)]
+    is_behind: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Jump {
+    /// The time that it is if this jump was right.
+    time_ns: u64,
+    /// For how long the median has been at least that late.
+    held_ns: u64,
+}
+
+impl Trust {
+    pub(super) const fn new(time_ns: u64) -> Self {
+        Self { time_ns, jumps: Vec::new(), is_behind: false }
+    }
+
+    pub(super) const fn time_ns(&self) -> u64 {
+        self.time_ns
+    }
+
+    /// The running time that is left until the next jump is believed, if one waits.
+    pub(super) fn wait_ns(&self) -> Option<u64> {
+        let held = self.jumps.iter().map(|jump| jump.held_ns).max();
+        held.filter(|_| !self.is_behind).map(|held| HOLD_NS.saturating_sub(held))
+    }
+
+    /// Lets `ns` pass on the steady clock. The median then lies between the two bounds, if it is known.
+    pub(super) fn advance(&mut self, ns: u64, median: Option<(u64, u64)>) {
+        self.time_ns = self.time_ns.saturating_add(ns);
+        for jump in &mut self.jumps {
+            jump.time_ns = jump.time_ns.saturating_add(ns);
+        }
+        let Some((earliest, latest)) = median else { return };
+        self.is_behind |= latest.saturating_add(MINUTE_NS) < self.time_ns;
+        self.time_ns = self.time_ns.min(latest);
+        self.is_behind &= !is_jump(self.time_ns, earliest);
+        if self.is_behind {
+            self.time_ns = self.time_ns.max(earliest);
+            return;
+        }
+        for jump in &mut self.jumps {
+            jump.time_ns = jump.time_ns.min(latest);
+            if !is_jump(earliest, jump.time_ns) {
+                // The steady clock also counts a suspension, in which nobody could correct the clock.
+                jump.held_ns = jump.held_ns.saturating_add(ns.min(JUMP_NS));
+            }
+        }
+        self.jumps.dedup_by(|later, earlier| !is_jump(earlier.time_ns, later.time_ns));
+        let held = self.jumps.iter().rfind(|jump| jump.held_ns >= HOLD_NS);
+        self.believe(held.map_or(0, |jump| jump.time_ns));
+        let last = self.jumps.last_mut().map_or(&mut self.time_ns, |jump| &mut jump.time_ns);
+        if is_jump(*last, earliest) {
+            self.jumps.truncate(MAX_JUMPS - 1);
+            self.jumps.push(Jump { time_ns: earliest, held_ns: 0 });
+        } else {
+            *last = earliest.max(*last);
+        }
+    }
+
+    /// Accepts that it is at least this late.
+    pub(super) fn believe(&mut self, time_ns: u64) {
+        self.time_ns = self.time_ns.max(time_ns);
+        self.jumps.retain(|jump| is_jump(self.time_ns, jump.time_ns));
+    }
+
+    /// Whether a crash would lose too much if the disk still has `saved`. A quick restart must not look like a jump, and short
+    /// runs must add up to a day.
+    pub(super) fn has_outrun(&self, saved: &Self) -> bool {
+        let allowed = if self.wait_ns().is_some() { MINUTE_NS } else { 10 * MINUTE_NS };
+        self.jumps.len() != saved.jumps.len() || self.time_ns.abs_diff(saved.time_ns) >= allowed
+    }
+}
+
+const fn is_jump(from: u64, to: u64) -> bool {
+    to.saturating_sub(from) > JUMP_NS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 60 * MINUTE_NS;
+    const DAY: u64 = 24 * HOUR;
+    const NOW: u64 = 20_000 * DAY;
+    const WRONG: u64 = NOW + 1_000 * DAY;
+
+    /// Starts a node whose clock says `from`, and runs it for `ns`. Returns the trusted time.
+    fn run(trust: &mut Trust, from: u64, ns: u64) -> u64 {
+        trust.advance(0, Some((from, from)));
+        for minute in 1..=ns / MINUTE_NS {
+            let median = from + minute * MINUTE_NS;
+            trust.advance(MINUTE_NS, Some((median, median)));
+            assert!(trust.time_ns <= median && trust.jumps.len() <= MAX_JUMPS);
+        }
+        trust.time_ns
+    }
+
+    #[test]
+    fn an_hour_is_believed_at_once_and_more_after_a_day() {
+        assert_eq!(run(&mut Trust::new(NOW), NOW + HOUR, 0), NOW + HOUR);
+        let late = NOW + HOUR + 1;
+        assert_eq!(run(&mut Trust::new(NOW), late, DAY - MINUTE_NS), NOW + DAY - MINUTE_NS);
+        assert_eq!(run(&mut Trust::new(NOW), late, DAY), late + DAY);
+    }
+
+    #[test]
+    fn a_further_jump_neither_restarts_nor_shares_the_wait() {
+        let mut trust = Trust::new(NOW);
+        run(&mut trust, NOW + 9 * DAY, 23 * HOUR);
+        assert_eq!(run(&mut trust, WRONG, HOUR), NOW + 10 * DAY);
+        assert_eq!(trust.wait_ns(), Some(23 * HOUR));
+    }
+
+    #[test]
+    fn a_correction_ends_the_wait_and_the_belief() {
+        for hours in [23, 25] {
+            let (mut trust, right) = (Trust::new(NOW), NOW + hours * HOUR);
+            run(&mut trust, WRONG, hours * HOUR);
+            assert_eq!((run(&mut trust, right, 0), trust.wait_ns()), (right, None));
+            assert_eq!(run(&mut trust, WRONG + hours * HOUR, 23 * HOUR), right + 23 * HOUR);
+        }
+    }
+
+    #[test]
+    fn a_machine_that_is_off_every_night_keeps_up_also_if_it_starts_in_1970() {
+        for (daily, lag) in [(8 * HOUR, 3 * DAY), (20 * MINUTE_NS, 120 * DAY)] {
+            for has_clock in [true, false] {
+                let (mut trust, mut reached) = (Trust::new(NOW), NOW);
+                for morning in (1..400).map(|day| NOW + day * DAY) {
+                    if !has_clock {
+                        run(&mut trust, 0, MINUTE_NS);
+                    }
+                    reached = reached.max(run(&mut trust, morning, daily));
+                    assert!(reached + lag >= morning, "{daily} {has_clock} {trust:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_disputed_median_an_unknown_one_and_a_suspension_finish_no_wait() {
+        let mut trust = Trust::new(NOW);
+        run(&mut trust, WRONG, 0);
+        for hour in 1..=48 {
+            trust.advance(HOUR, (hour % 2 == 0).then_some((0, WRONG + hour * HOUR)));
+        }
+        trust.advance(DAY, Some((WRONG + 3 * DAY, WRONG + 3 * DAY)));
+        assert_eq!((trust.time_ns, trust.wait_ns()), (NOW + 3 * DAY, Some(23 * HOUR)));
+    }
+}

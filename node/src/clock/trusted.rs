@@ -1,0 +1,157 @@
+//! This node's trusted time: where it begins, what the other members add to it, and its file.
+//!
+//! Invariants: a node skips a wait only for an operator, or for a time that most of the other members trust. A lost or
+//! outdated file makes the node wait longer. [`super::trust`] has the rule itself.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_transport::env::Clock;
+
+use super::{Clocks, PeerClock, span, trust::Trust};
+use crate::{
+    data::{DataDir, DataError},
+    meta::Meta,
+};
+
+const FILE: &str = "time";
+
+pub(super) struct Trusted {
+    /// This node's wall clock and steady clock at its start.
+    started: (u64, u64),
+    /// The state, and its moment by the steady clock. A new node has none until it knows the median.
+    state: Mutex<Option<(Trust, u64)>>,
+    /// What this process has saved last. The lock keeps the writes of the file in order.
+    saved: tokio::sync::Mutex<Option<Trust>>,
+}
+
+impl Trusted {
+    pub(super) fn new(own: &dyn Clock) -> Self {
+        let started = (own.wall_ns(), own.steady_ns());
+        Self { started, state: Mutex::default(), saved: tokio::sync::Mutex::default() }
+    }
+}
+
+/// A jump of the clocks that is not believed yet.
+pub(crate) struct Doubt {
+    pub(crate) median_ns: u64,
+    pub(crate) trusted_ns: u64,
+    wait_ns: u64,
+}
+
+impl Doubt {
+    /// Describes the jump for operators. `groups` is the number of shard groups that have expired only by the new time.
+    pub(crate) fn describe(&self, groups: usize) -> String {
+        let by = span(self.median_ns.saturating_sub(self.trusted_ns));
+        let (wait, ending) = (span(self.wait_ns), if groups == 1 { "" } else { "s" });
+        format!(
+            "the clock has jumped ahead by {by}, or the cluster was off for that long, so retention lags for \
+             another {wait} of running, and keeps {groups} expired shard group{ending}; if the clock is wrong, \
+             correct it before then; if it is right, wait, or run 'quorate node-ctl confirm-time'"
+        )
+    }
+}
+
+impl Clocks {
+    fn trust(&self) -> MutexGuard<'_, Option<(Trust, u64)>> {
+        self.trusted.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Continues from the saved time, or else from the newest time of the metadata. This call blocks.
+    pub(crate) fn resume(&self, data: &DataDir, meta: &Meta) {
+        let saved = data.read_json::<Trust>(FILE).unwrap_or_else(|error| {
+            tracing::warn!(%error, "the trusted time begins again from the metadata");
+            None
+        });
+        let trust = saved.or_else(|| {
+            let trust = Trust::new(meta.newest_time()?);
+            // The file comes first, because this start may bring a wrong time into the metadata.
+            if let Err(error) = data.write_json(FILE, &trust) {
+                tracing::warn!(%error, "the trusted time could not be saved");
+            }
+            Some(trust)
+        });
+        if let Ok(mut saved) = self.trusted.saved.try_lock() {
+            saved.clone_from(&trust);
+        }
+        *self.trust() = trust.map(|trust| (trust, self.own.steady_ns()));
+    }
+
+    /// Saves the trusted time if the file is outdated, or in any case if `is_forced`.
+    pub(crate) async fn save(&self, data: &Arc<DataDir>, is_forced: bool) -> Result<(), DataError> {
+        let mut saved = self.trusted.saved.lock().await;
+        let Some((trust, _)) = self.trust().clone() else { return Ok(()) };
+        if is_forced || saved.as_ref().is_none_or(|saved| trust.has_outrun(saved)) {
+            *saved =
+                Some(data.run(move |data| data.write_json(FILE, &trust).map(|()| trust)).await?);
+        }
+        Ok(())
+    }
+
+    /// The time by which this node may give anything up for its age. Returns `None` if too few clocks are known.
+    pub(crate) fn trusted(&self) -> Option<u64> {
+        self.trusted_up_to(self.earliest()?)
+    }
+
+    /// The trusted time for clients and members. Without a median, this node's best estimate bounds it.
+    pub(crate) fn trusted_for_others(&self) -> Option<u64> {
+        self.trusted_up_to(self.earliest().unwrap_or_else(|| self.now()))
+    }
+
+    fn trusted_up_to(&self, limit: u64) -> Option<u64> {
+        let (time_ns, at_ns) = self.trust().as_ref().map(|(trust, at)| (trust.time_ns(), *at))?;
+        Some(limit.min(time_ns.saturating_add(self.own.steady_ns().saturating_sub(at_ns))))
+    }
+
+    /// The jump that waits, if there is one.
+    pub(crate) fn doubt(&self) -> Option<Doubt> {
+        let wait_ns = self.trust().as_ref()?.0.wait_ns()?;
+        let median_ns = self.earliest()?;
+        let trusted_ns = self.trusted_up_to(median_ns)?;
+        (trusted_ns < median_ns).then_some(Doubt { median_ns, trusted_ns, wait_ns })
+    }
+
+    /// Believes the median, unless it is later than `up_to_ns`.
+    pub(crate) fn confirm(&self, up_to_ns: u64) {
+        if let Some(median) = self.earliest().filter(|median| *median <= up_to_ns)
+            && let Some((trust, _)) = &mut *self.trust()
+        {
+            trust.believe(median);
+        }
+    }
+
+    /// Moves the trusted time on by the newest estimate of the median. The cluster has so many `others` besides this node.
+    pub(super) fn advance_trust(&self, others: usize) {
+        let mut state = self.trust();
+        let now_ns = self.own.steady_ns();
+        let (_, median) = self.median(&self.known.load());
+        let bounds = median.earliest.zip(median.latest);
+        let told = self.trusted_by_peers(now_ns);
+        if state.is_none() && bounds.is_some() {
+            // A node that joins during a wait must not end it.
+            let (time_ns, at_ns) = told.first().map_or(self.trusted.started, |it| (*it, now_ns));
+            *state = Some((Trust::new(time_ns), at_ns));
+        }
+        let Some((trust, at_ns)) = &mut *state else { return };
+        trust.advance(now_ns.saturating_sub(*at_ns), bounds);
+        *at_ns = now_ns;
+        let Some((earliest, _)) = bounds else { return };
+        if let Some(shared) = told.iter().rev().nth(others / 2) {
+            trust.believe(earliest.min(*shared));
+        }
+        let lag = earliest.saturating_sub(trust.time_ns());
+        metrics::gauge!("quorate_clock_unconfirmed_seconds").set(lag as f64 / 1e9);
+    }
+
+    /// The trusted times that other members have told, ascending, at this moment of the steady clock.
+    fn trusted_by_peers(&self, now_ns: u64) -> Vec<u64> {
+        let time = |peer: &PeerClock| match peer {
+            PeerClock::Clock(it) if it.trusted_ns > 0 => {
+                Some(it.trusted_ns.saturating_add(now_ns.saturating_sub(it.at_ns)))
+            }
+            _ => None,
+        };
+        let mut told = Vec::from_iter(self.readings().values().filter_map(time));
+        told.sort_unstable();
+        told
+    }
+}

@@ -1,0 +1,24 @@
+//! Finds the newest time in the metadata, for a node that has saved no trusted time.
+//!
+//! Invariant: the last command counts, and not the highest time, which a wrong clock may have left long ago.
+
+use openraft::EntryPayload;
+
+use super::{Meta, command::Entry, store::unseal};
+
+impl Meta {
+    /// The time of the last command in the log. It is 0 if the node has a map whose commands are gone, and `None` for a node
+    /// without metadata. This call blocks.
+    pub(crate) fn newest_time(&self) -> Option<u64> {
+        let found = self.store().ok()?.read(|tables, txn| {
+            for row in tables.log.rev_iter(txn)? {
+                let entry: Entry = unseal("log entry", row?.1)?;
+                if let EntryPayload::Normal(command) = entry.payload {
+                    return Ok(Some(command.at_ns));
+                }
+            }
+            Ok(None)
+        });
+        found.ok().flatten().or_else(|| (self.map().index.0 > 0).then_some(0))
+    }
+}

@@ -1,0 +1,55 @@
+//! Tells this node's times, takes an operator's confirmation, and reports a jump of the clocks that waits.
+//!
+//! Invariant: a confirmation holds only for a median that the node has just read, and that the operator has allowed.
+
+use std::time::Duration;
+
+use quorate_protocol::{
+    code::Code,
+    id::Version,
+    map::Policy,
+    message::{ClockRead, ConfirmTime, Failure, Notice, TimeConfirmed, TimesRead},
+};
+
+use super::Core;
+use crate::notice::notice;
+
+impl Core {
+    /// Answers `ReadTimes`.
+    pub(crate) fn read_times(&self) -> TimesRead {
+        let clocks = &self.cx.clocks;
+        // A client may come before the first regular look at the clocks.
+        if clocks.trusted().is_none() {
+            clocks.judge(self.cx.node, &self.cx.meta);
+        }
+        let trusted_ns = clocks.trusted_for_others().unwrap_or(0);
+        let clock = ClockRead { wall_ns: self.cx.env.clock.wall_ns(), median_ns: clocks.now() };
+        TimesRead { clock, trusted_ns, floor_ns: 0, reached: Version(0) }
+    }
+
+    /// Answers `ConfirmTime`. The regular task saves the result, so a sick disk delays no answer.
+    pub(crate) async fn confirm_time(
+        &self,
+        request: ConfirmTime,
+    ) -> Result<TimeConfirmed, Failure> {
+        let clocks = &self.cx.clocks;
+        self.cx.read_clocks(Duration::ZERO).await;
+        clocks.confirm(request.up_to_ns);
+        let detail = "too few members' clocks are known; start the nodes that are down";
+        let trusted_ns = clocks.trusted().ok_or_else(|| self.cx.failure(Code::NotReady, detail))?;
+        let median_ns = clocks.doubt().map_or(trusted_ns, |doubt| doubt.median_ns);
+        Ok(TimeConfirmed { median_ns, trusted_ns })
+    }
+
+    /// Reports a jump that retention waits for. A cluster that keeps everything has nothing to lose by it.
+    pub(crate) fn clock_jump_notice(&self) -> Option<Notice> {
+        let (doubt, map) = (self.cx.clocks.doubt()?, self.cx.meta.map());
+        let kept = |policy: &Policy| {
+            let over = policy.groups.iter().filter(|it| policy.is_over(it, doubt.median_ns, 0));
+            over.filter(|it| !policy.is_over(it, doubt.trusted_ns, 0)).count()
+        };
+        let expires = map.policies().any(|policy| policy.duration > 0);
+        let groups = map.policies().map(kept).sum();
+        expires.then(|| notice("clock_jump", false, doubt.describe(groups)))
+    }
+}
