@@ -12,6 +12,7 @@ pub(crate) mod check;
 pub(crate) mod digest;
 mod failure;
 pub(crate) mod fence;
+pub(crate) mod forgotten_fields;
 pub(crate) mod highest_version;
 pub(crate) mod hint_admission;
 mod image;
@@ -47,6 +48,8 @@ pub(crate) struct Replicas {
     pub(crate) checks: Checks,
     pub(crate) accepted: Accepted,
     pub(crate) fences: Fences,
+    /// Counts hints, rows and files as `fences` counts live writes. Only the search for unused fields waits for them.
+    pub(crate) passed_on: Fences,
     pub(crate) executor: Executor,
     /// Raised by [`Self::saw_version`].
     pub(crate) highest_version: AtomicU64,

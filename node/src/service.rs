@@ -9,6 +9,7 @@ pub(crate) mod definitions;
 mod delete;
 mod dispatch;
 mod follow;
+pub(crate) mod forgetting;
 pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod hints;
@@ -77,6 +78,7 @@ pub(crate) struct Core {
     pub(crate) growth: health::growth::Growth,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
+    pub(crate) sightings: forgetting::search::Sightings,
     pub(crate) withdrawal: withdrawal::Withdrawal,
     /// Held while a password is hashed, so that logins take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,

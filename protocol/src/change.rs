@@ -16,7 +16,7 @@ use crate::{
     deletion::{Deletion, DeletionRequest},
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
-    map::{ClusterMap, Field, NewMove, Wish},
+    map::{ClusterMap, Field, ForgetStep, NewMove, Wish},
     restore::RestoreStep,
     schema::FieldType,
     token::TokenHash,
@@ -522,6 +522,12 @@ pub enum Change {
     /// Lets a cluster without any database so far stay [new](crate::restore::is_new) if its restores are given up. A cluster
     /// that is not new refuses it.
     StayNew,
+    /// Takes one step of forgetting the fields that have no values any more.
+    #[doc(hidden)]
+    Forget {
+        /// The step.
+        step: ForgetStep,
+    },
 }
 
 impl Change {

@@ -10,6 +10,7 @@ mod compare;
 mod deletions;
 mod delta;
 mod differences;
+mod forgetting;
 mod moves;
 mod schemas;
 mod whole;
@@ -33,6 +34,8 @@ use crate::{
 pub(crate) use delta::put;
 pub use delta::{MapChange, MapDelta, MapUpdate, UpdateError, apply_updates};
 pub use differences::GroupDifferences;
+#[doc(hidden)]
+pub use forgetting::{ForgetStep, Forgetting};
 pub use moves::{Move, MoveReason, MoveStep, NewMove};
 pub use schemas::{FieldInventory, PolicySchema, Schema, add_fields};
 pub use whole::{NotWhole, may_lack};
@@ -96,6 +99,10 @@ pub struct ClusterMap {
     /// Whether databases have the higher [limit of measurements](crate::schema::MAX_MEASUREMENTS). Known to nodes alone.
     #[serde(skip)]
     pub allows_many_measurements: bool,
+    /// The fields that are about to be forgotten. Known to nodes alone.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub forgetting: Arc<Forgetting>,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".

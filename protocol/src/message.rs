@@ -19,6 +19,7 @@ mod current;
 mod definitions;
 mod delete;
 mod fence;
+mod fields;
 mod follow;
 mod gather;
 mod grants;
@@ -43,6 +44,8 @@ mod usage;
 mod vitals;
 mod write;
 
+#[doc(hidden)]
+pub use self::fields::{FieldsSearched, SearchFields};
 pub use self::{
     arrivals::{Arrival, ArrivalList, Arrivals, Comparisons, ShardProof},
     contact::{Contact, Contacted, Extent, Place},
@@ -232,6 +235,7 @@ ops! {
     0x0083 Relay => Relayed: Control, Long, Once, Nodes, None;
     0x0084 Probe => Probed: Control, Unused, Once, Users, None;
     0x0085 DialBack => DialledBack: Control, Unused, Once, Nodes, None;
+    0x0090 SearchFields => FieldsSearched: Repair, Counted, Queried, Nodes, None;
 }
 
 /// Gives up on a request of the same lane; it has no answer of its own. Op `0x0003`.

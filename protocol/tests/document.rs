@@ -47,7 +47,7 @@ messages! {
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
-    Relay Relayed Probe Probed DialBack DialledBack
+    Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure

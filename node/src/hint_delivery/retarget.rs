@@ -4,7 +4,7 @@
 //! hint. If the target no longer owns the shard, the hint ends here only when every present owner has it durably. If
 //! this node is one of them and can never accept the batch, quarantine is enough.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use quorate_protocol::{
     batch::EncodedBatch,
@@ -89,7 +89,7 @@ pub(super) async fn sort(
             }
             Destination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
             Destination::Retarget(batch, owners) => {
-                match retarget(deliveries, &snapshot, &owners, record, &batch).await {
+                match retarget(deliveries, &owners, record, &batch).await {
                     Some(end) => end,
                     // The following hints may belong to a shard without this problem.
                     None => {
@@ -111,7 +111,6 @@ pub(super) async fn sort(
 /// served now. This node comes first, because the others would refuse a hint that it refuses for good.
 async fn retarget(
     deliveries: &Deliveries,
-    snapshot: &Arc<Snapshot>,
     owners: &[NodeId],
     record: &HintRecord,
     batch: &EncodedBatch,
@@ -121,7 +120,7 @@ async fn retarget(
         tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
     };
     if owners.contains(&deliveries.cx.node) {
-        match deliveries.replicas.take_hint(snapshot, batch.clone()).await.map_err(|it| it.code) {
+        match deliveries.replicas.take_hint(batch.clone()).await.map_err(|it| it.code) {
             Ok(_) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
             // Live writes go first, and the delivery retries later.

@@ -92,8 +92,8 @@ impl View {
 
 /// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
 /// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
-/// the moves, the wishes, the parts of minor 4, the checkpoint, and whether many fields and measurements are allowed.
-/// Empty parts at the end are left out, so that earlier versions can read the rest.
+/// the moves, the wishes, the parts of minor 4, the checkpoint, whether many fields and measurements are allowed, and the
+/// state of forgetting. Empty parts at the end are left out, so that earlier versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -104,7 +104,9 @@ pub(super) fn encode_snapshot(
     let what = "snapshot";
     let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
     let has_checkpoint = *map.checkpoint != Checkpoint::default();
+    let has_marked = map.forgetting.round.0 > 0;
     if has_checkpoint
+        || has_marked
         || map.allows_many_fields
         || map.allows_many_measurements
         || !schemas.is_empty()
@@ -114,6 +116,10 @@ pub(super) fn encode_snapshot(
     {
         let later = (schemas, definitions, runs, allows_all_names);
         let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
+        if has_marked {
+            let limits = (map.allows_many_fields, map.allows_many_measurements);
+            return seal(what, &(all, &map.checkpoint, limits, &map.forgetting));
+        }
         if map.allows_many_measurements {
             return seal(what, &(all, &map.checkpoint, map.allows_many_fields, true));
         }
@@ -163,6 +169,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     map.checkpoint = next_part(rest)?;
     map.allows_many_fields = next_part(rest)?;
     map.allows_many_measurements = next_part(rest)?;
+    map.forgetting = next_part(rest)?;
     Ok((map, level, gaps))
 }
 

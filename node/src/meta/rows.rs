@@ -26,6 +26,7 @@
 //! 13                                            the state of the continuous queries
 //! 14                                            many fields are allowed
 //! 15                                            many measurements are allowed
+//! 16                                            the fields that are about to be forgotten
 //! ```
 
 use bytes::Bytes;
@@ -63,6 +64,7 @@ const ALL_NAMES: u8 = 18;
 const CHECKPOINT: u8 = 19;
 const MANY_FIELDS: u8 = 20;
 const MANY_MEASUREMENTS: u8 = 21;
+const FORGETTING: u8 = 22;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -171,6 +173,7 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         }
         MapChange::Definition(definition) => of_definition(&definition.key()),
         MapChange::Runs(_) => vec![RUNS],
+        MapChange::Forgetting(_) => vec![FORGETTING],
         MapChange::AllNames => vec![ALL_NAMES],
         MapChange::Checkpoint(_) => vec![CHECKPOINT],
         MapChange::ManyFields => vec![MANY_FIELDS],

@@ -9,6 +9,7 @@ mod databases;
 mod definitions;
 mod deletions;
 mod fields;
+mod forgetting;
 mod grants;
 mod groups;
 mod leave;
@@ -40,6 +41,7 @@ use quorate_protocol::{
     name,
 };
 
+pub(crate) use self::forgetting::may_forget;
 pub(crate) use self::withdraw::{Withdrawn, withdraw};
 use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
@@ -189,6 +191,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             turn::restore_states(map, (*at_ns, version.0), states)
         }
         Change::DefineAt { edit, version } => turn::create(map, (index, *at_ns), edit, version.0),
+        Change::Forget { step } => Ok(forgetting::apply(map, MetaIndex(index), step)),
         Change::Withdraw { lost } => withdraw::apply(map, lost),
         Change::AllowManyFields => {
             map.allows_many_fields = true;

@@ -14,9 +14,9 @@ use quorate_protocol::{
         ShardId, Version,
     },
     map::{
-        ClusterMap, Database, DeleteReason, Field, Group, Measurement, Move, MoveReason, MoveStep,
-        NewMove, NextIds, Node, NodeState, NotWhole, Policy, Shard, Tombstone, Truncation,
-        TruncationState, Wish,
+        ClusterMap, Database, DeleteReason, Field, ForgetStep, Forgetting, Group, Measurement,
+        Move, MoveReason, MoveStep, NewMove, NextIds, Node, NodeState, NotWhole, Policy, Shard,
+        Tombstone, Truncation, TruncationState, Wish,
     },
     restore::RestoreStep,
     schema::FieldType,
@@ -288,6 +288,7 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-withdraw", Change::Withdraw { lost: LostAccess::default() }),
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),
+        ("change-forget", Change::Forget { step: ForgetStep::Keep { fields: vec![FieldId(7)] } }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         (
             "change-delete-shared",
@@ -480,4 +481,13 @@ fn a_snapshot_keeps_the_higher_limits_of_names() {
         let bytes = encode_snapshot(&wide, 5, &[]).unwrap();
         assert_eq!(decode_snapshot(&bytes).unwrap(), (wide, 5, vec![]));
     }
+}
+
+#[test]
+fn a_snapshot_keeps_the_marks_of_fields() {
+    let state =
+        Forgetting { round: MetaIndex(3), marked: vec![FieldId(1)], ..Forgetting::default() };
+    let marked = ClusterMap { forgetting: state.into(), ..map() };
+    let bytes = encode_snapshot(&marked, 6, &[]).unwrap();
+    assert_eq!(decode_snapshot(&bytes).unwrap(), (marked, 6, vec![]));
 }

@@ -117,7 +117,7 @@ impl Checks {
 }
 
 /// The database and position of a shard, and the fields that its policy lists, if the map has the shard.
-fn home(snapshot: &Snapshot, shard: ShardId) -> Option<(Home<'_>, Schema<'_>)> {
+pub(super) fn home(snapshot: &Snapshot, shard: ShardId) -> Option<(Home<'_>, Schema<'_>)> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
     let schema = snapshot
@@ -172,7 +172,7 @@ fn check(
 }
 
 /// Takes the covered values out of rows for a shard.
-fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
+pub(super) fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
     let Some(place) = snapshot.shard(shard) else { return };
     let Some(deletions) = snapshot.map.deletions_of(place.database) else { return };
     rows.retain_mut(|SeriesRows { key, rows }| {

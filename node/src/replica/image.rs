@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 use tokio::time::sleep;
 
-use super::Replicas;
+use super::{Replicas, forgotten_fields::marked};
 use crate::{
     routing::Snapshot,
     shard::{ImageHome, Incoming, healing},
@@ -69,6 +69,10 @@ impl Replicas {
     ) -> Result<(), Failure> {
         let (replicas, shard) = (Arc::clone(self), incoming.shard());
         let install = async move {
+            let _under_way = replicas.passed_on.enter();
+            // The file may have any of the marked fields.
+            let snapshot = replicas.cx.routing.current();
+            replicas.keep_fields(&snapshot, shard, marked(&snapshot, shard).to_vec()).await?;
             let home = home(&replicas.cx.routing.current(), shard);
             let gone = || replicas.cx.failure(Code::ShardGone, format!("shard {shard}"));
             let image = replicas.shards.verify_image(incoming, checksum, home.ok_or_else(gone)?);
@@ -89,7 +93,14 @@ fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
     let deletions =
         deletions.filter(|it| it.predicate().overlaps(place.policy, i64::MIN, i64::MAX));
     let retired = deletions.filter_map(|deletion| deletion.retired.last()).max();
-    let unlisted_below = FieldId(retired.map_or(0, |last| last.0.saturating_add(1)));
+    let mut unlisted_below = FieldId(retired.map_or(0, |last| last.0.saturating_add(1)));
+    // A backup may have copied the file before a deletion emptied a field, and the list after that field was forgotten.
+    let mut all = snapshot.map.deletions_in(database.id);
+    if is_restoring(&snapshot.map, database.id)
+        && all.any(|it| it.predicate().overlaps(place.policy, place.start, place.end))
+    {
+        unlisted_below = FieldId(snapshot.map.next.field);
+    }
     let live = snapshot.map.schema(database, place.policy).fields();
     let fields = live.map(|(_, field)| (field.id, field.clone())).collect();
     Some(ImageHome { shards: place.shards, index: place.index, fields, unlisted_below })

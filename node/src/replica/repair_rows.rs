@@ -61,12 +61,13 @@ impl Replicas {
     async fn take_rows(
         self: &Arc<Self>,
         shard: ShardId,
-        rows: Vec<SeriesRows>,
+        mut rows: Vec<SeriesRows>,
     ) -> Result<Taken, Failure> {
+        let _under_way = self.passed_on.enter();
         let snapshot = self.cx.routing.current();
         owned(&snapshot, self.cx.node, shard)
             .map_err(|refusal| self.refuse_rows(shard, refusal))?;
-        let sound = match self.list_fields_of(shard, &rows).await {
+        let sound = match self.admit_fields_of(shard, &mut rows).await {
             Ok(listing) => self.checks.check_rows(&listing, shard, rows).await,
             Err(violation) => Err(violation),
         };
@@ -112,6 +113,7 @@ impl Replicas {
             self.save_ledger().await;
         }
         let done = store.await;
+        self.shards.note_arrival(shard);
         drop(repairing);
         // Followers are also told after a failure, because it may have come after the last commit.
         if !matches!(

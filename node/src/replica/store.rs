@@ -4,8 +4,6 @@
 //! batch. While a group is being truncated, a batch after its wanted end is refused, or this node's answer to the
 //! truncation includes it ([`super::latest_times`]).
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_protocol::{
     batch::{BatchHeader, EncodedBatch},
@@ -118,11 +116,9 @@ impl Replicas {
     /// Stores a hint that another node, an earlier version or this node has accepted, without the values that deletions
     /// cover. Returns its sequence in the journal, or 0 if no value was left. The holder quarantines a hint that is
     /// refused for good, but gets only the code, so this node logs the rule.
-    pub(crate) async fn take_hint(
-        &self,
-        snapshot: &Arc<Snapshot>,
-        batch: EncodedBatch,
-    ) -> Result<Sequence, Refusal> {
+    pub(crate) async fn take_hint(&self, batch: EncodedBatch) -> Result<Sequence, Refusal> {
+        let _under_way = self.passed_on.enter();
+        let snapshot = &self.cx.routing.current();
         let part = batch.header().part;
         let checked = self.check_part(snapshot, batch).await;
         let checked = checked.map_err(|Violation { code, rule }| {
@@ -198,6 +194,8 @@ const fn journal_code(error: &JournalError) -> Code {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use quorate_protocol::{id::NodeId, map::ClusterMap};
 
     use super::*;

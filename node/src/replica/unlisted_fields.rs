@@ -4,7 +4,7 @@
 //!
 //! Invariant: a value is stored only once its policy lists its field, under the id that the value has.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -13,20 +13,20 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, PolicyId, ShardId},
     message::Failure,
-    point::key::{measurement_of, unescape_measurement},
 };
 
 use super::{
     Replicas,
     check::{Checked, Violation},
+    forgotten_fields::columns_of,
 };
 use crate::{routing::Snapshot, shard::SeriesRows};
 
-const COMMAND_MS: u32 = 5_000;
+pub(super) const COMMAND_MS: u32 = 5_000;
 
 impl Replicas {
     /// Checks a part, after registering the fields that only its policy lacks.
-    pub(crate) async fn check_part(
+    pub(super) async fn check_listed(
         &self,
         snapshot: &Arc<Snapshot>,
         batch: EncodedBatch,
@@ -54,14 +54,7 @@ impl Replicas {
         shard: ShardId,
         rows: &[SeriesRows],
     ) -> Result<Arc<Snapshot>, Violation> {
-        let mut columns = BTreeMap::new();
-        for SeriesRows { key, rows } in rows {
-            for column in &rows.columns {
-                let name = || Bytes::from(unescape_measurement(measurement_of(key)));
-                columns.entry(column.field).or_insert_with(|| (name(), column));
-            }
-        }
-        self.list_fields(shard, columns.into_values().collect()).await
+        self.list_fields(shard, columns_of(rows).into_values().collect()).await
     }
 
     async fn list_fields(

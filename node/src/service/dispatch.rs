@@ -19,8 +19,9 @@ use quorate_protocol::{
         Marks, MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
         RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
         RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes,
-        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, Request, ShardList, Shards,
-        Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, Request, SearchFields,
+        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write,
+        WriteImage,
     },
 };
 
@@ -223,6 +224,9 @@ pub(super) async fn dispatch(
             answer!(Fence, |body| async move {
                 Ok((work.repairs.fence(body.meta_index).await?, Bytes::new()))
             })
+        }
+        SearchFields::OP => {
+            answer!(SearchFields, |body| Box::pin(work.search_fields(body, payload)))
         }
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })

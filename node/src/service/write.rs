@@ -28,6 +28,7 @@ use crate::{
     meta::unfinished_restore,
     replica::{
         check::{Checked, CheckedPart},
+        forgotten_fields::ROUTE_AGAIN,
         store::{Origin, Refusal, absent, fits},
     },
     routing::Snapshot,
@@ -111,15 +112,16 @@ impl Core {
             self.replicas.saw_ahead(version, Some(session));
         }
         let checked = self.replicas.check_part(&snapshot, batch.clone()).await;
+        if checked.as_ref().is_err_and(|violation| violation.code == ROUTE_AGAIN) {
+            // A client takes the index of the newer map only from an answer, and not from a failure.
+            let written = self.same_for_all(&request, Some(ROUTE_AGAIN));
+            return Ok((OrderedWritten { written, ahead }, Bytes::new()));
+        }
         let Checked { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
         let mut written = match kept {
             Some(batch) => self.write_checked(&request, &snapshot, batch).await,
-            None => {
-                let answer = Answer { error: None, sequence: Sequence(0), retry_after_ms: 0 };
-                let hints = request.hint_for.iter().map(|&target| HintAnswer { target, answer });
-                self.written(request.store.then_some(answer), hints.collect(), false)
-            }
+            None => self.same_for_all(&request, None),
         };
         if minor >= Delete::MINOR || covered.is_empty() {
             let mut named = covered.into_payload();
@@ -201,6 +203,13 @@ impl Core {
         self.written(copy, hints, buffered)
     }
 
+    /// The answer to a write of which nothing is stored.
+    fn same_for_all(&self, request: &Write, error: Option<Code>) -> Written {
+        let answer = Answer { error, sequence: Sequence(0), retry_after_ms: 0 };
+        let hints = request.hint_for.iter().map(|&target| HintAnswer { target, answer });
+        self.written(request.store.then_some(answer), hints.collect(), false)
+    }
+
     fn written(&self, copy: Option<Answer>, hints: Vec<HintAnswer>, buffered: bool) -> Written {
         let (highest_version, meta_index) =
             (self.replicas.highest_version(), self.cx.routing.index());
@@ -226,19 +235,19 @@ impl Core {
             let answers = request.items.iter().map(|_| answer(DELIVERIES, Err(busy))).collect();
             return Ok(Delivered { answers });
         };
-        let snapshot = self.cx.snapshot_for(request.meta_index).await?;
+        self.cx.snapshot_for(request.meta_index).await?;
         let stored = self.intake.store(total).await;
         // All records are appended before the first is waited for: they share a sync.
         let mut stores = Vec::with_capacity(request.items.len());
         for item in &request.items {
             let bytes = payload.split_to(item.length as usize);
-            let (core, snapshot, shard) = (Arc::clone(self), Arc::clone(&snapshot), item.shard);
+            let (core, shard) = (Arc::clone(self), item.shard);
             stores.push(self.cx.tasks.spawn(async move {
                 let batch = EncodedBatch::parse(bytes).map_err(|_| Refusal::from(Code::Corrupt))?;
                 if batch.header().part.shard != shard {
                     return Err(Refusal::from(Code::Corrupt));
                 }
-                core.replicas.take_hint(&snapshot, batch).await
+                core.replicas.take_hint(batch).await
             }));
         }
         let mut answers = Vec::with_capacity(stores.len());

@@ -163,6 +163,7 @@ pub const CHANGES: &[Rule] = &[
     change(55, "DeleteShared", Who::Nodes, Grant::None),
     change(56, "RestoreSharedDeletions", Who::Nodes, Grant::None),
     change(57, "StayNew", ADMIN, Grant::None),
+    change(58, "Forget", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

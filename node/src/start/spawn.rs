@@ -11,7 +11,7 @@ use crate::{
         rewrite_lost_shards, stale_directory, succession,
     },
     repair,
-    service::{Core, health::notices, moves, schemas, withdrawal},
+    service::{Core, forgetting, health::notices, moves, schemas, withdrawal},
     tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
 };
 
@@ -57,6 +57,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(moves::low_space::run(Arc::clone(core)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
     cx.spawn(schemas::run(Arc::clone(core)));
+    cx.spawn(forgetting::run(Arc::clone(core)));
     cx.spawn(cx.disk.clone().run());
     cx.spawn(withdrawal::run(Arc::clone(core)));
     cx.spawn(withdrawal::probe::run(Arc::clone(core)));

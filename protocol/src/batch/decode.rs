@@ -23,6 +23,7 @@ mod keys;
 mod known;
 mod lazy;
 mod measurement;
+mod renumber;
 mod tags;
 
 pub use check::{Home, PartError};

@@ -63,6 +63,7 @@ impl Change {
             }
             Self::Withdraw { .. } => LostAccess::MINOR,
             Self::AllowManyFields => 5,
+            Self::Forget { .. } => 6,
             Self::AllowManyMeasurements => 6,
         }
     }

@@ -73,6 +73,9 @@ impl MapDelta {
         if new.allows_many_measurements && !old.allows_many_measurements {
             changes.push(MapChange::ManyMeasurements);
         }
+        if old.forgetting != new.forgetting {
+            changes.push(MapChange::Forgetting(Arc::clone(&new.forgetting)));
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterMap, Database, Field, Group, Measurement, Move, NextIds, Node, NotWhole, Policy,
-    PolicySchema, Wishes,
+    ClusterMap, Database, Field, Forgetting, Group, Measurement, Move, NextIds, Node, NotWhole,
+    Policy, PolicySchema, Wishes,
     schemas::{add_fields, remove_fields},
 };
 use crate::definition::{Checkpoint, Definition, DefinitionKey, Runs};
@@ -183,6 +183,9 @@ pub enum MapChange {
     ManyFields,
     /// Databases have the higher limit of measurements from now on. Never sent to clients.
     ManyMeasurements,
+    /// The fields that are about to be forgotten are different. Never sent to clients.
+    #[doc(hidden)]
+    Forgetting(Arc<Forgetting>),
 }
 
 /// How a map, or news of it, travels.
@@ -301,6 +304,7 @@ impl MapChange {
             | Self::AllNames
             | Self::ManyFields
             | Self::ManyMeasurements
+            | Self::Forgetting(_)
             | Self::Wishes(_) => None,
         }
     }
@@ -327,6 +331,7 @@ impl MapChange {
                 | Self::Checkpoint(_)
                 | Self::AllNames
                 | Self::ManyFields
+                | Self::Forgetting(_)
                 | Self::ManyMeasurements
         )
     }
@@ -440,6 +445,7 @@ impl MapChange {
             Self::DefinitionGone(key) => map.definitions.retain(|known| known.key() != *key),
             Self::Runs(runs) => map.runs = Arc::clone(runs),
             Self::Checkpoint(checkpoint) => map.checkpoint = Arc::clone(checkpoint),
+            Self::Forgetting(state) => map.forgetting = Arc::clone(state),
             Self::AllNames => map.allows_all_names = true,
             Self::ManyFields => map.allows_many_fields = true,
             Self::ManyMeasurements => map.allows_many_measurements = true,

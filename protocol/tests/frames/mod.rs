@@ -1,6 +1,7 @@
 //! The messages that the frame vectors of `SPEC.md` must hold, at least one for each op.
 
 mod definitions;
+mod fields;
 mod image;
 mod moves;
 mod payloads;
@@ -553,5 +554,6 @@ pub(crate) fn cases() -> Vec<Case> {
     .chain(definitions::cases())
     .chain(select::cases())
     .chain(reach::cases())
+    .chain(fields::cases())
     .collect()
 }

@@ -133,7 +133,7 @@ messages! {
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
-    Relay Relayed Probe Probed DialBack DialledBack
+    Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
     Cancel Failure
 }
 

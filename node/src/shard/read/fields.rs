@@ -2,9 +2,9 @@
 //!
 //! Invariant: the search ends only when it has read every run that is live, so no merge can hide a block from it.
 
-use std::{collections::BTreeSet, ops::Bound, time::Duration};
+use std::{collections::BTreeSet, ops::Bound, sync::atomic::Ordering, time::Duration};
 
-use quorate_protocol::id::{FieldId, ShardId};
+use quorate_protocol::id::{FieldId, Sequence, ShardId};
 
 use super::access::{Access, Snapshot};
 use crate::shard::{
@@ -19,23 +19,63 @@ const STEP_BYTES: usize = 2 << 20;
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl ShardStore {
-    /// The fields of all rows that the shard had before the call.
+    /// Records that an ingest or a file may have added rows to a shard.
+    pub(crate) fn note_arrival(&self, shard: ShardId) {
+        if let Some(slot) = self.inner.slot(shard) {
+            slot.arrivals.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+
+    /// A value that changes whenever the shard has got rows. It is `None` for a shard that never had any here.
+    pub(crate) fn arrivals(&self, shard: ShardId) -> Option<(Sequence, u64)> {
+        Some((self.last_record(shard), self.inner.slot(shard)?.arrivals.load(Ordering::Acquire)))
+    }
+
+    /// Whether a read of the shard may miss rows that it has accepted.
+    pub(crate) fn is_impaired(&self, shard: ShardId) -> bool {
+        self.inner.slot(shard).is_some_and(|it| {
+            it.is_unread() || it.is_lacking() || it.has_damaged_blocks() || it.poisoned().is_some()
+        })
+    }
+
+    /// The fields of all rows that the shard had before the call. A damaged block is left out, and reported for repair.
     pub(crate) async fn stored_fields(
         &self,
         shard: ShardId,
     ) -> Result<BTreeSet<FieldId>, ShardError> {
-        self.flush(shard).await?;
         let mut search = Search::default();
+        let Some(slot) = self.inner.slot(shard) else { return Ok(search.fields) };
+        // The fresh batches come first, because a fold moves them into the runs.
+        let fresh = slot.fresh().behind(Sequence(0));
+        let batches = Vec::from_iter(fresh.iter().map(|entry| entry.batch.clone()));
+        drop(fresh);
+        let read = move || {
+            let mut fields = BTreeSet::new();
+            // A batch that cannot be read goes to quarantine, and never into a run.
+            fields.extend(batches.iter().flat_map(|batch| batch.field_ids().unwrap_or_default()));
+            fields
+        };
+        search.fields = self.inner.executor.run(read).await?;
         loop {
             let mut access = Access::new(&self.inner, shard)?;
             let step = move || (access.read(|at| search.advance(at)), search);
             let has_ended;
             (has_ended, search) = self.inner.run_read(step).await?;
             if has_ended? != Some(false) {
-                return Ok(search.fields);
+                break;
             }
             tokio::time::sleep(PAUSE).await;
         }
+        if search.has_damaged_blocks {
+            self.inner.note_damaged_blocks(shard);
+        }
+        if search.has_missed_blocks {
+            return Err(ShardError::LostRows(shard));
+        }
+        if slot.is_over() {
+            self.close_unwritten(shard).await?;
+        }
+        Ok(search.fields)
     }
 }
 
@@ -43,8 +83,11 @@ impl ShardStore {
 struct Search {
     fields: BTreeSet<FieldId>,
     done: Vec<Run>,
-    /// The run that is being read, and its last block so far.
-    current: Option<(Run, BlockKey)>,
+    /// The run that is being read, its last block so far, and the number of its blocks until then.
+    current: Option<(Run, BlockKey, u64)>,
+    has_damaged_blocks: bool,
+    /// A run had fewer blocks than it should, as behind a damaged key.
+    has_missed_blocks: bool,
 }
 
 impl Search {
@@ -54,9 +97,9 @@ impl Search {
         let ([table, ..], mut bytes) = (at.tables, 0);
         loop {
             let next = at.runs.iter().find(|run| !self.done.contains(run));
-            let current = self.current.take().filter(|(run, _)| at.runs.contains(run));
-            let Some((run, after)) =
-                current.or_else(|| next.map(|run| (*run, BlockKey::versions(run.id))))
+            let current = self.current.take().filter(|(run, ..)| at.runs.contains(run));
+            let Some((run, after, mut blocks)) =
+                current.or_else(|| next.map(|run| (*run, BlockKey::versions(run.id), 0)))
             else {
                 return Ok(true);
             };
@@ -66,16 +109,19 @@ impl Search {
                 let Some(key) = BlockKey::decode(key).filter(|key| key.run == run.id) else {
                     break;
                 };
-                // The other owners have the rows of a damaged block.
                 if let Ok(view) = View::parse(block) {
                     self.fields.extend(view.heads().iter().map(|head| head.field));
+                } else {
+                    self.has_damaged_blocks = true;
                 }
+                blocks += 1;
                 bytes += block.len();
                 if bytes >= STEP_BYTES {
-                    self.current = Some((run, key));
+                    self.current = Some((run, key, blocks));
                     return Ok(false);
                 }
             }
+            self.has_missed_blocks |= blocks < run.blocks;
             self.done.push(run);
         }
     }

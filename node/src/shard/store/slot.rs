@@ -84,6 +84,8 @@ pub(crate) struct Slot {
     mergeable: AtomicUsize,
     /// The size of the runs when they were last found to have few replaced rows, or their smallest size since.
     pub(crate) examined_bytes: AtomicU64,
+    /// How often the shard has got rows without the journal since the start.
+    pub(crate) arrivals: AtomicU64,
     /// Whether a sample has ever shown that the shard is overwritten.
     pub(crate) is_overwritten: AtomicBool,
     /// Whether pruning has fallen behind the writes.
@@ -152,6 +154,7 @@ impl Slot {
             unmerged: AtomicBool::new(true),
             mergeable: AtomicUsize::new(0),
             examined_bytes: AtomicU64::new(0),
+            arrivals: AtomicU64::new(0),
             is_overwritten: AtomicBool::new(false),
             is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),

@@ -1,0 +1,52 @@
+//! Marks fields that have no values, and forgets them; [`Forgetting`] has the rule.
+//!
+//! Invariants: a field is forgotten only if its mark has lasted for the whole round. No id is retired by that.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_protocol::{
+    change::Outcome,
+    id::{MetaIndex, PolicyId},
+    map::{ClusterMap, Database, ForgetStep, Forgetting},
+    restore::Unfinished,
+};
+
+use super::schemas;
+
+pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -> Outcome {
+    let state: &mut Forgetting = Arc::make_mut(&mut map.forgetting);
+    match step {
+        ForgetStep::Mark { policy, fields } => {
+            (state.round, state.policy, state.marked) = (index, *policy, fields.clone());
+            state.marked.sort_unstable();
+        }
+        ForgetStep::Keep { fields } => {
+            let kept = BTreeSet::from_iter(fields.iter().copied());
+            state.marked.retain(|field| !kept.contains(field));
+        }
+        ForgetStep::Finish { round, fields } if *round == state.round => {
+            let (policy, marked) = (state.policy, std::mem::take(&mut state.marked));
+            let unused = fields.iter().copied().filter(|it| marked.binary_search(it).is_ok());
+            let unused = BTreeSet::from_iter(unused);
+            if let Some(database) = may_forget(map, policy).map(|it| it.id)
+                && !unused.is_empty()
+            {
+                schemas::drop_fields(map, (database, Some(policy)), &unused);
+                Arc::make_mut(&mut map.forgetting).forgot_at = index;
+            }
+        }
+        ForgetStep::Finish { .. } => {}
+    }
+    Outcome::Done
+}
+
+/// The database of a policy, if a search of the policy's shards shows which fields it needs. That is not so while a restore
+/// or a lost disk may bring more values, or while policies share their list.
+pub(crate) fn may_forget(map: &ClusterMap, policy: PolicyId) -> Option<&Database> {
+    let database: &Database = map.databases.iter().find(|it| it.policy(policy).is_some())?;
+    let mut shards = database.policy(policy)?.groups.iter().flat_map(|group| &group.shards);
+    let is_known = Unfinished::of(database).is_none()
+        && schemas::check_separate(map, database).is_ok()
+        && shards.all(|shard| map.not_whole_of(shard.id).is_none());
+    is_known.then_some(database)
+}

@@ -1,0 +1,257 @@
+//! Admits values whose fields are about to be forgotten, or were forgotten after their sender had looked the ids up.
+//!
+//! Invariants: a value of a marked field is accepted only after the mark is gone. A value with a forgotten id is stored under
+//! the present id of its name, unless a deletion covers it. Every caller counts in a fence from before it reads its map, so
+//! a later round waits until the value is stored or refused.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{Column, EncodedBatch},
+    change::{Change, NewField},
+    code::Code,
+    deletion::{CoveredRows, Stripped},
+    id::{FieldId, MetaIndex, ShardId},
+    map::ForgetStep,
+    message::Failure,
+    point::key::{check_new_field, measurement_of, unescape_measurement},
+};
+
+use super::{
+    Replicas,
+    check::{Checked, Violation, home, strip_rows},
+    unlisted_fields::COMMAND_MS,
+};
+use crate::{routing::Snapshot, shard::SeriesRows};
+
+/// Refuses a late part whose name now has another type, or finds no room. Every released client routes its rows again after
+/// this code, and then fails only those that have the name.
+pub(crate) const ROUTE_AGAIN: Code = Code::OutOfGroup;
+
+/// What a map makes of a late part.
+enum Late {
+    Renumbered(Stripped),
+    Unlisted(Vec<NewField>),
+}
+
+/// The marked fields of a shard's policy, ascending.
+pub(super) fn marked(snapshot: &Snapshot, shard: ShardId) -> &[FieldId] {
+    let state = &snapshot.map.forgetting;
+    let is_concerned = !state.marked.is_empty()
+        && snapshot.shard(shard).is_some_and(|place| place.policy == state.policy);
+    if is_concerned { &state.marked[..] } else { &[] }
+}
+
+impl Replicas {
+    /// Checks a part, and makes sure that its policy lists its fields and keeps them.
+    pub(crate) async fn check_part(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        batch: EncodedBatch,
+    ) -> Result<Checked, Violation> {
+        let (part, mut newer) = (batch.header().part, None::<Arc<Snapshot>>);
+        let is_late = || part.meta_index < self.cx.routing.current().map.forgetting.forgot_at;
+        loop {
+            let snapshot = newer.as_ref().unwrap_or(snapshot);
+            let checked = match self.check_listed(snapshot, batch.clone()).await {
+                Err(_) if is_late() => Box::pin(self.check_late(&batch)).await?,
+                checked => checked?,
+            };
+            let kept = match &checked.kept {
+                Some(kept) if !marked(snapshot, part.shard).is_empty() => kept.clone(),
+                _ => return Ok(checked),
+            };
+            let fields = self.executor.run(move || kept.field_ids()).await;
+            let fields = fields.map_err(stopped)?.map_err(corrupt)?;
+            if !Box::pin(self.keep_fields(snapshot, part.shard, fields)).await.map_err(failed)? {
+                return Ok(checked);
+            }
+            newer = Some(self.cx.routing.current());
+        }
+    }
+
+    /// Takes the marks off these fields, and returns whether any had one. The round may have ended first, so the caller must
+    /// then check its values again by the newest map.
+    pub(super) async fn keep_fields(
+        &self,
+        snapshot: &Snapshot,
+        shard: ShardId,
+        mut fields: Vec<FieldId>,
+    ) -> Result<bool, Failure> {
+        let marked = marked(snapshot, shard);
+        fields.retain(|field| marked.binary_search(field).is_ok());
+        if fields.is_empty() {
+            return Ok(false);
+        }
+        let keep = Change::Forget { step: ForgetStep::Keep { fields } };
+        let index = self.cx.propose(keep, COMMAND_MS).await?.index;
+        self.cx.snapshot_for(index).await.map_err(|code| self.cx.failure(code, ""))?;
+        Ok(true)
+    }
+
+    /// Checks a part that may have forgotten ids, after giving it the present ones.
+    async fn check_late(&self, batch: &EncodedBatch) -> Result<Checked, Violation> {
+        loop {
+            let snapshot = self.cx.routing.current();
+            let (map, part) = (Arc::clone(&snapshot), batch.clone());
+            let late = self.executor.run(move || renumber(&map, part)).await.map_err(stopped)??;
+            match late {
+                Late::Unlisted(fields) => {
+                    self.register_again(&snapshot, batch.header().part.shard, fields).await?;
+                }
+                Late::Renumbered(Stripped { kept: None, covered }) => {
+                    return Ok(Checked { kept: None, covered });
+                }
+                Late::Renumbered(Stripped { kept: Some(kept), covered }) => {
+                    let kept = self.checks.check_part(&snapshot, kept).await?.kept;
+                    return Ok(Checked { kept, covered });
+                }
+            }
+        }
+    }
+
+    async fn register_again(
+        &self,
+        snapshot: &Snapshot,
+        shard: ShardId,
+        fields: Vec<NewField>,
+    ) -> Result<(), Violation> {
+        let Some(place) = snapshot.shard(shard) else { return Ok(()) };
+        for new in &fields {
+            check_new_field(&new.measurement, &new.field).map_err(corrupt)?;
+        }
+        match self.register_fields((place.database, place.policy), fields).await {
+            Err(Failure { code: Code::LimitExceeded, detail, .. }) => {
+                Err(Violation { code: ROUTE_AGAIN, rule: detail })
+            }
+            other => other.map(drop).map_err(failed),
+        }
+    }
+
+    /// Does for rows what [`Self::check_part`] does for a part, and returns the map by which to check them. Only a node that
+    /// was no member during the round can have rows with forgotten ids.
+    pub(super) async fn admit_fields_of(
+        &self,
+        shard: ShardId,
+        rows: &mut Vec<SeriesRows>,
+    ) -> Result<Arc<Snapshot>, Violation> {
+        loop {
+            let snapshot = self.cx.routing.current();
+            if !forgotten_in(&snapshot, shard, rows).is_empty() {
+                strip_rows(&snapshot, shard, rows);
+                // Rows do not name their map. After this command, this node's is at least as new.
+                let fields = forgotten_in(&snapshot, shard, rows);
+                self.register_again(&snapshot, shard, fields).await?;
+                renumber_rows(&self.cx.routing.current(), shard, rows);
+            }
+            if marked(&snapshot, shard).is_empty() {
+                break;
+            }
+            let fields = Vec::from_iter(columns_of(rows).into_keys());
+            if !self.keep_fields(&snapshot, shard, fields).await.map_err(failed)? {
+                break;
+            }
+        }
+        self.list_fields_of(shard, rows).await
+    }
+}
+
+fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Late, Violation> {
+    let (map, found) = (&snapshot.map, home(snapshot, batch.header().part.shard));
+    // The values of a retired id must not return under another one.
+    let stripped = match found.and_then(|(home, _)| map.deletions_of(home.database.id)) {
+        Some(deletions) => deletions.strip(batch).map_err(corrupt)?,
+        None => Stripped { kept: Some(batch), covered: CoveredRows::default() },
+    };
+    let (Some((_, schema)), Some(kept)) = (found, &stripped.kept) else {
+        return Ok(Late::Renumbered(stripped));
+    };
+    let (decoded, mut unlisted) = (kept.decode().map_err(corrupt)?, Vec::new());
+    for measurement in &decoded.measurements {
+        for column in &measurement.columns {
+            if column.field.0 >= map.next.field {
+                return Err(corrupt(format!("no field has ever had the id {}", column.field)));
+            }
+            match schema.field(&measurement.name, &column.name) {
+                None => unlisted.push(new_field(measurement.name.clone(), column)),
+                Some(listed) if listed.kind == column.kind() => {}
+                Some(listed) => {
+                    let (name, kind) = (listed.name.escape_ascii(), listed.kind.name());
+                    let rule = format!("field '{name}' is now {kind}");
+                    return Err(Violation { code: ROUTE_AGAIN, rule });
+                }
+            }
+        }
+    }
+    if !unlisted.is_empty() {
+        return Ok(Late::Unlisted(unlisted));
+    }
+    let bytes = decoded.renumbered(schema, map.index);
+    let bytes = bytes.map_err(|error| Violation { code: ROUTE_AGAIN, rule: error.to_string() })?;
+    let kept = Some(EncodedBatch::parse(bytes).map_err(corrupt)?);
+    Ok(Late::Renumbered(Stripped { kept, covered: stripped.covered }))
+}
+
+/// One column of each field of some rows, with the name of its measurement.
+pub(super) fn columns_of(rows: &[SeriesRows]) -> BTreeMap<FieldId, (Bytes, &Column)> {
+    let mut columns = BTreeMap::new();
+    for SeriesRows { key, rows } in rows {
+        for column in &rows.columns {
+            let name = || Bytes::from(unescape_measurement(measurement_of(key)));
+            columns.entry(column.field).or_insert_with(|| (name(), column));
+        }
+    }
+    columns
+}
+
+/// The fields of rows whose ids were given once, and are not listed now.
+fn forgotten_in(snapshot: &Snapshot, shard: ShardId, rows: &[SeriesRows]) -> Vec<NewField> {
+    let has_forgotten = snapshot.map.forgetting.forgot_at > MetaIndex(0);
+    let Some((_, schema)) = home(snapshot, shard).filter(|_| has_forgotten) else {
+        return Vec::new();
+    };
+    let forgotten = columns_of(rows).into_values().filter(|(name, column)| {
+        column.field.0 < snapshot.map.next.field
+            && schema.field(name, &column.name).is_none_or(|it| it.id != column.field)
+    });
+    forgotten.map(|(name, column)| new_field(name, column)).collect()
+}
+
+/// Gives the columns the present ids of their names. The check of the rows refuses a column that cannot have it.
+fn renumber_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
+    strip_rows(snapshot, shard, rows);
+    let Some((_, schema)) = home(snapshot, shard) else { return };
+    for SeriesRows { key, rows } in rows {
+        let name = unescape_measurement(measurement_of(key));
+        let mut taken = BTreeSet::from_iter(rows.columns.iter().map(|column| column.field));
+        for column in &mut rows.columns {
+            if let Some(listed) = schema.field(&name, &column.name)
+                && column.field.0 < snapshot.map.next.field
+                && taken.insert(listed.id)
+            {
+                column.field = listed.id;
+            }
+        }
+        rows.columns.sort_unstable_by_key(|column| column.field);
+    }
+}
+
+fn new_field(measurement: Bytes, column: &Column) -> NewField {
+    NewField { measurement, field: column.name.clone(), kind: column.kind() }
+}
+
+fn failed(Failure { code, detail, .. }: Failure) -> Violation {
+    Violation { code, rule: detail }
+}
+
+fn corrupt(error: impl ToString) -> Violation {
+    Violation { code: Code::Corrupt, rule: error.to_string() }
+}
+
+fn stopped(error: impl ToString) -> Violation {
+    Violation { code: Code::ShuttingDown, rule: error.to_string() }
+}

@@ -1,0 +1,160 @@
+//! Has the leader forget the fields of a policy whose values have all expired.
+//!
+//! The leader asks the members twice. The first answers select the fields to mark, so that no write of a field in use has to
+//! take a mark away. The second answers follow the mark and a fence, and they alone decide.
+//!
+//! Invariants: every member of the map that has the mark must answer. Nothing is proposed while all fields are in use.
+
+pub(crate) mod search;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    id::{FieldId, GroupId, MetaIndex, PolicyId},
+    map::{ClusterMap, Database, DeleteReason, ForgetStep, Policy},
+    message::{Failure, RaftRole, SearchFields},
+};
+use quorate_transport::image::exchange_patiently;
+use tokio::time::sleep;
+
+use super::Core;
+use crate::{meta::may_forget, repair::rebuild::propose};
+
+/// The time that a new field has to get its first value. A slower write costs one more command.
+const FIRST_VALUE: Duration = Duration::from_secs(5);
+/// The most fields in a round, which bounds its commands and the change that every client applies.
+const ROUND_FIELDS: usize = 4_096;
+/// How long a member may search. The next attempt begins with the shard that it has not finished.
+const SEARCH: Duration = Duration::from_secs(900);
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(core: Arc<Core>) {
+    let cx = &core.cx;
+    // The policies that this process has searched, each with the last group that had expired by then.
+    let mut searched = BTreeMap::<PolicyId, Option<GroupId>>::new();
+    let mut obstacles = BTreeMap::<PolicyId, String>::new();
+    loop {
+        sleep(cx.config.retention_check()).await;
+        let map = cx.meta.map();
+        if cx.meta.role() != RaftRole::Leader || !cx.meta.all_speak(&map, SearchFields::MINOR) {
+            continue;
+        }
+        if !map.forgetting.marked.is_empty() {
+            // An earlier attempt has left its round open. After a failure, the next look closes it.
+            let _ = core.finish_round(map.forgetting.round, Vec::new()).await;
+        }
+        let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
+        searched.retain(|policy, _| live.contains(policy));
+        let due = due(&map, &searched);
+        if !due.is_empty() {
+            sleep(FIRST_VALUE).await;
+        }
+        let logged = std::mem::take(&mut obstacles);
+        for (policy, expired) in due {
+            let Some(database) = may_forget(&map, policy) else { continue };
+            match core.forget_unused(policy, candidates(&map, database, policy)).await {
+                Ok(has_marked) => searched.extend((!has_marked).then_some((policy, expired))),
+                Err(Failure { detail, .. }) => {
+                    if logged.get(&policy) != Some(&detail) {
+                        tracing::info!(database = %database.name, why = %detail, "expired names stay for now");
+                    }
+                    obstacles.insert(policy, detail);
+                }
+            }
+        }
+    }
+}
+
+/// The policies in which values may have expired since their last search, each with its last expired group.
+fn due(
+    map: &ClusterMap,
+    searched: &BTreeMap<PolicyId, Option<GroupId>>,
+) -> Vec<(PolicyId, Option<GroupId>)> {
+    let if_due = |policy: &Policy| {
+        let last = policy.deleted.iter().rfind(|it| it.reason == DeleteReason::Expired);
+        let last = last.map(|it| it.group);
+        let expires = policy.duration > 0 || last.is_some();
+        (expires && searched.get(&policy.id) != Some(&last)).then_some((policy.id, last))
+    };
+    map.policies().filter_map(if_due).collect()
+}
+
+/// The fields of a policy, and those of its database that no policy lists, as after an inventory or a dropped policy.
+fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<FieldId> {
+    let lists = Vec::from_iter(database.policies.iter().map(|it| map.schema(database, it.id)));
+    let mut listed = Vec::from_iter(lists.iter().flat_map(|it| it.fields()).map(|(_, it)| it.id));
+    listed.sort_unstable();
+    let unlisted =
+        database.schema().fields().filter(|(_, it)| listed.binary_search(&it.id).is_err());
+    map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()
+}
+
+impl Core {
+    /// Forgets those of these fields that have no value in a policy. Returns whether it has marked any. Such a round may have
+    /// been disturbed, so only a search that finds nothing ends the work.
+    async fn forget_unused(&self, policy: PolicyId, fields: Vec<FieldId>) -> Result<bool, Failure> {
+        let (map, mut has_marked) = (self.cx.meta.map(), false);
+        if let Some(down) = map.active_nodes().find(|node| !self.cx.is_up(node.id)) {
+            return Err(self.cx.failure(Code::Unavailable, format!("node {} is down", down.name)));
+        }
+        let request = SearchFields { meta_index: map.index, policy };
+        let fields = self.unused_here(request, fields).await?;
+        for some in fields.chunks(ROUND_FIELDS) {
+            let fields = self.unused_elsewhere(request, some.to_vec()).await?;
+            if !fields.is_empty() {
+                self.run_round(policy, fields).await?;
+                has_marked = true;
+            }
+        }
+        Ok(has_marked)
+    }
+
+    async fn run_round(&self, policy: PolicyId, fields: Vec<FieldId>) -> Result<(), Failure> {
+        let step = ForgetStep::Mark { policy, fields: fields.clone() };
+        let round = propose(&self.cx, Change::Forget { step }).await?;
+        let request = SearchFields { meta_index: round, policy };
+        let unused = match self.unused_here(request, fields).await {
+            Ok(fields) => self.unused_elsewhere(request, fields).await,
+            failed => failed,
+        };
+        self.finish_round(round, unused.clone().unwrap_or_default()).await?;
+        let fields = unused?.len();
+        tracing::info!(%policy, fields, "fields without points are forgotten");
+        Ok(())
+    }
+
+    async fn finish_round(&self, round: MetaIndex, fields: Vec<FieldId>) -> Result<(), Failure> {
+        let step = ForgetStep::Finish { round, fields };
+        propose(&self.cx, Change::Forget { step }).await.map(drop)
+    }
+
+    /// Those of these fields that no other member has a value of. This node's map has reached the index of the request.
+    async fn unused_elsewhere(
+        &self,
+        request: SearchFields,
+        mut fields: Vec<FieldId>,
+    ) -> Result<Vec<FieldId>, Failure> {
+        let map = self.cx.meta.map();
+        for node in Vec::from_iter(map.active_nodes().filter(|node| node.id != self.cx.node)) {
+            if fields.is_empty() {
+                break;
+            }
+            let failed = |why: String| {
+                self.cx.failure(Code::Unavailable, format!("node {}: {why}", node.name))
+            };
+            let connection =
+                self.cx.connection(node.id).ok_or_else(|| failed("it is down".to_owned()))?;
+            let answer =
+                exchange_patiently(&connection, &request, self.encoded(&fields)?, SEARCH).await;
+            let (_, unused) = answer.map_err(|error| failed(error.to_string()))?;
+            fields = postcard::from_bytes(&unused).map_err(|error| failed(error.to_string()))?;
+        }
+        Ok(fields)
+    }
+}
