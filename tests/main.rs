@@ -128,6 +128,7 @@ mod metadata {
     mod failover;
     mod large_groups;
     mod many_fields;
+    mod many_measurements;
     mod map_watchers;
     mod policies;
     mod policy_fields;

@@ -6,6 +6,7 @@ mod many_shards;
 mod model;
 mod question;
 mod statements;
+mod wildcards;
 
 use std::time::Duration;
 

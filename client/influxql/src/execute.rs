@@ -3,7 +3,7 @@
 //! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `portions` if it is large.
 //! `regroup` collects the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
 //! through `pipeline`s, `join`s those, and computes the columns. `together` lets the scans of many measurements share
-//! reads, and `nearest` ends a read of first or last rows early.
+//! reads, and `nearest` ends a read of first or last rows early. `lookup` asks the shards for the names that planning needs.
 //!
 //! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
 //! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
@@ -13,6 +13,7 @@ mod empty_windows;
 mod group;
 mod into;
 mod join;
+mod lookup;
 pub(crate) mod nearest;
 mod output;
 mod piece;
@@ -33,13 +34,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use quorate_client::Query;
-use quorate_protocol::{
-    map::ClusterMap,
-    point::key::{measurement_of, unescape_tag},
-    select::Listed,
-};
+use futures_util::{StreamExt, TryFutureExt, stream};
+use quorate_protocol::map::ClusterMap;
 
 use self::{
     piece::{Group, Pieces, Run},
@@ -51,13 +47,10 @@ use crate::{
     ast::{Order, Select},
     error::Error,
     limits::{Budget, Held},
-    plan::{Kinds, Plan, PlanContext, TagKeys},
+    plan::{Kinds, Lookups, Plan, PlanContext},
     result::{Chunk, Chunks, Series},
     source::Source,
 };
-
-/// How many measurements are asked for their tag keys at once.
-const LISTS_AT_ONCE: usize = 8;
 
 /// Runs a statement, and writes its rows if it has `INTO`.
 pub(crate) fn select(
@@ -127,7 +120,7 @@ impl Answer {
     ) -> Result<Self, Error> {
         let kinds = Kinds::new();
         let setting = setting(run, map, context, &kinds);
-        let plan = Arc::new(plan(run, select, setting, &mut TagKeys::default()).await?);
+        let plan = Arc::new(plan(run, select, setting, &mut Lookups::default()).await?);
         let measurements = plan.measurements().clone();
         let mut answer = Self::new(run, plan, measurements, select);
         answer.shares_chunks = context.shares_chunks;
@@ -212,45 +205,25 @@ fn setting<'a>(
     PlanContext { map, database, policy, level, now, budget: &run.budget, kinds }
 }
 
-/// Plans a statement, and fetches the tag keys that its wildcards need into `keys`, which must be empty.
+/// Plans a statement, and keeps in `lookups` what the shards have said about its patterns and wildcards.
 async fn plan(
     run: &Run,
     select: &Select,
     setting: PlanContext<'_>,
-    keys: &mut TagKeys,
+    lookups: &mut Lookups,
 ) -> Result<Plan, Error> {
     run.together.begin(std::iter::empty()).await;
-    let plan = Plan::new(select, setting, keys);
-    let wanted = keys.wanted();
-    if wanted.is_empty() {
-        let plan = plan?;
-        run.together.begin(plan.measurements().iter()).await;
-        return Ok(plan);
+    loop {
+        let plan = Plan::new(select, setting, lookups);
+        let open = lookups.open();
+        if open.is_empty() {
+            let plan = plan?;
+            run.together.begin(plan.measurements().iter()).await;
+            return Ok(plan);
+        }
+        drop(plan);
+        lookup::answer(run, setting.map, open).await?;
     }
-    drop(plan);
-    let names = BTreeSet::from_iter(wanted.iter().filter_map(|it| it.0.measurement.clone()));
-    run.together.begin(names.iter()).await;
-    drop(names);
-    let lists: Vec<_> =
-        wanted.into_iter().map(|(query, keys)| list_tag_keys(run, query, keys)).collect();
-    let _held: Vec<Held> =
-        stream::iter(lists).buffer_unordered(LISTS_AT_ONCE).try_collect().await?;
-    let plan = Plan::new(select, setting, keys)?;
-    run.together.begin(plan.measurements().iter()).await;
-    Ok(plan)
-}
-
-async fn list_tag_keys(run: &Run, query: &Query, keys: &mut Vec<String>) -> Result<Held, Error> {
-    let mut held = run.budget.hold();
-    let mut names = run.reader(&*run.source).list(query.clone(), Listed::TagKeys);
-    while let Some(name) = names.try_next().await? {
-        let key = name.get(measurement_of(&name).len() + 1..).unwrap_or_default();
-        // Planning copies each key a few times.
-        held.reserve(held.bytes() + 4 * (size_of::<String>() + key.len())).await?;
-        keys.push(text(&unescape_tag(key)));
-        run.budget.pause().await;
-    }
-    Ok(held)
 }
 
 fn text(bytes: &[u8]) -> String {

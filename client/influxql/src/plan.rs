@@ -6,7 +6,7 @@
 //! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same
 //! answer as computing it from all rows.
 
-// `resolve` uses `time` for the range, `scope` for the sources, `grouping` for GROUP BY, and `columns`, `outputs` and
+// `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` for GROUP BY, and `columns`, `outputs` and
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`.
 
 mod allowance;
@@ -14,9 +14,11 @@ mod build;
 mod call;
 mod columns;
 mod condition;
+mod expand;
 mod grouping;
 mod input;
 mod kinds;
+pub(crate) mod lookups;
 mod lower;
 mod outputs;
 mod resolve;
@@ -37,7 +39,9 @@ use self::{
     scope::Role,
     time::Clock,
 };
-pub(crate) use self::{grouping::grid, kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
+pub(crate) use self::{
+    grouping::grid, kinds::Kinds, lookups::Lookups, resolve::Plan, time::is_time,
+};
 use crate::{
     SeriesFilter,
     ast::{Cast, Expr, Select},

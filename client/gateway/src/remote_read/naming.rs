@@ -5,7 +5,10 @@
 //! more than their separators get different names. Labels are valid UTF-8, sorted by
 //! name, and have each name once, because a single bad label makes Prometheus reject the whole answer.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_client::FieldType;
@@ -111,13 +114,28 @@ pub(super) async fn ambiguous_names(
     Ok(ambiguous)
 }
 
-/// Whether a measurement may have a metric of this name. This spares a read the names of nearly all other measurements.
-pub(super) fn may_have(measurement: &[u8], name: &[u8]) -> bool {
+/// How many of these ascending measurements, from the first on, can have no metric with one of these names. This spares a
+/// read the names of nearly all other measurements.
+pub(super) fn count_without(measurements: &[Arc<Measurement>], names: &[Bytes]) -> usize {
+    let Some(first) = measurements.first().map(|it| &it.name[..]) else { return 0 };
+    let longest =
+        names.iter().try_fold(0, |most, name| Some(excluding_prefix(first, name)?.max(most)));
+    let Some(prefix) = longest.map(|len| &first[..len]) else { return 0 };
+    // These two have metrics of any name.
+    let special = [NAMELESS, SCRAPED].into_iter().filter(|it| *it >= first).min();
+    measurements.partition_point(|it| {
+        it.name.starts_with(prefix) && special.is_none_or(|special| &it.name[..] < special)
+    })
+}
+
+/// The number of first bytes of a measurement that show it to have no metric of this name, if any do.
+fn excluding_prefix(measurement: &[u8], name: &[u8]) -> Option<usize> {
     let mut letters = name.iter().copied().filter(u8::is_ascii_alphanumeric);
     // A character that is spelled out adds letters to the name.
-    let plain = measurement.iter().copied().take_while(|byte| !is_spelled(char::from(*byte)));
-    let mut own = plain.filter(u8::is_ascii_alphanumeric);
-    matches!(measurement, NAMELESS | SCRAPED) || own.all(|letter| letters.next() == Some(letter))
+    let mut plain = measurement.iter().copied().take_while(|byte| !is_spelled(char::from(*byte)));
+    plain
+        .position(|byte| byte.is_ascii_alphanumeric() && letters.next() != Some(byte))
+        .map(|at| at + 1)
 }
 
 fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Reader) -> Metric {

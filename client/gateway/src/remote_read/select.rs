@@ -126,7 +126,14 @@ impl Selector {
         if self.query.from >= self.query.to {
             return Ok(candidates);
         }
-        for measurement in schema.measurements {
+        let mut rest = schema.measurements;
+        while let Some(measurement) = rest.first() {
+            budget.pause().await;
+            let unasked = self.count_unasked(rest);
+            rest = &rest[unasked.max(1)..];
+            if unasked > 0 {
+                continue;
+            }
             // Most reads ask for no name that could be ambiguous, and need not look at the names of the whole database.
             let (mut metrics, is_in_doubt) = {
                 let is_in_doubt = Cell::new(false);
@@ -149,9 +156,15 @@ impl Selector {
                 held.reserve(held.bytes() + MEASUREMENT_BYTES + bytes).await?;
                 candidates.insert(measurement.name.clone(), metrics);
             }
-            budget.pause().await;
         }
         Ok(candidates)
+    }
+
+    /// How many of these ascending measurements, from the first on, have none of the names that a matcher lists.
+    fn count_unasked(&self, measurements: &[Arc<Measurement>]) -> usize {
+        let on_name = self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
+        let lists = on_name.filter_map(Matcher::values).filter(|it| it.len() <= FEW_NAMES);
+        lists.map(|names| naming::count_without(measurements, names)).max().unwrap_or(0)
     }
 
     fn metrics_of(
@@ -160,11 +173,6 @@ impl Selector {
         is_ambiguous: impl Fn(&str) -> bool,
     ) -> Vec<Metric> {
         let on_name = || self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
-        let may_have = |name: &Bytes| naming::may_have(&measurement.name, name);
-        let mut lists = on_name().filter_map(Matcher::values).filter(|it| it.len() <= FEW_NAMES);
-        if lists.any(|names| !names.iter().any(may_have)) {
-            return Vec::new();
-        }
         let is_asked = |name: &str| on_name().all(|matcher| matcher.accepts(name));
         let named = naming::metrics(measurement, self.reader).filter_map(|mut metric| {
             if let Some(spelled) = metric.spelled.take()

@@ -16,7 +16,7 @@ use crate::{
     column::Column,
     error::{Error, Limit},
     into::{BATCH_BYTES, Origin, Writer},
-    plan::{Kinds, Plan, TagKeys},
+    plan::{Kinds, Lookups, Plan},
     result::{Chunk, Series},
     source,
 };
@@ -36,8 +36,9 @@ pub(super) async fn write(
 ) -> Result<Chunk, Error> {
     // An older map could lack fields, which the copy would then lack too.
     run.source.confirm(context.level).await?;
-    let (map, mut keys, none) = (run.source.map(), TagKeys::default(), Kinds::new());
-    let shared = Arc::new(plan(run, select, setting(run, &map, context, &none), &mut keys).await?);
+    let (map, mut lookups, none) = (run.source.map(), Lookups::default(), Kinds::new());
+    let shared =
+        Arc::new(plan(run, select, setting(run, &map, context, &none), &mut lookups).await?);
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
@@ -45,10 +46,16 @@ pub(super) async fn write(
         Some(_) => [(Kinds::new(), shared.measurements().clone())].into(),
         None => shared.by_stored_kinds(),
     };
+    let floats = match (shared.has_calls(), lookups.narrows_sources()) {
+        // A measurement that has no points in this range may have made floats of any column at other times.
+        (true, true) => shared.names.iter().collect(),
+        (true, false) => shared.float_columns(),
+        (false, _) => BTreeSet::new(),
+    };
     // A part whose types the statement cannot take, such as strings in `mean(value)`, is read as in a plain `SELECT`.
     let mut plan_for = |kinds: &Kinds| {
         let own = (!kinds.is_empty())
-            .then(|| Plan::new(select, setting(run, &map, context, kinds), &mut keys));
+            .then(|| Plan::new(select, setting(run, &map, context, kinds), &mut lookups));
         own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
     };
     if select.fields.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
@@ -57,15 +64,15 @@ pub(super) async fn write(
             run.budget.pause().await;
         }
     }
-    let floats = if shared.has_calls() { shared.float_columns() } else { BTreeSet::new() };
     let batch_bytes = BATCH_BYTES.min(run.budget.most_bytes() / 64);
     let mut writer = Writer::new(target.measurement.clone(), batch_bytes);
     let mut held = run.budget.hold();
     let mut copy = async |mut answer: Answer| {
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
-            if let Some(existing) = map.schema(database, policy.id).measurement(&origin.measurement)
-            {
+            let name =
+                target.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
+            if let Some(existing) = map.schema(database, policy.id).measurement(name) {
                 keep_floats(&mut chunk, &floats, existing);
             }
             let tags = &answer.plan.tag_columns;

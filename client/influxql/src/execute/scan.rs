@@ -4,7 +4,8 @@
 //! than a fair share of memory, the scan stops, and lists from the index the groups that it has not finished. It passes on
 //! the groups before those, and reads the others in portions.
 //!
-//! Invariant: no row of a group is passed on before all series of the group have been read up to its time.
+//! Invariants: no row of a group is passed on before all series of the group have been read up to its time. No row is of a
+//! series with a tag key that the statement's wildcards have missed.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,7 +15,10 @@ use quorate_client::{
     Query,
     read::{Reduced, SeriesWindows},
 };
-use quorate_protocol::select::{Condition, Grid, Grouping, Listed, Table};
+use quorate_protocol::{
+    point::key::{tags_of, unescaped_tag},
+    select::{Condition, Grid, Grouping, Listed, Table},
+};
 
 use super::{
     collect::{Collector, Input},
@@ -24,6 +28,7 @@ use super::{
     shape,
 };
 use crate::{
+    SeriesFilter,
     ast::Page,
     error::{Error, Limit},
     limits::{Budget, Held},
@@ -217,6 +222,7 @@ impl Scanning {
         while let Some(series) = keys.try_next().await? {
             self.run.budget.pause().await;
             if series[..] <= *from
+                || has_new_tag(&self.scan, &series)
                 || !shape::selects(&self.scan.selector, &series, &self.run.budget).await?
             {
                 continue;
@@ -302,6 +308,43 @@ impl Scanning {
         query: Query,
         portion: Option<&Portion>,
     ) -> Result<Option<(Overflow, Bytes)>, Error> {
+        loop {
+            match self.try_read(query.clone(), portion).await? {
+                Read::Done(overflow) => return Ok(overflow),
+                Read::NewTag => self.leave_out_new_tags(),
+            }
+        }
+    }
+
+    /// Forgets what was read, and from now on reads only series whose tag keys are known. That needs their keys, so the
+    /// nodes send no more tables.
+    fn leave_out_new_tags(&mut self) {
+        self.collector.clear();
+        if let Some(known) = self.scan.known_tags.take() {
+            let filter = SeriesFilter::new(move |series| has_only(&known, series));
+            let source = filter.over(Arc::clone(&self.run.source), self.run.budget.clone());
+            self.source = self.scan.source(source, &self.run.budget);
+        }
+    }
+
+    /// Whether the measurement has a new tag key by now. A table does not show the keys of its series.
+    async fn lists_new_tag(&mut self) -> Result<bool, Error> {
+        if self.scan.known_tags.is_none() {
+            return Ok(false);
+        }
+        let Query { database, policy, measurement, from, to, level, .. } = self.scan.query.clone();
+        let query = Query { policy, measurement, from, to, level, ..Query::all(database) };
+        let mut names = self.run.together.alone().list(query, Listed::TagKeys);
+        while let Some(name) = names.try_next().await? {
+            if has_new_tag(&self.scan, &name) {
+                return Ok(true);
+            }
+            self.run.budget.pause().await;
+        }
+        Ok(false)
+    }
+
+    async fn try_read(&mut self, query: Query, portion: Option<&Portion>) -> Result<Read, Error> {
         let mut items = self.items(query);
         let Self { run, scan, grouper, collector, .. } = self;
         let (slots, limits) = (&scan.shape.slots, run.budget.limits());
@@ -309,12 +352,17 @@ impl Scanning {
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
         // A table counts the series of its shard so far. These are the greatest of those counts, and their sum.
         let (mut greatest, mut sum, mut overflow) = (0_u64, 0_u64, None);
+        let (mut has_tables, mut is_outdated) = (false, false);
         while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
             if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
                 &item
                 && *next != series
             {
+                is_outdated = has_new_tag(scan, next);
+                if is_outdated {
+                    break;
+                }
                 // A series that corrects a table comes out of its order, and was counted with that table.
                 (count, series) = (count + u64::from(*next == place), next.clone());
                 limits.check(Limit::Series, count)?;
@@ -324,6 +372,7 @@ impl Scanning {
             }
             let fits = match item {
                 Reduced::Groups(table) => {
+                    has_tables = true;
                     limits.check(Limit::Series, table.series)?;
                     (greatest, sum) =
                         (greatest.max(table.series), sum.saturating_add(table.series));
@@ -350,6 +399,9 @@ impl Scanning {
             }
         }
         drop(items);
+        if is_outdated || has_tables && self.lists_new_tag().await? {
+            return Ok(Read::NewTag);
+        }
         if sum > greatest {
             let map = self.source.map();
             let groups = source::shard_groups(&map, &self.scan.query).iter();
@@ -357,8 +409,24 @@ impl Scanning {
             sum = sum.min(greatest.saturating_mul(shards.max(1) as u64));
         }
         self.count_series(sum.saturating_add(count)).await?;
-        Ok(overflow)
+        Ok(Read::Done(overflow))
     }
+}
+
+/// How one attempt to read has ended.
+enum Read {
+    Done(Option<(Overflow, Bytes)>),
+    /// What was collected may include a series with a new tag key.
+    NewTag,
+}
+
+/// Whether a series key, or a name in a list, has a tag key that the wildcards of the scan's statement have missed.
+fn has_new_tag(scan: &Scan, series: &[u8]) -> bool {
+    scan.known_tags.as_ref().is_some_and(|known| !has_only(known, series))
+}
+
+fn has_only(known: &BTreeSet<String>, series: &[u8]) -> bool {
+    tags_of(series).all(|(key, _)| known.contains(&*String::from_utf8_lossy(&unescaped_tag(key))))
 }
 
 /// The earliest and the latest time of a row, or start of a window, that a read has collected.

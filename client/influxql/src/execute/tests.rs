@@ -2,15 +2,15 @@
 
 use std::sync::{Mutex, atomic::AtomicUsize};
 
-use futures_util::future::BoxFuture;
+use futures_util::{TryStreamExt, future::BoxFuture};
 use quorate_client::{
-    Batch, Level, Point,
+    Batch, Level, Point, Query,
     read::{Reduced, SeriesWindows},
 };
 use quorate_protocol::{
     point::Value,
     rows::Rows,
-    select::{Grid, Grouping},
+    select::{Grid, Grouping, Listed},
 };
 
 use super::*;

@@ -158,6 +158,11 @@ impl Together {
         is_on.store(pays && is_ready, Relaxed);
     }
 
+    /// The source without any sharing. Its answers are never older than their questions.
+    pub(super) fn alone(&self) -> &dyn Source {
+        &*self.0.source
+    }
+
     /// The waiting answer to a read if there is one, and otherwise what reading it `alone` gives.
     fn read<T: Send + 'static>(
         &self,
@@ -340,7 +345,7 @@ impl Shared {
     }
 }
 
-fn schema_of<'m>(map: &'m ClusterMap, query: &Query) -> Result<Schema<'m>, Error> {
+pub(super) fn schema_of<'m>(map: &'m ClusterMap, query: &Query) -> Result<Schema<'m>, Error> {
     let database = source::database(map, Some(&query.database))?;
     Ok(map.schema(database, source::policy(database, query.policy.as_deref())?.id))
 }

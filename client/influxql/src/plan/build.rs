@@ -136,7 +136,9 @@ impl Plan {
         let extent = self.scope.extent.clone().unwrap_or(0..0);
         let cost = self.windows.map(|it| it.cost(&span(&demand.times, &extent), need.lookback));
         demand.allowance.spend(cost.unwrap_or(0))?;
-        let times = self.widened(&demand.times, need.lookback);
+        let times = self.windows.map_or(demand.times.clone(), |windows| {
+            windows.widened(&demand.times, need.lookback, self.descending)
+        });
         let grid = self.windows.map(|windows| Arc::new(windows.grid(span(&times, &extent))));
         let variables = &self.outputs.variables.list[..];
         let (mut arguments, mut reductions) = (Variables::default(), Vec::new());
@@ -166,15 +168,6 @@ impl Plan {
             Work::Reduce { reductions, grid, beside }
         };
         Input { demand: Demand { times, ..demand.clone() }, arguments, variables, work }.node(self)
-    }
-
-    /// The range with some more windows before it, in the order of the answer.
-    fn widened(&self, times: &Range<i64>, lookback: usize) -> Range<i64> {
-        match self.windows.filter(|_| lookback > 0 && !times.is_empty()) {
-            None => times.clone(),
-            Some(windows) if self.descending => times.start..windows.later(times.end, lookback),
-            Some(windows) => windows.earlier(times.start, lookback)..times.end,
-        }
     }
 
     fn reduction(&self, call: &Call, column: usize, times: &Range<i64>) -> Option<Reduction> {

@@ -252,3 +252,11 @@ fn count(name: &str, arguments: &[Expr], least: i64) -> Result<usize, Error> {
         _ => refuse!("the last argument to {name} must be an integer of at least {least}"),
     }
 }
+
+/// A bound of [`Call::lookback`] for the calls in an expression, which needs no names to be resolved.
+pub(super) fn most_lookback(expr: &Expr) -> usize {
+    let looking = ["derivative", "difference", "elapsed", "moving_average"];
+    let looks =
+        matches!(expr, Expr::Call { name, .. } if looking.iter().any(|it| name.ends_with(it)));
+    usize::from(looks) + expr.children().map(most_lookback).max().unwrap_or(0)
+}

@@ -98,6 +98,15 @@ impl Windows {
         grid((self.every, self.offset), self.zone, times)
     }
 
+    /// A range with so many more windows before it, in the order of the answer.
+    pub(super) fn widened(self, times: &Range<i64>, count: usize, descending: bool) -> Range<i64> {
+        match descending {
+            _ if count == 0 || times.is_empty() => times.clone(),
+            true => times.start..self.later(times.end, count),
+            false => self.earlier(times.start, count)..times.end,
+        }
+    }
+
     /// Moves the start of a range back by so many windows, which a change of the clock makes longer or shorter. As in
     /// InfluxDB, the start keeps its distance from the beginning of its window.
     pub(super) fn earlier(self, start: i64, count: usize) -> i64 {

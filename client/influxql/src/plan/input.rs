@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// In a condition, this name stands for the measurement.
-const NAME: &str = "_name";
+pub(super) const NAME: &str = "_name";
 
 /// The bytes of a request that fields and conditions may take. The rest is left for the windows and for a portion's groups.
 const REQUEST_BYTES: usize = 36 << 10;
@@ -163,7 +163,10 @@ impl Input<'_> {
         };
         let (dimensions, work) = (self.demand.dimensions.clone(), Work::Sort { keep: None });
         let series = Page::default();
+        let listed = scope.listed_tags.as_ref();
+        let listed = listed.filter(|(times, _)| times.start <= query.from && query.to <= times.end);
         Ok(Some(Scan {
+            known_tags: listed.map(|(_, keys)| Arc::clone(keys)),
             query,
             partials: None,
             grouping: None,

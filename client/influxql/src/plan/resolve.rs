@@ -13,12 +13,15 @@ use bytes::Bytes;
 use super::{
     PlanContext,
     allowance::{Allowance, COLUMN, NAME_BYTES, SOURCE},
+    call::most_lookback,
     columns::{Columns, selects_tags},
     condition::Part,
+    expand::Expansion,
     grouping::{self, Windows, is_pattern},
+    lookups::Lookups,
     outputs::Outputs,
     refuse,
-    scope::{Role, Scope, TagKeys},
+    scope::{Role, Scope},
     time::{self, ALWAYS, Clock, intersect},
 };
 use crate::{
@@ -58,22 +61,32 @@ pub(crate) struct Plan {
 /// What a statement hands down to its subqueries.
 struct Heritage<'a> {
     times: Range<i64>,
+    /// The same times, with the windows at which functions look back.
+    reach: Range<i64>,
+    is_subquery: bool,
     windows: Option<Windows>,
     descending: bool,
     allowance: &'a Allowance,
 }
 
 impl Plan {
-    /// Plans a statement. The outcome only counts once `keys` holds all the tag keys that planning asks it for.
+    /// Plans a statement. The outcome only counts if it leaves none of the `lookups` open.
     pub(crate) fn new(
         select: &Select,
         setting: PlanContext<'_>,
-        keys: &mut TagKeys,
+        lookups: &mut Lookups,
     ) -> Result<Self, Error> {
         let descending = select.order == Some(Order::Descending);
         let allowance = Allowance::new(setting.budget);
-        let heritage = Heritage { times: ALWAYS, windows: None, descending, allowance: &allowance };
-        let mut plan = Self::resolve(select, select.into.is_none(), &heritage, setting, keys)?;
+        let heritage = Heritage {
+            times: ALWAYS,
+            reach: ALWAYS,
+            is_subquery: false,
+            windows: None,
+            descending,
+            allowance: &allowance,
+        };
+        let mut plan = Self::resolve(select, select.into.is_none(), &heritage, setting, lookups)?;
         plan._held = Some(allowance.into_held());
         Ok(plan)
     }
@@ -89,7 +102,7 @@ impl Plan {
         shown: bool,
         outer: &Heritage<'_>,
         setting: PlanContext<'_>,
-        keys: &mut TagKeys,
+        lookups: &mut Lookups,
     ) -> Result<Self, Error> {
         if select.order.is_some_and(|order| (order == Order::Descending) != outer.descending) {
             refuse!("subqueries must be ordered in the same direction as the query itself");
@@ -99,13 +112,34 @@ impl Plan {
             .allowance
             .hold(size_of::<Self>() + select.condition.as_ref().map_or(0, Part::most_bytes))?;
         let (mut times, conditions) = time::split(select.condition.as_ref(), clock)?;
-        let conditions = conditions.into_iter().map(Part::new).collect::<Result<_, _>>()?;
+        let conditions = conditions.into_iter().map(Part::new).collect::<Result<Vec<_>, _>>()?;
         let windows = Windows::of(&select.group_by, clock, outer.windows)?;
         if windows.is_some() && intersect(&times, &outer.times).end == i64::MAX {
             times.end = setting.now.saturating_add(1);
         }
-        let heritage = Heritage { times: intersect(&times, &outer.times), windows, ..*outer };
-        let scope = Self::scope(select, &heritage, setting, keys)?;
+        let mut reach = intersect(&times, &outer.reach);
+        let lookback = select.fields.iter().map(|it| most_lookback(&it.expr)).max().unwrap_or(0);
+        if let Some(windows) = windows.filter(|_| lookback > 0) {
+            outer.allowance.spend(windows.cost(&(0..0), lookback))?;
+            reach = windows.widened(&reach, lookback, outer.descending);
+        }
+        let heritage = Heritage {
+            times: intersect(&times, &outer.times),
+            reach,
+            is_subquery: true,
+            windows,
+            ..*outer
+        };
+        let mut expansion = Expansion {
+            select,
+            conditions: &conditions,
+            is_subquery: outer.is_subquery,
+            reach: &heritage.reach,
+            setting,
+            allowance: outer.allowance,
+            lookups,
+        };
+        let scope = Self::scope(&mut expansion, &heritage)?;
 
         let tags = grouping::tags(&select.group_by, &scope, outer.allowance)?;
         let groups_all = select.group_by.iter().any(is_pattern);
@@ -144,22 +178,16 @@ impl Plan {
         })
     }
 
-    fn scope(
-        select: &Select,
-        heritage: &Heritage<'_>,
-        setting: PlanContext<'_>,
-        keys: &mut TagKeys,
-    ) -> Result<Scope, Error> {
+    fn scope(expansion: &mut Expansion<'_>, heritage: &Heritage<'_>) -> Result<Scope, Error> {
+        let (select, setting) = (expansion.select, expansion.setting);
         let mut scope = Scope::default();
         let lists_all = select.fields.iter().any(|field| field.expr.find(&is_pattern).is_some());
         for input in &select.from {
             heritage.allowance.spend(SOURCE)?;
             match input {
-                Input::Measurement(stored) => {
-                    scope.add_stored(stored, lists_all, setting, heritage.allowance)?
-                }
+                Input::Measurement(stored) => scope.add_stored(stored, lists_all, expansion)?,
                 Input::Subquery(inner) => {
-                    let plan = Self::resolve(inner, false, heritage, setting, keys)?;
+                    let plan = Self::resolve(inner, false, heritage, setting, expansion.lookups)?;
                     heritage.allowance.spend(plan.measurements().len())?;
                     heritage.allowance.hold(NAME_BYTES * plan.measurements().len())?;
                     heritage.allowance.hold_names(plan.names.iter().chain(&plan.tags))?;
@@ -168,7 +196,7 @@ impl Plan {
             }
         }
         if selects_tags(&select.fields) || select.group_by.iter().any(is_pattern) {
-            scope.add_tag_keys(&heritage.times, keys, heritage.allowance)?;
+            scope.add_tag_keys(expansion)?;
         }
         Ok(scope)
     }

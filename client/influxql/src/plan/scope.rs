@@ -14,15 +14,11 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    PlanContext,
-    allowance::{Allowance, NAME_BYTES},
-    grouping::span,
-    kinds::Kinds,
-    resolve::Plan,
+    allowance::NAME_BYTES, expand::Expansion, grouping::span, kinds::Kinds, resolve::Plan,
     time::intersect,
 };
 use crate::{
-    ast::{self, Cast, Fill, Matcher},
+    ast::{self, Cast, Fill},
     error::Error,
     source,
 };
@@ -61,27 +57,6 @@ pub(super) struct Variable {
     pub(super) role: Role,
 }
 
-/// The tag keys of measurements, as far as they have been fetched.
-///
-/// Planning notes which keys it lacks, and goes on without them. The caller fetches those and plans again.
-#[derive(Debug, Default)]
-pub(crate) struct TagKeys(BTreeMap<Place, (Query, Vec<String>)>);
-
-/// A database, a policy, a measurement, and the ends of a range.
-type Place = (String, Option<String>, Option<Bytes>, i64, i64);
-
-impl TagKeys {
-    /// Each query whose tag keys planning has asked for, with the list that takes them.
-    pub(crate) fn wanted(&mut self) -> Vec<&mut (Query, Vec<String>)> {
-        self.0.values_mut().collect()
-    }
-
-    fn of(&mut self, query: Query) -> &[String] {
-        let Query { database, policy, measurement, from, to, .. } = query.clone();
-        &self.0.entry((database, policy, measurement, from, to)).or_insert((query, Vec::new())).1
-    }
-}
-
 /// One source.
 #[derive(Debug)]
 pub(super) enum Origin {
@@ -96,14 +71,16 @@ pub(super) struct Scope {
     pub(super) origins: Vec<Origin>,
     /// The measurements that rows can come from.
     pub(super) measurements: BTreeSet<Bytes>,
-    /// The fields of measurements, and the columns of subqueries. The list is complete if the statement selects by pattern.
+    /// The fields of measurements, and the columns of subqueries. The list has all that wildcards stand for.
     pub(super) columns: BTreeMap<String, Role>,
-    /// The measurements whose fields are not in `columns`.
+    /// The measurements whose fields are not all in `columns`.
     unlisted: Vec<Arc<Measurement>>,
     /// The types in which fields of those measurements are read, where these are not the stored ones.
     kinds: Kinds,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
+    /// The times for which tag keys were asked for, and all keys that the statement then knew.
+    pub(super) listed_tags: Option<(Range<i64>, Arc<BTreeSet<String>>)>,
     /// Times outside of which there are no rows; `None` if there are none at all.
     pub(super) extent: Option<Range<i64>>,
 }
@@ -114,46 +91,44 @@ impl Scope {
         &mut self,
         from: &ast::Measurement,
         lists_all: bool,
-        setting: PlanContext<'_>,
-        allowance: &Allowance,
+        expansion: &mut Expansion<'_>,
     ) -> Result<(), Error> {
+        let (setting, allowance) = (expansion.setting, expansion.allowance);
         let database =
             source::database(setting.map, from.database.as_deref().or(setting.database))?;
         let policy = source::policy(database, from.policy.as_deref().or(setting.policy))?;
         let all = setting.map.schema(database, policy.id).measurements;
-        let mut measurements = Vec::new();
-        match &from.name {
-            Matcher::Name(name) => measurements.extend(find(all, name.as_bytes()).cloned()),
-            Matcher::Regex(pattern) => match pattern.list().filter(|list| list.len() < all.len()) {
-                Some(list) => {
-                    allowance.spend(list.len())?;
-                    measurements.extend(list.values().filter_map(|name| find(all, &name).cloned()));
-                }
-                None => {
-                    for measurement in all {
-                        if allowance.matches(pattern, &measurement.name)? {
-                            measurements.push(Arc::clone(measurement));
-                        }
-                    }
-                }
-            },
-        }
+        let name = Some(policy.name.clone());
+        let query = Query { policy: name, level: setting.level, ..Query::all(&database.name) };
+        let measurements = expansion.measurements(&query, all, &from.name)?;
         // The answer has a second set of the names.
         allowance.hold(QUERY_BYTES + 2 * NAME_BYTES * measurements.len())?;
+        let no_fields = BTreeSet::new();
         for measurement in &measurements {
             self.measurements.insert(measurement.name.clone());
             let is_wide = measurement.fields.len() > FEW_FIELDS;
-            if is_wide && !lists_all && self.unlisted.len() < MAX_UNLISTED {
+            let mut listed = None;
+            if is_wide && self.unlisted.len() < MAX_UNLISTED {
+                listed = if lists_all {
+                    expansion.fields(&query, measurement)?
+                } else {
+                    Some(&no_fields)
+                };
+            }
+            if listed.is_some() {
                 allowance.spend(FEW_FIELDS)?;
                 if self.unlisted.is_empty() {
                     allowance.hold_names(setting.kinds.keys())?;
                     self.kinds.clone_from(setting.kinds);
                 }
                 self.unlisted.push(Arc::clone(measurement));
-                continue;
             }
-            allowance.spend(measurement.fields.len())?;
-            for field in &measurement.fields {
+            let fields: Vec<_> = match listed {
+                Some(names) => names.iter().filter_map(|name| measurement.field(name)).collect(),
+                None => measurement.fields.iter().collect(),
+            };
+            allowance.spend(fields.len())?;
+            for field in fields {
                 let name = String::from_utf8_lossy(&field.name);
                 let role = Role::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
                 if let Some(known) = self.columns.get_mut(&*name) {
@@ -166,8 +141,6 @@ impl Scope {
         }
         let ends = policy.groups.first().zip(policy.groups.last());
         self.widen(ends.map(|(first, last)| first.start..last.end));
-        let policy = Some(policy.name.clone());
-        let query = Query { policy, level: setting.level, ..Query::all(&database.name) };
         self.origins.push(Origin::Stored(Box::new(query), measurements));
         Ok(())
     }
@@ -187,29 +160,25 @@ impl Scope {
         self.origins.push(Origin::Subquery(Box::new(plan)));
     }
 
-    /// Adds the tag keys that the measurements have at these times.
-    pub(super) fn add_tag_keys(
-        &mut self,
-        times: &Range<i64>,
-        keys: &mut TagKeys,
-        allowance: &Allowance,
-    ) -> Result<(), Error> {
+    /// Adds the tag keys that the measurements have at the times that are read.
+    pub(super) fn add_tag_keys(&mut self, expansion: &mut Expansion<'_>) -> Result<(), Error> {
+        let (times, allowance) = (expansion.reach, expansion.allowance);
         for origin in self.origins.iter().filter(|_| !times.is_empty()) {
             let Origin::Stored(query, measurements) = origin else { continue };
-            allowance.hold(2 * QUERY_BYTES * measurements.len())?;
-            for measurement in measurements {
-                let (measurement, from, to) =
-                    (Some(measurement.name.clone()), times.start, times.end);
-                let keys = keys.of(Query { measurement, from, to, ..(**query).clone() });
-                allowance.spend(keys.len())?;
-                for key in keys {
-                    if !self.tags.contains(key) {
-                        allowance.hold_names([key])?;
-                        self.tags.insert(key.clone());
-                    }
+            if measurements.is_empty() {
+                continue;
+            }
+            let keys = expansion.tag_keys(query, measurements)?;
+            allowance.spend(keys.len())?;
+            for key in keys.iter().map(|key| String::from_utf8_lossy(key)) {
+                if !self.tags.contains(&*key) {
+                    allowance.hold(NAME_BYTES + key.len())?;
+                    self.tags.insert(key.into_owned());
                 }
             }
         }
+        allowance.hold_names(&self.tags)?;
+        self.listed_tags = Some((times.clone(), Arc::new(self.tags.clone())));
         Ok(())
     }
 

@@ -55,7 +55,7 @@ fn map() -> ClusterMap {
     ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
 }
 
-fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
+fn planned(text: &str, keys: &mut Lookups) -> Result<Plan, Error> {
     let Statement::Select(select) = parse(text, &Bound::default()).unwrap().remove(0) else {
         panic!("{text}")
     };
@@ -76,7 +76,7 @@ fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
 }
 
 fn tree(text: &str) -> Result<Stage, Error> {
-    planned(text, &mut TagKeys::default())?.tree(&Bytes::from("cpu"))
+    planned(text, &mut Lookups::default())?.tree(&Bytes::from("cpu"))
 }
 
 fn scans(stage: Stage) -> Vec<Scan> {
@@ -194,15 +194,15 @@ fn only_wildcards_ask_for_tag_keys() {
         ("SELECT *::field, host FROM cpu", 0),
         ("SELECT * FROM cpu GROUP BY /h/", 1),
     ] {
-        let mut keys = TagKeys::default();
+        let mut keys = Lookups::default();
         planned(text, &mut keys).unwrap();
-        assert_eq!(keys.wanted().len(), lists, "{text}");
+        assert_eq!(keys.open().len(), lists, "{text}");
     }
 }
 
 #[test]
 fn columns_are_named_as_in_influxdb() {
-    let names = |text| planned(text, &mut TagKeys::default()).unwrap().names;
+    let names = |text| planned(text, &mut Lookups::default()).unwrap().names;
     assert_eq!(
         names("SELECT idle, time, idle, usage AS idle_1, -idle / usage FROM cpu"),
         ["idle", "idle_2", "idle_1", "idle_usage"]

@@ -4,7 +4,7 @@
 //! combination of values of the node's *dimensions*, the tag keys that it groups by. The dimensions of a subquery begin
 //! with those of the statement around it, so that the subquery's groups already come in the outer order.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Query;
@@ -96,6 +96,9 @@ pub(crate) struct Scan {
     /// The tables that nodes send instead of those aggregates, or of picked rows, where they can.
     pub(crate) grouping: Option<Box<Grouping>>,
     pub(crate) dimensions: Vec<String>,
+    /// The tag keys from which wildcards were written out. A series with another key is newer than the statement, and must
+    /// be left out, because it would lose that tag and merge with others.
+    pub(crate) known_tags: Option<Arc<BTreeSet<String>>>,
     /// The comparisons of tags that do not fit into a request.
     pub(crate) filter: Option<SeriesFilter>,
     /// The other conditions on tags that could not be pushed down. They are evaluated once for each series.

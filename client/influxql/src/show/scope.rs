@@ -62,19 +62,33 @@ impl Scope {
         let (filter, level) = (Filter::new(show, context.now)?, context.level);
         let source = filter.source(source, &budget);
         let mut selected = BTreeMap::<_, BTreeSet<Bytes>>::new();
+        // An editor asks for the first measurements at each keystroke.
+        let is_plain = show.subject == Subject::Measurements
+            && show.cardinality.is_none()
+            && filter.whole.is_none();
+        let limit = show.rows.limit.filter(|_| is_plain);
+        let most = limit.unwrap_or(usize::MAX).saturating_add(show.rows.offset);
         for from in Vec::from_iter(show.sources()) {
             let named = show.database_of(from).or(context.database.as_deref());
             let database = source::database(&map, named)?;
             let place = (database.name.clone(), policy(database, show, from, context)?);
             let (names, matcher) =
                 (selected.entry(place).or_default(), from.map(|from| &from.name));
+            let all = &database.measurements[..];
             let candidates = match matcher {
                 Some(Matcher::Name(name)) => {
-                    Vec::from_iter(database.measurement(name.as_bytes()).map(|it| &it.name))
+                    let found = all.binary_search_by(|it| it.name[..].cmp(name.as_bytes()));
+                    found.map_or(&[][..], |at| &all[at..=at])
                 }
-                _ => database.measurements.iter().map(|it| &it.name).collect(),
+                Some(Matcher::Regex(pattern)) => pattern.candidates(all),
+                None => all,
             };
-            for name in candidates {
+            let enough = names.len().saturating_add(most);
+            for candidate in candidates {
+                if names.len() == enough {
+                    break;
+                }
+                let name = &candidate.name;
                 let is_selected =
                     matcher.is_none_or(|it| matches(it, name)) && filter.selects(name);
                 if is_selected && names.insert(name.clone()) {

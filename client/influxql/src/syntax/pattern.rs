@@ -7,6 +7,7 @@
 mod automaton;
 mod go_syntax;
 mod list;
+mod prefix;
 
 use std::{
     fmt,

@@ -128,7 +128,7 @@ impl Stepped for Lister {
             && self.read_fresh(keys, access)
         {
             source = match self.uses_postings {
-                true => Source::Postings(Browser::new(self.scope.measurement.as_deref()), None),
+                true => Source::Postings(postings::begin(&self.scope, &self.names), None),
                 false => {
                     Source::Keys(Box::new(Walk::new(&self.scope, access.store.config.scan_series)))
                 }
@@ -144,7 +144,7 @@ impl Stepped for Lister {
             }
             source = match source {
                 Source::Keys(walk) if !walk.is_short() => {
-                    Source::Postings(Browser::new(self.scope.measurement.as_deref()), Some(walk))
+                    Source::Postings(postings::begin(&self.scope, &self.names), Some(walk))
                 }
                 source => source,
             };

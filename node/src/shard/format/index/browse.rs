@@ -74,6 +74,8 @@ pub(in crate::shard) enum Next {
     Value(Vec<u8>),
     Tag,
     Measurement,
+    /// Nowhere: the pass is over.
+    End,
 }
 
 /// A pass over the index.
@@ -85,12 +87,13 @@ pub(in crate::shard) struct Browser {
 }
 
 impl Browser {
-    /// A pass over one escaped measurement, or over all.
-    pub(in crate::shard) fn new(measurement: Option<&[u8]>) -> Self {
+    /// A pass over one escaped measurement, or over all. It skips those that sort before `least`, which must have no zero,
+    /// and be too short to be truncated.
+    pub(in crate::shard) fn new(measurement: Option<&[u8]>, least: &[u8]) -> Self {
         let mut within = Vec::new();
         measurement.into_iter().for_each(|name| put_name(&mut within, name));
         // LMDB does not accept an empty key.
-        Self { from: if within.is_empty() { vec![0] } else { within.clone() }, within }
+        Self { from: within.as_slice().max(least).max(&[0]).to_vec(), within }
     }
 
     /// Visits some more chunks, or fewer if `should_pause` says so, and returns whether the pass is over.
@@ -122,6 +125,7 @@ impl Browser {
                 // The mark of a truncated name is the first to sort after the mark that ends a full name.
                 self.from = match visit(&Chunk { measurement, tag, value, first, rest })? {
                     Next::Chunk => continue,
+                    Next::End => return Ok(true),
                     Next::Value(value) => [before(values, 0), &value[..]].concat(),
                     Next::Tag => [before(values, CUT.len()), &CUT[..]].concat(),
                     Next::Measurement => [before(tags, CUT.len()), &CUT[..]].concat(),

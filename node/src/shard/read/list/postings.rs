@@ -10,7 +10,7 @@ use quorate_protocol::{point::key::escape_tag, select::Listed};
 use super::names::Names;
 use crate::shard::{
     format::{
-        index::browse::{Chunk, Next},
+        index::browse::{Browser, Chunk, Next},
         series,
     },
     read::{
@@ -25,6 +25,13 @@ use crate::shard::{
 const SPECIAL: [u8; 3] = *b" ,=";
 /// The index keeps the order of at least this many first bytes of a value, even if it truncates the value.
 const ORDERED_BYTES: usize = 64;
+
+/// Begins a round at the first measurement that may have a wanted name.
+pub(super) fn begin(scope: &Scope, names: &Names) -> Browser {
+    // A name continues its measurement with a comma, so `a,tag` sorts after `a!`, although `a` does not.
+    let plain = names.after().iter().take(ORDERED_BYTES).take_while(|byte| **byte > b',').count();
+    Browser::new(scope.measurement.as_deref(), &names.after()[..plain])
+}
 
 /// Offers the name of a chunk's list, and returns where the next name may be. With a `walk`, a name is not enough to judge
 /// its series, so it counts only if the key of one of them is wanted.
@@ -84,6 +91,9 @@ fn judge(
     names: &Names,
 ) -> Option<(Option<Vec<u8>>, Next)> {
     let measurement = chunk.measurement.as_deref()?;
+    if names.is_beyond(&measurement[..measurement.len().min(ORDERED_BYTES)]) {
+        return Some((None, Next::End));
+    }
     // If the condition tests no other tag than the listed one, a name gets the same verdict as its series.
     let wants = |name: &[u8]| !has_verdicts || scope.condition.decide(name) != Some(false);
     if *listed == Listed::Measurements {

@@ -1,0 +1,93 @@
+//! What planning must learn from the shards to write out patterns and wildcards.
+//!
+//! Planning notes each question, and goes on as if the answer were empty. The caller answers the open ones and plans again.
+//!
+//! Invariant: an answer never changes, so all plans of one statement agree on its names.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_client::Query;
+
+use super::allowance::NAME_BYTES;
+use crate::{
+    ast::Pattern,
+    error::Error,
+    limits::{Budget, Held},
+};
+
+/// The names that a question is about.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Wanted {
+    /// The measurements that match. Those that no shard of the query holds may be left out.
+    Measurements(Pattern),
+    /// The tag keys that these measurements have in the shards of the query.
+    TagKeys(Vec<Bytes>),
+    /// The fields of this measurement of which the query selects a value.
+    Fields(Bytes),
+}
+
+/// A question, and its answer once it is no longer open.
+#[derive(Debug)]
+pub(crate) struct Lookup {
+    pub(crate) query: Query,
+    pub(crate) wanted: Wanted,
+    pub(crate) is_open: bool,
+    pub(crate) found: Found,
+}
+
+/// Unescaped names, whose memory is counted.
+#[derive(Debug)]
+pub(crate) struct Found {
+    names: BTreeSet<Bytes>,
+    held: Held,
+}
+
+impl Found {
+    pub(crate) async fn add(&mut self, name: &[u8]) -> Result<(), Error> {
+        if !self.names.contains(name) {
+            self.held.reserve(self.held.bytes() + NAME_BYTES + name.len()).await?;
+            self.names.insert(Bytes::copy_from_slice(name));
+        }
+        Ok(())
+    }
+}
+
+/// The questions of one statement.
+#[derive(Debug, Default)]
+pub(crate) struct Lookups(Vec<Lookup>);
+
+impl Lookups {
+    /// The questions that have no answer yet.
+    pub(crate) fn open(&mut self) -> Vec<&mut Lookup> {
+        self.0.iter_mut().filter(|it| it.is_open).collect()
+    }
+
+    /// Whether the statement may have left out measurements that its patterns match.
+    pub(crate) fn narrows_sources(&self) -> bool {
+        self.0.iter().any(|it| matches!(it.wanted, Wanted::Measurements(_)))
+    }
+
+    /// The answer to a question, which is empty while that is open.
+    pub(super) fn ask(
+        &mut self,
+        query: Query,
+        wanted: Wanted,
+        budget: &Budget,
+    ) -> Result<&BTreeSet<Bytes>, Error> {
+        let is_same = |it: &Lookup| {
+            let known = &it.query;
+            (known.from, known.to, &it.wanted) == (query.from, query.to, &wanted)
+                && (&known.database, &known.policy, &known.condition)
+                    == (&query.database, &query.policy, &query.condition)
+        };
+        let at = self.0.iter().position(is_same).unwrap_or(self.0.len());
+        if at == self.0.len() {
+            let count = if let Wanted::TagKeys(names) = &wanted { names.len() } else { 0 };
+            let mut found = Found { names: BTreeSet::new(), held: budget.hold() };
+            found.held.set(2 * size_of::<Lookup>() + count * NAME_BYTES)?;
+            self.0.push(Lookup { query, wanted, is_open: true, found });
+        }
+        Ok(&self.0[at].found.names)
+    }
+}

@@ -1,0 +1,77 @@
+//! Finds the text with which every match of an anchored expression begins, so that sorted names need not all be tested.
+//!
+//! Invariant: the prefix may be shorter than it could be, and is empty for any syntax that this file does not follow.
+
+use std::sync::Arc;
+
+use quorate_protocol::map::Measurement;
+
+use super::Pattern;
+
+impl Pattern {
+    /// The stretch of these ascending measurements outside of which none matches.
+    pub(crate) fn candidates<'m>(&self, all: &'m [Arc<Measurement>]) -> &'m [Arc<Measurement>] {
+        let prefix = prefix(self.text());
+        let rest = &all[all.partition_point(|it| it.name[..] < prefix[..])..];
+        &rest[..rest.partition_point(|it| it.name.starts_with(&prefix))]
+    }
+}
+
+fn prefix(text: &str) -> Vec<u8> {
+    let anchored = text.strip_prefix('^').filter(|text| !may_have_branches(text));
+    let (mut rest, mut prefix) = (anchored.unwrap_or_default().as_bytes(), Vec::new());
+    loop {
+        match rest {
+            [] => return prefix,
+            [b'\\', byte @ (b'.' | b'-' | b'/'), behind @ ..]
+            | [
+                byte @ (b'0'..=b':' | b'A'..=b'Z' | b'a'..=b'z' | b'_' | b'-' | b'/'),
+                behind @ ..,
+            ] => {
+                prefix.push(*byte);
+                rest = behind;
+            }
+            _ => break,
+        }
+    }
+    // What follows may make the last character optional.
+    prefix.pop();
+    prefix
+}
+
+/// Whether the expression may have a `|` outside of all parentheses.
+fn may_have_branches(text: &str) -> bool {
+    let (mut bytes, mut depth, mut is_sure) = (text.bytes(), 0_isize, true);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => is_sure &= bytes.next() != Some(b'Q'),
+            b'[' => is_sure = false,
+            b'(' => depth += 1,
+            b')' => depth -= 1,
+            b'|' if depth <= 0 || !is_sure => return true,
+            _ => {}
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_every_match_begins_with_is_a_prefix() {
+        for (text, expected) in [
+            (r"^web\.h1\.", "web.h1."),
+            ("^ab?", "a"),
+            ("^job_(a|b)", "job"),
+            ("job", ""),
+            ("^ab|c", ""),
+            (r"^ab\(|c", ""),
+            ("^ab[(]|c", ""),
+            ("^(?i)ab", ""),
+        ] {
+            assert_eq!(prefix(text), expected.as_bytes(), "{text}");
+        }
+    }
+}
