@@ -45,6 +45,8 @@ mod compatibility {
 mod deletions {
     mod dropped_databases;
     mod faults;
+    mod index;
+    mod jobs;
     mod model;
     mod purging;
     mod safeguards;
@@ -103,6 +105,7 @@ mod limits {
     mod counts_of_bytes;
     mod http;
     mod messages;
+    pub(crate) mod notices;
     mod peers;
     mod queries;
     mod requests;

@@ -101,7 +101,7 @@ pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub(crate) use removal_advice::if_gone_for_good;
 pub(crate) use restoring::unfinished_restore;
 pub use stall::Trouble;
-pub(crate) use state::{Withdrawn, may_forget, with_wish, withdraw};
+pub(crate) use state::{NearlyFull, Withdrawn, may_forget, with_wish, withdraw};
 
 /// Tells the wall clock's time in ns since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;

@@ -76,6 +76,7 @@ pub(crate) struct Core {
     pub(crate) departure: Arc<Departure>,
     pub(crate) transfers: image::Transfers,
     pub(crate) growth: health::growth::Growth,
+    pub(crate) limit_watch: health::limits::LimitWatch,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
     pub(crate) sightings: forgetting::search::Sightings,

@@ -9,6 +9,7 @@ mod databases;
 mod definitions;
 mod deletions;
 mod fields;
+mod fill;
 mod forgetting;
 mod grants;
 mod groups;
@@ -41,6 +42,7 @@ use quorate_protocol::{
     name,
 };
 
+pub(crate) use self::fill::NearlyFull;
 pub(crate) use self::forgetting::may_forget;
 pub(crate) use self::withdraw::{Withdrawn, withdraw};
 use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};

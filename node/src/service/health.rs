@@ -8,6 +8,7 @@ mod certificate;
 mod copies;
 mod folds;
 pub(crate) mod growth;
+pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod notices;
 mod space;

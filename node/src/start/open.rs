@@ -288,6 +288,7 @@ fn assemble(
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
         growth: Default::default(),
+        limit_watch: Default::default(),
         withdrawal: Default::default(),
         renewals: Default::default(),
         sightings: tokio::sync::Mutex::default(),

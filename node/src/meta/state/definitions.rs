@@ -22,11 +22,11 @@ use quorate_protocol::{
 use super::{Refusal, policies, refuse, turn, users};
 
 /// The continuous queries and subscriptions that a cluster may have together.
-const MAX_JOBS: usize = 2_000;
+pub(super) const MAX_JOBS: usize = 2_000;
 /// The bytes that their texts and destinations may have together, and those of one of them.
-const MAX_BYTES: (usize, usize) = (4 << 20, 64 << 10);
+pub(super) const MAX_BYTES: (usize, usize) = (4 << 20, 64 << 10);
 const MAX_DESTINATIONS: usize = 16;
-const MAX_CERTIFICATES: usize = 10_000;
+pub(super) const MAX_CERTIFICATES: usize = 10_000;
 
 pub(super) fn edit(
     map: &mut ClusterMap,
@@ -157,7 +157,7 @@ pub(super) fn query_named<'m>(
 }
 
 /// The id and the bytes of a query or a subscription.
-fn job(definition: &Definition) -> Option<(u64, usize)> {
+pub(super) fn job(definition: &Definition) -> Option<(u64, usize)> {
     match definition {
         Definition::Query(query) => Some((query.id, query.text.len())),
         Definition::Subscription(it) => {

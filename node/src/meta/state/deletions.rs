@@ -95,7 +95,7 @@ fn is_recorded(map: &ClusterMap, database: DatabaseId, nonce: u128) -> bool {
 /// predicates must name its new policies. Deletions that it has already are skipped.
 pub(super) fn restore(
     map: &mut ClusterMap,
-    command: (u64, u64),
+    (index, now_ns): (u64, u64),
     database: DatabaseId,
     deletions: &[Deletion],
     rules: Rules,
@@ -107,9 +107,11 @@ pub(super) fn restore(
         Vec::from_iter(deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce)));
     new.iter().copied().try_for_each(check_size)?;
     change_records(map, database, rules, |map| {
-        for Deletion { request, version, retired, .. } in new {
+        for Deletion { request, version, retired, at_ns, .. } in new {
+            // Continuous queries ask which windows had ended when the deletion was made.
+            let at_ns = if rules == Rules::Shared { now_ns.min(*at_ns) } else { now_ns };
             let request = DeletionRequest { database, ..request.clone() };
-            let deletion = record(map, command, request, *version, retired.clone());
+            let deletion = record(map, (index, at_ns), request, *version, retired.clone());
             map.insert_deletion(deletion)?;
         }
         Ok(())

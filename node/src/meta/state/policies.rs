@@ -23,7 +23,7 @@ const DEFAULT_POLICY: &str = "default";
 const DEFAULT_REPLICATION: u32 = 3;
 
 /// Policies that one database may have.
-const MAX_POLICIES: usize = 100;
+pub(super) const MAX_POLICIES: usize = 100;
 
 /// Shortest duration of a policy and of a group, in ns: one minute. Shorter groups would be more
 /// metadata than data.

@@ -24,7 +24,7 @@ use super::{
 };
 
 /// A restore leaves at least half of all field ids to the cluster.
-const MAX_NEXT_FIELD: u32 = u32::MAX / 2;
+pub(super) const MAX_NEXT_FIELD: u32 = u32::MAX / 2;
 
 /// Takes a step. `command` is the index and the time of its command.
 pub(super) fn apply(

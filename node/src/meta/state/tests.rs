@@ -3,6 +3,7 @@
 mod alter;
 mod deletions;
 mod delta;
+mod fill;
 mod grants;
 mod grid;
 mod moves;

@@ -31,6 +31,7 @@ impl Core {
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());
         all.extend(self.growth_notice());
+        all.extend(self.limit_notices());
         all.extend(memory_notice());
         all.extend(self.folds_notice());
         all.extend(self.purges_notice());

@@ -1,0 +1,163 @@
+//! How full each limit of the metadata is, and how an operator makes room.
+//!
+//! Invariant: every limit of the state machine that fills over time has a row here, which counts as its refusal does.
+
+use quorate_protocol::{
+    deletion::Deletion,
+    grant::{MAX_CLIENTS, MAX_GRANTS},
+    map::{ClusterMap, Database},
+    schema::{
+        MAX_FIELDS, MAX_FIELDS_AT_FIRST, MAX_MEASUREMENTS, MAX_MEASUREMENTS_AT_FIRST,
+        MAX_NAME_BYTES,
+    },
+    token::MAX_TOKENS,
+};
+
+use super::{
+    Change,
+    definitions::{self, MAX_BYTES, MAX_CERTIFICATES, MAX_JOBS},
+    deletions::{self, Rules},
+    policies::MAX_POLICIES,
+    restore::MAX_NEXT_FIELD,
+};
+
+/// The share of a limit from which it is reported.
+const PERCENT: u128 = 80;
+
+const UPGRADE: &str = "upgrade every node, which raises the limit";
+const DROP_NAMES: &str = "remove those that you do not need with DROP MEASUREMENT";
+
+/// The limits that are nearly full. Each has the kind of its notice, its share in percent, and its text.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NearlyFull(pub(crate) Vec<(&'static str, u128, String)>);
+
+impl NearlyFull {
+    /// Measures all limits of a map, in time linear in its fields. `all_speak` tests the members' minor version, on which some
+    /// limits depend.
+    pub(crate) fn of(map: &ClusterMap, all_speak: impl Fn(u16) -> bool) -> Self {
+        let mut found = Self::default();
+        found.check_deletions(map, all_speak(Deletion::SHARED_MINOR));
+        let fields = match all_speak(Change::AllowManyFields.minor()) {
+            true => (MAX_FIELDS, "remove those that you do not need with 'quorate drop-field'"),
+            false => (MAX_FIELDS_AT_FIRST, UPGRADE),
+        };
+        let measurements = match all_speak(Change::AllowManyMeasurements.minor()) {
+            true => (MAX_MEASUREMENTS, DROP_NAMES),
+            false => (MAX_MEASUREMENTS_AT_FIRST, UPGRADE),
+        };
+        for database in &map.databases {
+            found.check_database(map, database, measurements, fields);
+        }
+        found.check("limit_names", map.name_bytes(), (MAX_NAME_BYTES, DROP_NAMES), || {
+            let largest = map.databases.iter().max_by_key(|it| map.name_bytes_of(it));
+            let largest = largest.map_or("", |it| &it.name);
+            format!("bytes of names in the cluster, where database {largest:?} has the most")
+        });
+        for (kind, what, used, limit) in of_cluster(map) {
+            found.check(kind, used, limit, || what.to_owned());
+        }
+        found
+    }
+
+    /// Notes a limit if it is nearly full, and fuller than the others of its kind.
+    pub(crate) fn check(
+        &mut self,
+        kind: &'static str,
+        used: usize,
+        (most, way_out): (usize, &str),
+        what: impl FnOnce() -> String,
+    ) {
+        let percent = used as u128 * 100 / most.max(1) as u128;
+        if percent >= PERCENT && !self.0.iter().any(|it| it.0 == kind && it.1 >= percent) {
+            let text =
+                format!("a limit is {percent} % full, with {used} of {most} {}; {way_out}", what());
+            self.0.retain(|it| it.0 != kind);
+            self.0.push((kind, percent, text));
+        }
+    }
+
+    fn check_deletions(&mut self, map: &ClusterMap, are_shared: bool) {
+        let (rules, way_out) = match are_shared {
+            true => (Rules::Shared, deletions::way_out(map)),
+            false => (Rules::First, UPGRADE.to_owned()),
+        };
+        let heaviest = map.deletions.iter().map(|set| set.shared_weight()).max().unwrap_or(0);
+        for (keeper, (used, most)) in [
+            ("the cluster", deletions::cluster_weight(map, rules)),
+            ("one database", (heaviest, Deletion::MAX_TOTAL_WEIGHT)),
+        ] {
+            self.check("limit_deletions", used, (most, way_out.as_str()), || {
+                format!("bytes of deletions in {keeper}")
+            });
+        }
+    }
+
+    fn check_database(
+        &mut self,
+        map: &ClusterMap,
+        database: &Database,
+        measurements: (usize, &str),
+        fields: (usize, &str),
+    ) {
+        let within = |what: &str| format!("{what} in database {:?}", database.name);
+        let policies = (MAX_POLICIES, "remove some with 'quorate rp drop'");
+        self.check("limit_policies", database.policies.len(), policies, || within("policies"));
+        self.check("limit_measurements", database.measurements.len(), measurements, || {
+            within("measurements")
+        });
+        let listed =
+            database.policies.iter().flat_map(|it| map.schema(database, it.id).measurements);
+        if let Some(widest) = listed.max_by_key(|it| it.fields.len()) {
+            self.check("limit_fields", widest.fields.len(), fields, || {
+                within(&format!(
+                    "fields of measurement {:?}",
+                    String::from_utf8_lossy(&widest.name)
+                ))
+            });
+        }
+    }
+}
+
+/// The kind of a notice, what is counted, the count, and the limit with its way out.
+type Row = (&'static str, &'static str, usize, (usize, &'static str));
+
+fn of_cluster(map: &ClusterMap) -> [Row; 10] {
+    let users = || map.definitions.iter().filter_map(|it| it.as_user());
+    let jobs = || map.definitions.iter().filter_map(|it| definitions::job(it));
+    let certificates = map.definitions.iter().filter_map(|it| it.as_certificate()).count();
+    let of_tokens = map.tokens.iter().map(|it| it.databases.len()).sum();
+    let of_clients = map.grants.iter().map(|it| it.databases.len()).sum();
+    let of_users = users().map(|it| it.rights.databases.len()).sum();
+    let (texts, ids) = (jobs().map(|(_, bytes)| bytes).sum(), map.next.field as usize);
+    let revoke = "remove some tokens with 'quorate token revoke'";
+    let forget =
+        "remove the grants of revoked clients with 'quorate grant CLIENT --by-certificate'";
+    let drop_user = "remove some users with DROP USER";
+    let drop_job = "remove some with DROP CONTINUOUS QUERY or DROP SUBSCRIPTION";
+    let by_list =
+        "further certificates work without a record, and 'quorate certs revoke --dir' revokes them";
+    let keep_ids = "beyond that, backups cannot be restored. Each dropped field that returns takes a new id, so \
+                    empty measurements with DELETE and a condition on time, which takes none";
+    [
+        ("limit_tokens", "tokens", map.tokens.len(), (MAX_TOKENS, revoke)),
+        ("limit_tokens", "grants of tokens", of_tokens, (MAX_GRANTS, revoke)),
+        ("limit_grants", "clients with grants", map.grants.len(), (MAX_CLIENTS, forget)),
+        ("limit_grants", "grants of clients", of_clients, (MAX_GRANTS, forget)),
+        ("limit_users", "users", users().count(), (MAX_TOKENS, drop_user)),
+        ("limit_users", "grants of users", of_users, (MAX_GRANTS, drop_user)),
+        (
+            "limit_jobs",
+            "continuous queries and subscriptions",
+            jobs().count(),
+            (MAX_JOBS, drop_job),
+        ),
+        ("limit_jobs", "bytes of queries and destinations", texts, (MAX_BYTES.0, drop_job)),
+        (
+            "limit_certificates",
+            "records of certificates",
+            certificates,
+            (MAX_CERTIFICATES, by_list),
+        ),
+        ("limit_field_ids", "field ids", ids, (MAX_NEXT_FIELD as usize, keep_ids)),
+    ]
+}

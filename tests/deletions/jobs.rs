@@ -1,0 +1,202 @@
+//! Jobs that delete run for years: their records stay small, and cover exactly what each run has deleted.
+//!
+//! Invariant: a restore stands in for the years before a test, whose own runs are real statements.
+
+use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
+use quorate_client::{
+    Client,
+    admin::{DeleteQuery, Deletion},
+};
+use quorate_protocol::{hello::MINOR, id::NodeId};
+use quorate_tests::harness::{
+    cluster::Cluster,
+    limit::{simulated, soak_or},
+    observe::{TIME_LIMIT, create_database, equal, export, wait_for, wait_healthy},
+    ql::{put, ql, try_ql, try_ql_in},
+};
+
+use crate::limits::notices::expect_notice;
+
+const HOUR: i64 = 3_600_000_000_000;
+const LAST: NodeId = NodeId(3);
+
+fn hourly(hour: i64) -> String {
+    format!("DELETE FROM cpu WHERE host =~ /^test/ AND time >= {hour}h AND time < {}h", hour + 1)
+}
+
+async fn records(client: &Client) -> Vec<Deletion> {
+    client.admin().deletions("metrics").await.unwrap()
+}
+
+/// Creates the database `metrics` with the records of so many runs of the hourly job.
+async fn after_runs(client: &Client, copies: u32, hours: i64) {
+    let admin = client.admin();
+    create_database(client, "metrics", copies).await;
+    let mut metadata = admin.export_metadata(TIME_LIMIT).await.unwrap();
+    put(client, "default", "cpu,host=web v=1 1").await.unwrap();
+    ql(client, &hourly(0)).await;
+    let first = records(client).await.remove(0);
+    ql(client, "DROP DATABASE metrics").await;
+    metadata.deletions.extend((0..hours).map(|hour| {
+        let mut run = first.clone();
+        run.request.nonce = hour.unsigned_abs().into();
+        (run.request.predicate.from, run.request.predicate.to) = (hour * HOUR, (hour + 1) * HOUR);
+        run
+    }));
+    let restore = admin.begin_restore(&metadata, &metadata.databases[0], "metrics", 1).await;
+    admin.finish_restores(&[restore.unwrap()], None).await.unwrap();
+}
+
+/// Checks that a backup of `metrics` gives the same points, in the database `copy`.
+async fn check_restore(client: &Client) {
+    let dir = tempfile::tempdir().unwrap();
+    backup(client, dir.path(), &BackupOptions::default()).await.unwrap();
+    let (database, rename) = (Some("metrics".to_owned()), Some("copy".to_owned()));
+    let options = RestoreOptions { database, rename, ..RestoreOptions::default() };
+    Restore::prepare(client, dir.path(), options).await.unwrap().run().await.unwrap();
+    let points = async |database| export(client, database, None).await.unwrap();
+    assert_eq!(points("copy").await, points("metrics").await);
+}
+
+async fn restart_as(cluster: &mut Cluster, client: &Client, node: NodeId, minor: u16) {
+    cluster.stop(node).await;
+    cluster.set_minor(node, minor);
+    cluster.restart(node).await;
+    wait_healthy(client, &cluster.ids()).await;
+}
+
+#[test]
+fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 7331).await;
+        let (client, hours) = (cluster.client().await, soak_or(8_766, 87_660));
+        after_runs(&client, 1, hours).await;
+        let (admin, map) = (client.admin(), client.map());
+        let database = map.database_named("metrics").unwrap();
+        let known = admin.deletion_set(database, None).await.unwrap();
+        let in_ten_years = known.shared_weight() * 87_660 / known.len();
+        assert!(in_ten_years < (16 << 20) * 7 / 10, "{in_ten_years}");
+
+        for hour in hours..hours + 3 {
+            let at = hour * 3_600;
+            // The last point comes after the run of its hour, and the next runs must spare it.
+            let lines = format!(
+                "cpu,host=test1 v=100 {at}\ncpu,host=web v=1 {at}\ncpu,host=test1 v=10 {}",
+                at - 1
+            );
+            put(&client, "default", &lines).await.unwrap();
+            cluster.node(NodeId(1)).fold().await;
+            ql(&client, &hourly(hour)).await;
+        }
+        assert_eq!(ql(&client, "SELECT sum(v) FROM cpu").await, "0 33.0");
+        restart_as(&mut cluster, &client, NodeId(1), MINOR).await;
+        assert_eq!(ql(&client, "SELECT sum(v) FROM cpu").await, "0 33.0");
+        expect_notice(&client, "limit_deletions", &[]).await;
+        check_restore(&client).await;
+        try_ql_in(&client, "copy", "DROP SERIES WHERE host =~ /^old/").await.unwrap();
+
+        let newer = admin.deletion_set(database, Some(known.clone())).await.unwrap();
+        assert!(newer.iter().eq(&records(&client).await));
+        assert!(known.iter().zip(newer.iter()).all(|(a, b)| std::ptr::eq(a, b)), "fetched again");
+        ql(&client, "DELETE FROM cpu WHERE host =~ /^test/ AND time < now()").await;
+        assert_eq!(admin.deletion_set(database, Some(newer)).await.unwrap().len(), 1);
+        cluster.finish().await;
+    });
+}
+
+/// Empties the measurement `top`, and writes 20 fields.
+async fn rewrite(client: &Client, round: u32) {
+    wait_for("a deletion", TIME_LIMIT, async || try_ql(client, "DELETE FROM top").await).await;
+    let kind = if round.is_multiple_of(2) { "i" } else { "" };
+    let fields = Vec::from_iter((0..20).map(|n| format!("f{n}={round}{kind}"))).join(",");
+    put(client, "default", &format!("top {fields} {round}")).await.unwrap();
+}
+
+#[test]
+fn records_of_an_earlier_version_shrink_once_every_node_is_upgraded() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 7332).await;
+        let client = cluster.client().await;
+        restart_as(&mut cluster, &client, LAST, 5).await;
+        after_runs(&client, 3, 3_960).await;
+        put(&client, "default", "cpu,host=web v=1 1").await.unwrap();
+        for round in 1..=4 {
+            rewrite(&client, round).await;
+        }
+        assert_eq!(records(&client).await.pop().unwrap().retired.len(), 60);
+        let mut hour = 3_960;
+        while try_ql(&client, &hourly(hour)).await.is_ok() {
+            hour += 1;
+            assert!(hour < 3_970, "the earlier node could not agree");
+        }
+        expect_notice(&client, "limit_deletions", &["99 %", "upgrade every node"]).await;
+
+        restart_as(&mut cluster, &client, LAST, MINOR).await;
+        expect_notice(&client, "limit_deletions", &[]).await;
+        ql(&client, &hourly(hour)).await;
+        rewrite(&client, 5).await;
+        assert_eq!(records(&client).await.pop().unwrap().retired.len(), 2);
+        assert_eq!(ql(&client, "SELECT f0, v FROM cpu, top").await, "1 - 1.0\n5 5.0 -");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn emptying_keeps_one_small_record_and_no_hint_brings_a_round_back() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 7333).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        // This field keeps an id below all retired ones.
+        put(&client, "default", "kept f0=1 1").await.unwrap();
+        for round in 1..=9 {
+            rewrite(&client, round).await;
+            if round == 3 {
+                cluster.node(LAST).fold().await;
+                cluster.stop(LAST).await;
+            }
+            let kept = records(&client).await;
+            assert!(kept.iter().map(Deletion::weight).sum::<usize>() < 150, "{kept:?}");
+        }
+        cluster.restart(LAST).await;
+        wait_for("equal replicas", TIME_LIMIT, async || equal(&client).await).await;
+        assert_eq!(ql(&client, "SELECT f0 FROM kept, top").await, "1 1.0\n9 9.0");
+        check_restore(&client).await;
+
+        // A wider deletion that drops nothing must not extend the bound to other names.
+        client.admin().delete(&DeleteQuery::all("metrics")).await.unwrap();
+        put(&client, "default", "kept f0=2 2\ntop f0=3 3").await.unwrap();
+        cluster.node(LAST).fold().await;
+        assert_eq!(ql(&client, "SELECT f0 FROM kept, top").await, "2 2.0\n3 3.0");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn repeated_drops_of_a_field_in_one_policy_spare_other_fields_and_policies() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 7334).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+        ql(&client, "CREATE RETENTION POLICY year ON metrics DURATION INF REPLICATION 1").await;
+        put(&client, "default", "m n=1,k=1 1").await.unwrap();
+        for round in 1..=5 {
+            put(&client, "year", &format!("m n=true,k=1 {round}")).await.unwrap();
+            client.admin().drop_field_in_policy("metrics", "year", "m", "n").await.unwrap();
+        }
+        assert_eq!(records(&client).await[0].retired.len(), 2);
+        // The other policy's id for this type is below the bound, so it cannot be shared.
+        put(&client, "year", "m n=7 9").await.unwrap();
+        put(&client, "default", "m n=2 9").await.unwrap();
+        check_restore(&client).await;
+        for database in ["metrics", "copy"] {
+            let sums = try_ql_in(
+                &client,
+                database,
+                "SELECT sum(n), sum(k) FROM year.m; SELECT sum(n) FROM m",
+            );
+            assert_eq!(sums.await.unwrap(), "0 7.0 5.0\n0 3.0");
+        }
+        cluster.finish().await;
+    });
+}
