@@ -166,6 +166,7 @@ mod random_faults {
     mod events;
     mod network;
     mod sick_node;
+    mod ten_years;
     pub(crate) mod workload;
 }
 
