@@ -9,6 +9,7 @@ mod bounds;
 mod cases;
 mod continuous;
 mod continuous_clocks;
+mod continuous_correction;
 mod continuous_faults;
 mod contract;
 mod definitions;

@@ -227,7 +227,9 @@ mod writes {
     mod consistency_grid;
     mod consistency_levels;
     mod converged;
+    mod corrected_clocks;
     mod durability;
+    mod floor_model;
     mod loopback;
     mod order;
     mod order_model;

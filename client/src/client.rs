@@ -272,6 +272,19 @@ impl Client {
         self.core.versions.begin().send()
     }
 
+    /// Asks a node for the floor of versions. Without an answer, the last reading stays in use.
+    #[doc(hidden)]
+    pub async fn read_version_floor(&self) {
+        self.core.read_clock().await;
+    }
+
+    /// The version that stands for the present time `now_ns`. That is the time itself, unless the floor leads.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn version_at(&self, now_ns: u64) -> quorate_protocol::id::Version {
+        self.core.versions.at(now_ns).into()
+    }
+
     /// Like [`Self::writer`], but the writer creates its database with these settings when its first points reach a
     /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
     /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.

@@ -1,7 +1,8 @@
 //! The time of the cluster: the median of its members' clocks.
 //!
 //! One wrong clock, this node's or the leader's, thus refuses and deletes nothing. [`median`] computes it when some
-//! clocks are unknown, and [`ask`] reads the other clocks. [`trusted`] protects old data against a wrong median.
+//! clocks are unknown, and [`ask`] reads the other clocks. [`trusted`] protects old data against a wrong median,
+//! and [`floor`] the order of writes.
 //!
 //! Invariants: setting this node's clock does not move the others', because their last
 //! readings continue by a clock that nobody can set. Without a median nothing expires. The clock of a member
@@ -9,6 +10,7 @@
 //! not count.
 
 mod ask;
+mod floor;
 mod median;
 mod trust;
 mod trusted;
@@ -24,6 +26,7 @@ use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
 use self::{
+    floor::Floor,
     median::{Median, Others},
     trusted::Trusted,
 };
@@ -37,6 +40,7 @@ pub(crate) struct Clocks {
     readings: Mutex<Readings>,
     known: ArcSwap<Estimate>,
     trusted: Trusted,
+    pub(crate) floor: Floor,
 }
 
 /// The last readings of the other members' clocks.
@@ -83,6 +87,7 @@ impl Clocks {
         let (others, unknown_since) = (Others::new(Vec::new(), 1), Some(at_ns));
         let known = Estimate { others, at_ns, error_ns: 0, unknown_since };
         Self {
+            floor: Floor::new(Arc::clone(&own)),
             own,
             readings: Mutex::default(),
             known: ArcSwap::from_pointee(known),

@@ -9,13 +9,14 @@ mod group_end;
 mod many_names;
 pub(crate) mod peer_health;
 mod propose;
+mod versions;
 mod vitals;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     code::Code,
-    id::{ClusterId, MetaIndex, NodeId, ShardId, Version},
+    id::{ClusterId, MetaIndex, NodeId, ShardId},
     map::{ClusterMap, Node},
     message::Failure,
 };
@@ -46,6 +47,8 @@ pub(crate) struct Context {
     pub(crate) cluster: ClusterId,
     /// The cluster's time, which judges versions, retention and the age of hints.
     pub(crate) clocks: Arc<Clocks>,
+    /// When the last complete round of questions for the floor of versions began. The lock is held during a round.
+    pub(crate) floor_asked: tokio::sync::Mutex<Option<Instant>>,
     pub(crate) meta: Meta,
     /// The map that requests are checked against. It follows the map of `meta`.
     pub(crate) routing: RoutingTable,
@@ -59,11 +62,6 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// The highest version that a clock within the allowed skew may give now.
-    pub(crate) fn highest_credible(&self) -> Version {
-        Version(self.clocks.latest().saturating_add(self.config.max_clock_skew_ns()))
-    }
-
     /// Whether the map lists a node as a former member.
     pub(crate) fn has_left(&self, node: NodeId) -> bool {
         self.routing.current().map.node(node).is_some_and(|node| !node.is_member())

@@ -203,9 +203,16 @@ impl Identity {
 }
 
 /// The file `version`.
-#[derive(Serialize, Deserialize)]
-struct Highest {
-    version: Version,
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct VersionRecord {
+    /// The highest version that was accepted before the journal last gave records up.
+    pub(crate) version: Version,
+    /// The highest stored version that neither the clocks nor the floor allowed, or 0.
+    pub(crate) disputed: Version,
+    pub(crate) floor_ns: u64,
+    /// The version with which this node counts when a majority raises the floor.
+    pub(crate) reached: Version,
 }
 
 /// A locked data directory.
@@ -388,18 +395,19 @@ impl DataDir {
         self.save_identity(&identity)
     }
 
-    /// The highest version accepted before the journal last gave records up; 0 if none.
-    pub(crate) fn highest_version(&self) -> Result<Version, DataError> {
+    /// The saved versions, which are 0 in a new directory.
+    pub(crate) fn versions(&self) -> Result<VersionRecord, DataError> {
         let bytes = self.read(&self.join("version"))?.unwrap_or_default();
         // After damage the node only knows a lower version, and clients' clocks make up for that.
         let text = std::str::from_utf8(&bytes).unwrap_or_default();
-        let checked = checksummed_json::decode(&bytes).map(|file: Highest| file.version);
         // Released versions wrote the bare number.
-        Ok(checked.unwrap_or_else(|_| Version(text.trim().parse().unwrap_or(0))))
+        let version = Version(text.trim().parse().unwrap_or(0));
+        let bare = VersionRecord { version, ..VersionRecord::default() };
+        Ok(checksummed_json::decode(&bytes).unwrap_or(bare))
     }
 
-    pub(crate) fn save_highest_version(&self, version: Version) -> Result<(), DataError> {
-        self.write_json("version", &Highest { version })
+    pub(crate) fn save_versions(&self, record: &VersionRecord) -> Result<(), DataError> {
+        self.write_json("version", record)
     }
 
     /// Removes a small file, durably. The file stays if the disk's syncs hang or fail already.

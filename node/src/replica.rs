@@ -5,7 +5,7 @@
 //!
 //! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a repair, and [`image`]
 //! installs a whole file. [`latest_times`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
-//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`highest_version`]
+//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`versions`]
 //! remembers the versions that later writes must exceed.
 
 pub(crate) mod check;
@@ -13,7 +13,7 @@ pub(crate) mod digest;
 mod failure;
 pub(crate) mod fence;
 pub(crate) mod forgotten_fields;
-pub(crate) mod highest_version;
+mod highest_version;
 pub(crate) mod hint_admission;
 mod image;
 pub(crate) mod latest_times;
@@ -22,15 +22,11 @@ pub(crate) mod repair_rows;
 mod series_limit;
 pub(crate) mod store;
 mod unlisted_fields;
+pub(crate) mod versions;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::Arc;
 
-use quorate_protocol::id::Version;
-
-use self::{check::Checks, fence::Fences, highest_version::VersionsAhead, latest_times::Accepted};
+use self::{check::Checks, fence::Fences, latest_times::Accepted, versions::Versions};
 use crate::{
     arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
     journal::Journal, shard::ShardStore,
@@ -51,44 +47,10 @@ pub(crate) struct Replicas {
     /// Counts hints, rows and files as `fences` counts live writes. Only the search for unused fields waits for them.
     pub(crate) passed_on: Fences,
     pub(crate) executor: Executor,
-    /// Raised by [`Self::saw_version`].
-    pub(crate) highest_version: AtomicU64,
-    pub(crate) ahead: VersionsAhead,
+    pub(crate) versions: Versions,
 }
 
 impl Replicas {
-    /// The highest version of a batch this node has accepted. Deletions count too, so that clients move past them.
-    pub(crate) fn highest_version(&self) -> Version {
-        let deleted = self.cx.routing.current().deleted;
-        if deleted.0 > self.highest_version.load(Ordering::Relaxed) {
-            self.saw_version(deleted);
-        }
-        Version(self.highest_version.load(Ordering::Relaxed))
-    }
-
-    /// Raises the highest version. A version that no client would believe does not count, because it would hide all
-    /// others.
-    pub(crate) fn saw_version(&self, version: Version) {
-        if version <= self.cx.highest_credible() {
-            self.highest_version.fetch_max(version.0, Ordering::Relaxed);
-        }
-    }
-
-    /// Like [`Self::saw_version`], for rows that arrive without their client, which could say whether it is ahead.
-    pub(crate) fn saw_passed_on(&self, version: Version) {
-        self.saw_version(version);
-        if version.0 > self.cx.clocks.now() {
-            self.saw_ahead(version, None);
-        }
-    }
-
-    /// Records a version that later writes must exceed, unless no client would believe it.
-    pub(crate) fn saw_ahead(&self, version: Version, session: Option<u64>) {
-        if version <= self.cx.highest_credible() {
-            self.ahead.add(version, session);
-        }
-    }
-
     /// Writes the ledger to the disk if it has changed. A failure loses nothing: the next start compares more.
     pub(crate) async fn save_ledger(self: &Arc<Self>) {
         let replicas = Arc::clone(self);

@@ -13,7 +13,7 @@ pub(crate) mod verify;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::{batch::EncodedBatch, id::Version};
+use quorate_protocol::batch::EncodedBatch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::{
@@ -75,6 +75,14 @@ pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
     }
 }
 
+/// Keeps the floor of versions going, and the highest version within it.
+pub(crate) async fn follow_floor(replicas: Arc<Replicas>) {
+    loop {
+        sleep(CLOCK_POLL).await;
+        replicas.review_versions().await;
+    }
+}
+
 /// Keeps the free space current that notices and metrics report.
 pub(crate) async fn follow_space(data: Arc<DataDir>) {
     loop {
@@ -102,7 +110,6 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut idle = (replicas.journal.stats().last_sequence, Instant::now());
     let mut series = SeriesWatch::default();
-    let mut saved = Version(0);
     loop {
         timer.tick().await;
         mark_finished_shards(&replicas);
@@ -114,15 +121,9 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
         // whole shards.
         replicas.save_ledger().await;
         // The highest version must outlive the records that are released.
-        let highest = replicas.highest_version();
-        if highest > saved {
-            if let Err(error) =
-                replicas.data.run(move |data| data.save_highest_version(highest)).await
-            {
-                tracing::warn!(%error, "the highest version could not be saved");
-                continue;
-            }
-            saved = highest;
+        if let Err(error) = replicas.save_versions().await {
+            tracing::warn!(%error, "the highest version could not be saved");
+            continue;
         }
         if let Err(error) = replicas.journal.release(folded).await {
             tracing::warn!(%error, "journal segments could not be released");

@@ -92,7 +92,7 @@ pub use self::{
     select::{List, Names, Select, Selected},
     status::{NodeStatus, QueueStatus, RaftRole, Status},
     survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
-    times::{ConfirmTime, ReadTimes, TimeConfirmed, TimesRead},
+    times::{AcceptVersions, ConfirmTime, ReadTimes, TimeConfirmed, TimesRead, VersionsAccepted},
     tokens::{TokenList, Tokens},
     turn::{
         ArrivedTimes, ArrivedTimesList, CheckpointRead, KeepTurn, ListArrivedTimes, ReadCheckpoint,
@@ -169,6 +169,7 @@ ops! {
     0x0005 ReadVitals => Vitals: Control, Unused, Once, Everybody, None;
     0x0006 ReadTimes => TimesRead: Control, Unused, Once, Everybody, None;
     0x0007 ConfirmTime => TimeConfirmed: Control, Unused, Once, Admins, None;
+    0x0008 AcceptVersions => VersionsAccepted: Control, Unused, Once, Admins, None;
     0x0010 Write => Written: Write, Credited, Once, Writers, Shard;
     0x0011 Deliver => Delivered: Drain, Credited, Once, Nodes, None;
     0x0012 Mark => Marked: Control, Unused, Once, Writers, Shard;
@@ -288,6 +289,6 @@ impl ReadClock {
 pub struct ClockRead {
     /// The node's own wall clock, in ns since the Unix epoch.
     pub wall_ns: u64,
-    /// The median of the members' clocks as it knows them: what it judges versions by.
+    /// The median of the members' clocks as it knows them.
     pub median_ns: u64,
 }

@@ -41,7 +41,7 @@ messages! {
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
-    Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed
+    Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead

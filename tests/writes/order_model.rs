@@ -5,6 +5,8 @@
 //! version is ahead, no write is sent twice. A client whose clock has jumped and is right again can write. Each [`Rule`] is
 //! needed: without it the search finds a violation.
 //!
+//! The same holds when all clocks are set back. The cluster has one floor here, and `floor_model.rs` checks how nodes share it.
+//!
 //! Pure, and without other crates: `rustc --edition 2024 --test -O tests/writes/order_model.rs`.
 
 use std::collections::HashSet;
@@ -34,6 +36,14 @@ enum Rule {
     StaysAboveAccepted,
     /// Writes that wait, as in a spool, get new versions too.
     WaitingWritesFollow,
+    /// Nodes judge versions by a floor, which accepted versions raise.
+    Floor,
+    /// The versions that followed the clocks count as ahead once those are set back.
+    SetBackIsAhead,
+    /// A client that hears of a version far ahead of its clock asks for the floor before it acknowledges.
+    AsksForFloor,
+    /// A client takes back no version that the floor allows.
+    FloorBinds,
 }
 
 /// What the clock of client 1 does once, at any time and for any time.
@@ -69,6 +79,8 @@ struct Scope {
     third: u8,
     loses_disk: bool,
     jump: Option<Jump>,
+    /// How far all clocks are ahead at first. They are corrected together, at any time.
+    fast: u8,
     /// The number of writes. With two, each client makes one.
     writes: usize,
     without: Option<Rule>,
@@ -77,6 +89,10 @@ struct Scope {
 impl Scope {
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
+    }
+
+    const fn has_jump(&self) -> bool {
+        self.jump.is_some() || self.fast > 0
     }
 }
 
@@ -125,6 +141,8 @@ struct Node {
     highest: u8,
     /// The highest declared version of each client.
     ahead: [u8; 2],
+    /// The highest version that it has accepted while all clocks were ahead.
+    on_time: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -137,15 +155,28 @@ struct State {
     has_lost_disk: bool,
     phase: Phase,
     is_locked_out: bool,
+    /// How far all clocks are ahead now.
+    fast: u8,
+    floor: u8,
 }
 
 impl State {
     fn clock(&self, scope: &Scope, write: usize) -> u8 {
         match scope.jump.filter(|_| self.is_wrong(write)) {
-            None => self.now + scope.offsets[CLIENT[write]],
+            None => self.now + self.fast + scope.offsets[CLIENT[write]],
             Some(Jump::Ahead) => self.now + SKEW + TICK,
             Some(Jump::Back) => 0,
         }
+    }
+
+    /// The time by which nodes judge versions.
+    fn version_time(&self) -> u8 {
+        (self.now + self.fast).max(self.floor)
+    }
+
+    fn tick(self) -> Option<Self> {
+        let floor = if self.floor > 0 { self.floor + TICK / 2 } else { 0 };
+        (self.now < END).then_some(Self { now: self.now + TICK, floor, ..self })
     }
 
     fn is_wrong(&self, write: usize) -> bool {
@@ -167,13 +198,14 @@ impl State {
     /// Client 1 takes back the versions that no node can have accepted, if it has any.
     fn take_back(mut self, scope: &Scope) -> Self {
         let clock = self.clock(scope, 1);
-        let time = if scope.has(Rule::ClusterAgrees) { clock.max(self.now) } else { clock };
+        let told = if scope.has(Rule::FloorBinds) { self.version_time() } else { self.now };
+        let time = if scope.has(Rule::ClusterAgrees) { clock.max(told) } else { clock };
         let raised = [1, 2].map(|at| self.writes[at].raised);
         // The client knows of an accepted version only once the answers have arrived.
         let heard = self.writes[1..].iter().filter(|write| write.stage >= Stage::Settled);
         let limit = heard.map(|write| write.version).fold(time + SKEW, u8::max);
         let is_due = raised.iter().any(|version| *version > limit);
-        if scope.jump.is_none() || !is_due || !scope.has(Rule::TakesBack) {
+        if !scope.has_jump() || !is_due || !scope.has(Rule::TakesBack) {
             return self;
         }
         let binding = raised.into_iter().filter(|version| *version <= limit).max();
@@ -199,7 +231,7 @@ impl State {
         self.last[client] = version;
         // The versions that follow one at the limit are refused only for a moment.
         self.is_locked_out |=
-            scope.jump.is_some() && clock == self.now && version > clock + SKEW + 3;
+            scope.has_jump() && clock == self.now && version > self.version_time() + SKEW + 3;
         let is_behind = clock < self.now;
         let is_earlier = |other: &usize| {
             let skew = scope.offsets[client].abs_diff(scope.offsets[CLIENT[*other]]);
@@ -222,17 +254,25 @@ impl State {
     }
 
     fn store(&mut self, scope: &Scope, at: usize, node: usize) {
-        if scope.jump.is_some() {
+        if scope.has_jump() && at == 1 {
             self.writes[at].stored = self.writes[at].stored.max(self.writes[at].version);
         }
         let (write, node) = (self.writes[at], &mut self.nodes[node]);
         node.highest = node.highest.max(write.version);
+        if self.fast > 0 {
+            node.on_time = node.on_time.max(write.version);
+            let reached = write.version.min(self.now + self.fast);
+            self.floor = self.floor.max(if scope.has(Rule::Floor) { reached } else { 0 });
+        }
+        // A write may have been under way when the clocks were set back.
+        let is_ahead =
+            write.is_declared || scope.fast > self.fast && write.version > self.now + CLOSE;
         let ahead = &mut node.ahead[CLIENT[at]];
-        *ahead = (*ahead).max(if write.is_declared { write.version } else { 0 });
+        *ahead = (*ahead).max(if is_ahead { write.version } else { 0 });
     }
 
     fn answer(mut self, scope: &Scope, at: usize, node: usize) -> Self {
-        let Node { highest, ahead } = self.nodes[node];
+        let Node { highest, ahead, on_time } = self.nodes[node];
         let reported = if !scope.has(Rule::NodesRemember) {
             if highest > self.clock(scope, at) { highest } else { 0 }
         } else if scope.has(Rule::OnlyAheadCounts) {
@@ -240,6 +280,10 @@ impl State {
         } else {
             highest
         };
+        let is_set_back = self.fast == 0 && scope.has(Rule::SetBackIsAhead);
+        let reported = reported.max(if is_set_back { on_time } else { 0 });
+        let is_believed = scope.has(Rule::AsksForFloor) || reported <= self.clock(scope, at) + SKEW;
+        let reported = if is_believed { reported } else { 0 };
         self.store(scope, at, node);
         self.writes[at].answered |= 1 << node;
         self.writes[at].reported = self.writes[at].reported.max(reported);
@@ -249,11 +293,12 @@ impl State {
     /// Raises the open writes of the client above the reported version, and makes the version of this write final.
     fn settle(mut self, scope: &Scope, at: usize) -> Self {
         let (client, mut next) = (CLIENT[at], self.writes[at].reported + 1);
+        let limit = self.version_time() + SKEW;
         for open in (0..3).filter(|open| CLIENT[*open] == client && scope.has(Rule::NewVersion)) {
             let is_pinned = open == 1 && self.writes[2].stage >= Stage::Settled;
             let write = &mut self.writes[open];
             // A write from a clock that was far ahead does not pull the later ones after it.
-            let is_refused = scope.jump.is_some() && write.version > (self.now + SKEW).max(next);
+            let is_refused = scope.has_jump() && write.version > limit.max(next);
             if write.stage == Stage::Sent
                 && !is_refused
                 && (open == at || scope.has(Rule::OpenWritesFollow))
@@ -280,11 +325,11 @@ impl State {
             Stage::Unborn if at < 2 || self.writes[1].stage != Stage::Unborn => {
                 next.push(self.begin(scope, at));
                 let mut heard = self;
-                heard.last[CLIENT[at]] = self.last[CLIENT[at]].max(scope.third);
+                heard.last[CLIENT[at]] = self.last[CLIENT[at]].max(scope.third).max(self.floor);
                 next.push(heard.begin(scope, at));
             }
             // The nodes refuse it, and it waits for the time or for a new version.
-            Stage::Sent if scope.jump.is_some() && write.version > self.now + SKEW => {
+            Stage::Sent if scope.has_jump() && write.version > self.version_time() + SKEW => {
                 next.extend((CLIENT[at] == 1).then(|| self.take_back(scope)));
             }
             Stage::Sent if write.answered.count_ones() < 2 => {
@@ -303,7 +348,9 @@ impl State {
                 next.extend((!settled.writes[at].was_sent_twice).then_some(settled));
             }
             Stage::Settled => {
-                let is_early = !write.is_declared && write.version > self.clock(scope, at);
+                let lead = write.version.saturating_sub(self.clock(scope, at));
+                let is_set_back = scope.fast > 0 && lead > CLOSE;
+                let is_early = !write.is_declared && lead > 0 && !is_set_back;
                 if !(is_early && scope.has(Rule::AcknowledgementWaits)) {
                     let mut state = self;
                     state.writes[at].stage = Stage::Acknowledged;
@@ -323,7 +370,8 @@ impl State {
         }
         let heard = self.nodes[1].highest.max(self.nodes[2].highest);
         let heard = if scope.has(Rule::SuccessorAsks) { heard } else { 0 };
-        (self.nodes[0], self.has_lost_disk) = (Node { highest: heard, ahead: [heard; 2] }, true);
+        (self.nodes[0], self.has_lost_disk) =
+            (Node { highest: heard, ahead: [heard; 2], on_time: 0 }, true);
         Some(self)
     }
 
@@ -336,6 +384,11 @@ impl State {
         if self.writes[..scope.writes].iter().all(|write| write.stage != Stage::Unborn) {
             self.last = [0; 2];
             self.writes.iter_mut().for_each(|write| write.acknowledged_at = 0);
+        }
+        if self.fast == 0 && scope.has(Rule::SetBackIsAhead) {
+            for node in &mut self.nodes {
+                (node.ahead, node.on_time) = (node.ahead.map(|it| it.max(node.on_time)), 0);
+            }
         }
         if !scope.loses_disk && self.writes.iter().all(|write| write.answered == 0) {
             self.nodes.sort_unstable();
@@ -350,7 +403,7 @@ impl State {
             (0..3).any(|other| write.must_beat >> other & 1 == 1 && wins(other))
         };
         let [_, earlier, later] = &self.writes;
-        let is_calm = scope.third == 0 && !scope.loses_disk && scope.jump.is_none();
+        let is_calm = scope.third == 0 && !scope.loses_disk && !scope.has_jump();
         let passed = earlier.stored.max(if is_final(&earlier) { earlier.version } else { 0 });
         if self.is_locked_out {
             Some(Violation::LockedOut)
@@ -367,14 +420,17 @@ impl State {
 
 /// Visits every state. Returns their number, and a violation with its state.
 fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
-    let first = State { now: TICK, ..State::default() };
+    // With a second tick, the correction would give too many states.
+    let now = if scope.fast > 0 { END - TICK } else { TICK };
+    let first = State { now, fast: scope.fast, ..State::default() };
     let (mut seen, mut waiting, mut next) = (HashSet::from([first]), vec![first], Vec::new());
     while let Some(state) = waiting.pop() {
         if let Some(violation) = state.violation(scope) {
             return (seen.len(), Some((violation, state)));
         }
         (0..scope.writes).for_each(|at| state.write_steps(scope, at, &mut next));
-        next.extend((state.now < END).then_some(State { now: state.now + TICK, ..state }));
+        next.extend(state.tick());
+        next.push(State { fast: 0, ..state });
         next.extend(state.lose_disk(scope));
         next.extend(state.jump(scope));
         waiting.extend(next.drain(..).map(|it| it.reduced(scope)).filter(|it| seen.insert(*it)));
@@ -382,18 +438,27 @@ fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
     (seen.len(), None)
 }
 
-const CALM: Scope =
-    Scope { offsets: [0, 0], third: 0, loses_disk: false, jump: None, writes: 3, without: None };
+const CALM: Scope = Scope {
+    offsets: [0, 0],
+    third: 0,
+    loses_disk: false,
+    jump: None,
+    fast: 0,
+    writes: 3,
+    without: None,
+};
 /// The clocks reach this version only with the last tick.
 const AHEAD: Scope = Scope { third: END - 2, ..CALM };
 const LOST_DISK: Scope = Scope { loses_disk: true, writes: 2, ..AHEAD };
 const JUMPS_AHEAD: Scope = Scope { jump: Some(Jump::Ahead), ..CALM };
 const JUMPS_BACK: Scope = Scope { jump: Some(Jump::Back), ..CALM };
+const ALL_SET_BACK: Scope = Scope { fast: 2 * END, ..CALM };
 
 #[test]
 fn the_later_write_wins_and_nobody_is_locked_out_when_a_clock_jumps() {
-    let mut scopes = vec![JUMPS_AHEAD, JUMPS_BACK];
+    let mut scopes = vec![JUMPS_AHEAD, JUMPS_BACK, Scope { writes: 2, ..ALL_SET_BACK }];
     if std::env::var_os("QUORATE_SOAK").is_some() {
+        scopes.extend([ALL_SET_BACK, Scope { loses_disk: true, writes: 2, ..ALL_SET_BACK }]);
         for third in [2 * TICK, END - 1] {
             scopes.extend([JUMPS_AHEAD, JUMPS_BACK].map(|scope| Scope { third, ..scope }));
         }
@@ -436,6 +501,10 @@ fn every_rule_is_needed() {
         (Rule::ClusterAgrees, JUMPS_BACK, PassedOwnWrite),
         (Rule::StaysAboveAccepted, JUMPS_AHEAD, PassedOwnWrite),
         (Rule::WaitingWritesFollow, JUMPS_AHEAD, PassedOwnWrite),
+        (Rule::Floor, ALL_SET_BACK, PassedOwnWrite),
+        (Rule::SetBackIsAhead, Scope { writes: 2, ..ALL_SET_BACK }, EarlierWriteWins),
+        (Rule::AsksForFloor, Scope { writes: 2, ..ALL_SET_BACK }, EarlierWriteWins),
+        (Rule::FloorBinds, ALL_SET_BACK, PassedOwnWrite),
     ] {
         let (states, violation) = search(&Scope { without: Some(rule), ..scope });
         println!("without {rule:?}, after {states} states: {violation:?}");

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     code::Code,
-    id::NodeId,
-    message::{ConfirmTime, ReadClock, TimeConfirmed},
+    id::{NodeId, Version},
+    message::{AcceptVersions, ConfirmTime, ReadClock, TimeConfirmed},
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -61,6 +61,20 @@ impl Admin<'_> {
     #[doc(hidden)]
     pub async fn trusted_time(self, timeout: Duration) -> Option<u64> {
         self.core.trusted_time(deadline_in(timeout)).await
+    }
+
+    /// Lets later writes and deletions win over the values that a node has taken under a wrong clock, by raising the versions of
+    /// the whole cluster. Returns the highest version of those values, or `None` if the node has none.
+    ///
+    /// # Errors
+    /// The node does not answer, or a member runs an earlier release. The call needs the role `admin`.
+    pub async fn accept_versions(self, node: NodeId) -> Result<Option<Version>, Error> {
+        let timeout = self.core.config.meta_timeout;
+        let connection = self.core.dialled_connection(node, deadline_in(timeout)).await?;
+        if connection.welcome().minor < AcceptVersions::MINOR {
+            return Err(self.core.too_old(&connection));
+        }
+        Ok(self.request(node, &AcceptVersions {}, timeout).await?.version)
     }
 
     async fn confirm_up_to(self, up_to_ns: u64) -> Result<ClusterTime, Error> {

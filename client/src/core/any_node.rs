@@ -219,7 +219,7 @@ impl Core {
         }
     }
 
-    fn too_old(&self, connection: &Connection) -> Error {
+    pub(crate) fn too_old(&self, connection: &Connection) -> Error {
         let node = self.name_of(connection.node());
         Error::refused(Code::Unsupported, format!("node {node} runs an earlier version"))
     }

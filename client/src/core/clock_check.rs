@@ -12,10 +12,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{code::Code, message::ReadClock};
+use quorate_protocol::message::ReadTimes;
+use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
-use super::Core;
+use super::{Asking, Core};
 use crate::spool::{Found, Store};
 
 /// How long the nodes may take to tell the time.
@@ -60,7 +61,9 @@ impl Core {
         let core = Arc::clone(self);
         let check = self.tasks.spawn(async move {
             let _turn = core.clock_check.turn.lock().await;
-            if core.cancel.run_until_cancelled(core.read_clock()).await == Some(true) {
+            if core.versions.knows_cluster_time()
+                || core.cancel.run_until_cancelled(core.read_clock()).await == Some(true)
+            {
                 core.renew_versions().await;
             }
         });
@@ -68,23 +71,16 @@ impl Core {
         let _ = timeout_at(deadline, check).await;
     }
 
-    /// Reads the cluster's time unless that was done just now. Returns whether it is known.
-    async fn read_clock(&self) -> bool {
-        if self.versions.knows_cluster_time() {
-            return true;
-        }
-        if self.pool.up().is_empty() {
-            return false;
-        }
-        let asked = self.env.clock.steady_ns();
-        let time = match self.ask_any(ReadClock::MINOR, |_| ReadClock {}, TIMEOUT).await {
-            Ok((read, _)) => read.median_ns,
-            // Nodes of the first release tell no time, so this machine's clock must do.
-            Err(error) if error.code() == Code::Unsupported => self.env.clock.wall_ns(),
-            Err(_) => return false,
+    /// Reads the cluster's time and its floor of versions. Returns whether a node has answered.
+    pub(crate) async fn read_clock(&self) -> bool {
+        let newest = self.pool.up().iter().map(|it| it.welcome().minor).max();
+        let Some(newest) = newest else { return false };
+        let deadline = Instant::now() + TIMEOUT;
+        let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };
+        let attempt = |connection: Arc<Connection>| async move {
+            self.versions.read(&connection, deadline).await.map(drop).ok_or(())
         };
-        self.versions.note_cluster_time(time, asked);
-        true
+        self.first_answer(asking, attempt, |()| true).await.is_some()
     }
 
     async fn renew_versions(&self) {

@@ -11,33 +11,34 @@
 //!   the other rules, it wins.
 //! - A version that no node can have accepted binds nobody. Once the clock is set back, the writes that still have such a
 //!   version get new ones, in their order, above all versions that may have been accepted and below those of later writes.
+//! - While the cluster's floor of versions is ahead of the clock, versions follow the floor.
 //!
 //! [`order`] keeps the writes in order, and `tests/writes/order_model.rs` checks the rules exhaustively.
 
 mod leaps;
 mod order;
+mod reading;
 mod renewal;
 
 use std::{
     ops::RangeInclusive,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_protocol::{
     code::{Class, Code},
     id::{ShardId, Version},
-    message::ReadClock,
+    message::{ReadClock, ReadTimes},
 };
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
-use self::order::Order;
 pub(crate) use self::renewal::Renewal;
+use self::{order::Order, reading::Reading};
 use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
@@ -53,14 +54,10 @@ pub(crate) struct Versions {
     /// How far a version may be ahead of the cluster's time, in ns.
     skew: u64,
     reading: Mutex<Option<Reading>>,
-}
-
-/// The cluster's time as a node has told it. It goes on by the steady clock, so setting the wall clock does not change it.
-#[derive(Clone, Copy)]
-struct Reading {
-    time: u64,
-    /// When the node was asked, by the steady clock. The reading thus errs on the late side.
-    asked: u64,
+    /// The floor when the steady clock showed 0, or 0 unless the floor has led at the last reading.
+    floor_origin: AtomicU64,
+    /// Whether a write has failed for a version far ahead of the wall clock, since the floor was last read.
+    was_refused: AtomicBool,
 }
 
 /// What the nodes that have answered a part say about the versions of other writes.
@@ -111,7 +108,7 @@ impl Ticket {
 
     /// Moves a writer's batch to the end of the order, because it takes a point that must win over all earlier writes.
     pub(crate) fn refresh(&mut self) {
-        let wall = self.versions.wall.wall_ns();
+        let wall = self.versions.at(self.versions.wall.wall_ns());
         self.number = self.versions.order().refresh(self.number, wall);
     }
 
@@ -155,7 +152,14 @@ impl Drop for Ticket {
 impl Versions {
     pub(crate) fn new(wall: Arc<dyn Clock>, max_clock_skew: Duration) -> Self {
         let skew = u64::try_from(max_clock_skew.as_nanos()).unwrap_or(u64::MAX);
-        Self { wall, order: Mutex::new(Order::new(skew)), skew, reading: Mutex::new(None) }
+        Self {
+            wall,
+            order: Mutex::new(Order::new(skew)),
+            skew,
+            reading: Mutex::new(None),
+            floor_origin: AtomicU64::new(0),
+            was_refused: AtomicBool::new(false),
+        }
     }
 
     fn order(&self) -> MutexGuard<'_, Order> {
@@ -166,21 +170,51 @@ impl Versions {
         self.reading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cluster's time by its last reading, unless that is more than `max_age` ns old.
+    /// The last reading with its age in ns.
+    fn last_reading(&self) -> Option<(Reading, u64)> {
+        let reading = (*self.reading())?;
+        Some((reading, self.wall.steady_ns().saturating_sub(reading.asked)))
+    }
+
+    /// The time by which the cluster judges versions, unless its last reading is more than `max_age` ns old.
     fn read_time(&self, max_age: u64) -> Option<u64> {
-        let Reading { time, asked } = (*self.reading())?;
-        let age = self.wall.steady_ns().saturating_sub(asked);
-        (age <= max_age).then(|| time.saturating_add(age))
+        self.last_reading().filter(|(_, age)| *age <= max_age).map(|(it, age)| it.time(age))
     }
 
-    /// The wall clock, or the cluster's time if the wall clock is known to be behind.
+    /// The wall clock, or the time that the cluster vouches for if that is later.
     fn cluster_time(&self) -> u64 {
-        self.wall.wall_ns().max(self.read_time(u64::MAX).unwrap_or(0))
+        self.wall.wall_ns().max(self.last_reading().map_or(0, |(it, age)| it.vouched(age)))
     }
 
-    /// Records the answer of a node that was `asked` for the time at this value of the steady clock.
-    pub(super) fn note_cluster_time(&self, time: u64, asked: u64) {
-        *self.reading() = Some(Reading { time, asked });
+    /// The later of a time and the floor.
+    pub(crate) fn at(&self, time: u64) -> u64 {
+        match self.floor_origin.load(Ordering::Relaxed) {
+            0 => time,
+            origin => time.max(origin.saturating_add(self.wall.steady_ns() / 2)),
+        }
+    }
+
+    /// Asks a node for its times, and returns its median.
+    pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
+        let reading = Reading::ask(connection, &*self.wall, deadline).await?;
+        let (Reading { median, floor, asked }, wall) = (reading, self.wall.wall_ns());
+        *self.reading() = Some(reading);
+        let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
+        self.floor_origin.store(origin, Ordering::Relaxed);
+        if self.was_refused.swap(false, Ordering::Relaxed) && floor > 0 {
+            self.order().unbind(wall.max(reading.time(0)));
+        }
+        Some(median)
+    }
+
+    /// Records that a write has failed because its version was too far ahead.
+    pub(crate) fn note_refused(&self, version: Version) {
+        self.was_refused.store(self.is_far_ahead(version), Ordering::Relaxed);
+    }
+
+    /// Whether this machine's clock alone does not explain a version.
+    fn is_far_ahead(&self, version: Version) -> bool {
+        version.0 > self.wall.wall_ns().saturating_add(self.skew)
     }
 
     pub(super) fn knows_cluster_time(&self) -> bool {
@@ -191,13 +225,14 @@ impl Versions {
     pub(super) fn is_in_doubt(&self) -> bool {
         let wall = self.wall.wall_ns();
         let is_beyond = |time| self.order().is_out_of_reach(time);
-        is_beyond(wall) && self.read_time(READING_LASTS).is_none_or(is_beyond)
+        (is_beyond(wall) || self.was_refused.load(Ordering::Relaxed))
+            && self.read_time(READING_LASTS).is_none_or(is_beyond)
     }
 
     /// Takes back the versions that are too far ahead of both the wall clock and the cluster's time.
     pub(super) fn renew(&self) -> Option<Renewal> {
         let (wall, cluster) = (self.wall.wall_ns(), self.read_time(u64::MAX)?);
-        self.order().renew(wall.max(cluster), wall.min(cluster))
+        self.order().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
 
     /// Counts the `count` places of a spool as writes that have just begun. Returns the ticket of the first place.
@@ -216,7 +251,7 @@ impl Versions {
     }
 
     fn ticket(self: &Arc<Self>, is_batch: bool) -> Ticket {
-        let wall = self.wall.wall_ns();
+        let wall = self.at(self.wall.wall_ns());
         let number = self.order().begin(wall, is_batch);
         Ticket { versions: Arc::clone(self), number }
     }
@@ -237,40 +272,38 @@ impl Versions {
         self.order().observe(version, wall)
     }
 
-    async fn ask_whose_clock_is_wrong(
-        &self,
-        connection: &Connection,
-        accepted: Version,
-        timeout: Duration,
-    ) {
-        if connection.welcome().minor < ReadClock::MINOR {
-            return;
-        }
-        let (deadline, asked) = (Instant::now() + timeout, self.wall.steady_ns());
-        let Ok((read, _)) = connection.request(&ReadClock {}, Bytes::new(), deadline).await else {
-            return;
-        };
-        let behind = read.median_ns.saturating_sub(self.wall.wall_ns());
-        self.note_cluster_time(read.median_ns, asked);
-        if self.observe(accepted) {
-            tracing::warn!(
-                behind = ?Duration::from_nanos(behind),
-                "this machine's clock is behind the cluster's; set it, for example with 'chronyc makestep'"
-            );
+    /// Records a version from the answer to a write. If it is far ahead, the client must know the floor before it settles
+    /// the write, and goes on reading it while it leads.
+    pub(crate) async fn hear(&self, version: Version, connection: &Connection, deadline: Instant) {
+        if self.is_far_ahead(version)
+            && connection.welcome().minor >= ReadTimes::MINOR
+            && !(self.observe(version) && self.knows_cluster_time())
+        {
+            // The box keeps the future of every copy small.
+            Box::pin(self.read(connection, deadline)).await;
+            self.observe(version);
         }
     }
 
     /// Records the highest version that a node has accepted, or that of a deletion, and raises the writes that are not
-    /// sent yet above it. If it is too far ahead, either a client with a wrong clock has written there, or this machine's
-    /// clock is behind. The cluster's clock decides which.
+    /// sent yet above it. If it is too far ahead, the node's times decide whether it counts, because the floor may lead
+    /// or this machine's clock may be behind.
     pub(crate) async fn move_past(
         &self,
         accepted: Version,
         connection: &Connection,
         timeout: Duration,
     ) {
-        if !self.observe(accepted) {
-            self.ask_whose_clock_is_wrong(connection, accepted, timeout).await;
+        if self.is_far_ahead(accepted) && connection.welcome().minor >= ReadClock::MINOR {
+            let was_known = self.observe(accepted);
+            let median =
+                Version(self.read(connection, Instant::now() + timeout).await.unwrap_or(0));
+            if !was_known && self.is_far_ahead(median) {
+                tracing::warn!(
+                    behind = ?self.lead(median),
+                    "this machine's clock is behind the cluster's; set it, for example with 'chronyc makestep'"
+                );
+            }
         }
         let wall = self.cluster_time();
         self.order().raise_unsent(accepted, wall);

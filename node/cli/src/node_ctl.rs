@@ -3,6 +3,7 @@
 //! Invariant: no command needs more than one metadata command for its change, and everything before that can be
 //! repeated.
 
+mod accept_versions;
 mod confirm_time;
 mod leave;
 mod ls;
@@ -57,6 +58,7 @@ pub(crate) enum NodeCtl {
     Demote(voting::Voting),
     Zone(zone::Zone),
     ConfirmTime(confirm_time::ConfirmTime),
+    AcceptVersions(accept_versions::AcceptVersions),
 }
 
 pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
@@ -71,6 +73,7 @@ pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
         NodeCtl::Recover(args) => recover::run(args, env).await,
         NodeCtl::Promote(args) => voting::run(args, true, env).await,
         NodeCtl::Demote(args) => voting::run(args, false, env).await,
+        NodeCtl::AcceptVersions(args) => accept_versions::run(args, env).await,
         NodeCtl::Zone(args) => zone::run(args, env).await,
         NodeCtl::ConfirmTime(args) => confirm_time::run(args, env).await,
     }

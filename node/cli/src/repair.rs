@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use quorate_client::{Client, Env, Error, RepairRange, RepairReport};
 use quorate_protocol::{
-    id::{NodeId, Version},
+    id::NodeId,
     map::ClusterMap,
     message::{RepairMode, Repaired},
 };
@@ -87,7 +87,8 @@ pub(crate) async fn run(args: RepairArgs, env: Env) -> Result<(), Fail> {
     let mode = if args.dry_run { RepairMode::Look } else { RepairMode::Now };
     args.connect
         .with(&env, async |client| {
-            let range = RepairRange { from, to, up_to: Version(now), mode, with: None };
+            client.read_version_floor().await;
+            let range = RepairRange { from, to, up_to: client.version_at(now), mode, with: None };
             repair(client, &args, range).await
         })
         .await

@@ -432,7 +432,7 @@ async fn compare(
     job: &Job,
     pacing: Pacing,
 ) -> Result<Vec<Task>, Incomplete> {
-    let settled = Version(anti_entropy.cx.clocks.now().saturating_sub(UNDER_WAY));
+    let settled = Version(anti_entropy.cx.version_now().0.saturating_sub(UNDER_WAY));
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
     // Reads wait for the comparisons after a start, and missing writes are due within minutes. So only the comparison of a
     // whole shard queues behind repairs.

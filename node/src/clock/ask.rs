@@ -69,6 +69,7 @@ impl Clocks {
         let deadline = Instant::now() + timeout;
         let answer = if connection.welcome().minor >= ReadTimes::MINOR {
             let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
+            let answer = answer.inspect(|(said, _)| self.floor.hear(connection.node(), said));
             answer.map(|(said, _)| (said.clock.wall_ns, said.trusted_ns))
         } else {
             let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;

@@ -152,8 +152,10 @@ impl Source<'_> {
         Ok(early)
     }
 
-    /// Ingests the rows that are not ahead of this node's clock. Returns the number of the others.
+    /// Ingests the rows whose versions are credible. Returns the number of the others.
     async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, AgreeError> {
+        let highest = rows.iter().flat_map(|it| &it.rows.versions).copied().max();
+        self.repairs.cx.learn_floor_for(highest.unwrap_or_default()).await;
         let (rows, early) = credible(rows, self.repairs.cx.highest_credible());
         self.progress.send_modify(|so_far| so_far.early += early);
         if rows.is_empty() {

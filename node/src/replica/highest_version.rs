@@ -28,6 +28,11 @@ impl VersionsAhead {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Begins again with a lower version, because the highest one is disputed.
+    pub(crate) fn reset(&self, version: Version) {
+        *self.highest() = Highest { version, session: None, of_others: version };
+    }
+
     /// Records a version that is ahead.
     pub(crate) fn add(&self, version: Version, session: Option<u64>) {
         let mut highest = self.highest();

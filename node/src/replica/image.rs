@@ -48,13 +48,19 @@ impl Replicas {
         Ok(())
     }
 
-    /// Waits until the cluster's time has passed a credible version, if the shard is being restored. So every write after
+    /// Raises the floor to a version, or waits for the clocks to pass it, if the shard is being restored. So every write after
     /// the restore wins, even if its client has not heard of that version.
-    pub(super) async fn outwait(&self, shard: ShardId, version: Version) -> Result<(), Failure> {
+    pub(super) async fn pass_restored(
+        &self,
+        shard: ShardId,
+        version: Version,
+    ) -> Result<(), Failure> {
         let snapshot = self.cx.routing.current();
-        if snapshot.shard(shard).is_some_and(|place| is_restoring(&snapshot.map, place.database))
-            && let Some(ahead) = version.0.checked_sub(self.cx.clocks.now())
-        {
+        if !snapshot.shard(shard).is_some_and(|place| is_restoring(&snapshot.map, place.database)) {
+            return Ok(());
+        }
+        self.allow_restored(version).await?;
+        if let Some(ahead) = version.0.checked_sub(self.cx.version_now().0) {
             let waited = self.cx.cancel.run_until_cancelled(sleep(Duration::from_nanos(ahead)));
             waited.await.ok_or_else(|| self.cx.failure(Code::ShuttingDown, ""))?;
         }

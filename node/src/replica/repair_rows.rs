@@ -100,11 +100,12 @@ impl Replicas {
         store: impl Future<Output = Result<(), ShardError>>,
     ) -> Result<(), Failure> {
         let refused = |refusal| self.refuse_rows(shard, refusal);
-        let credible = self.cx.highest_credible();
         let look = || may_enter(&self.cx.routing.current(), self.cx.node, shard, times);
         // The checks run once before the time is noted, because a noted time counts as accepted.
-        look().and_then(|()| in_time(highest, credible)).map_err(refused)?;
-        self.outwait(shard, highest).await?;
+        look().map_err(refused)?;
+        self.cx.learn_floor_for(highest).await;
+        self.pass_restored(shard, highest).await?;
+        in_time(highest, self.cx.highest_credible()).map_err(refused)?;
         self.accepted.accept(shard, times.1, look).map_err(refused)?;
         // The version is raised before the rows become visible.
         self.saw_passed_on(highest);

@@ -134,7 +134,7 @@ impl Replicas {
 
     /// Checks that neither the version nor the times of a live write are too far ahead of the cluster's clock.
     fn in_time(&self, header: &BatchHeader) -> Result<(), Code> {
-        if header.part.version > self.cx.highest_credible() {
+        if !self.cx.admit_version(header.part.version) {
             return Err(Code::ClockSkew);
         }
         if header.max_time > self.future_limit() {

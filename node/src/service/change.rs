@@ -56,6 +56,11 @@ impl Core {
             self.check_lost(asker, &request, *old, (name, *instance)).await?;
         }
         let left_out = self.check(&mut change)?;
+        // A deletion from the future would otherwise hide the writes of every client whose clock is right.
+        if let Change::Restore { step: RestoreStep::Deletions { deletions, .. } } = &change {
+            let highest = deletions.iter().map(|it| it.version).max();
+            self.replicas.allow_restored(highest.unwrap_or_default()).await?;
+        }
         let deadline = deadline(request.deadline_ms);
         let checked = match change {
             Change::LeaveNode { node } => self.check_leave(asker, &request, node).await,
@@ -276,14 +281,6 @@ impl Core {
                     return Err(self.cx.failure(Code::Invalid, detail));
                 }
                 Ok(Some((Code::Invalid, detail)))
-            }
-            // Such a deletion would hide the writes of every client whose clock is right.
-            Change::Restore { step: RestoreStep::Deletions { deletions, .. } }
-                if deletions.iter().any(|it| it.version > self.cx.highest_credible()) =>
-            {
-                let detail =
-                    "the backup has deletions from the future; check the clocks of the nodes";
-                Err(self.cx.failure(Code::ClockSkew, detail))
             }
             _ => Ok(None),
         }

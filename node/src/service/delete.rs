@@ -73,7 +73,7 @@ impl Core {
     ) -> Result<Version, Failure> {
         self.check_all_speak(map, request.minor())?;
         // A spool may hold batches of any version up to now, which no node has seen.
-        let now = Version(self.cx.clocks.now());
+        let now = self.cx.version_now();
         let limit = deadline.min(Instant::now() + ANSWER);
         let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
         let ask = |node| async move { Some((node, self.highest_of(node, limit).await?)) };
@@ -107,14 +107,16 @@ impl Core {
         Err(self.cx.meta_failure(&MetaError::Earlier { nodes }))
     }
 
-    /// The highest version that a member has accepted, or `None` if it is silent.
+    /// The highest version that a member has accepted, or `None` if it is silent or that version is not credible.
     async fn highest_of(&self, node: NodeId, deadline: Instant) -> Option<Version> {
-        if node == self.cx.node {
-            return Some(self.replicas.highest_version());
-        }
-        let connection = self.cx.connection(node)?;
-        let (read, _) = connection.request(&ReadVersion {}, Bytes::new(), deadline).await.ok()?;
-        Some(read.highest)
+        let highest = if node == self.cx.node {
+            self.replicas.highest_version()
+        } else {
+            let connection = self.cx.connection(node)?;
+            connection.request(&ReadVersion {}, Bytes::new(), deadline).await.ok()?.0.highest
+        };
+        self.cx.learn_floor_for(highest).await;
+        (highest <= self.cx.highest_credible_elsewhere()).then_some(highest)
     }
 
     /// Waits until enough owners have this map, and have ended the writes that they judged by an older one.

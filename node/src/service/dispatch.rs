@@ -12,16 +12,16 @@ use quorate_protocol::{
     frame::{Frame, Message},
     id::{ClusterId, NodeId},
     message::{
-        Arrivals, BeginUpload, CheckPassword, ClockRead, ConfirmTime, Contact, Delete, Deliver,
-        DescribeImage, DialBack, Failure, Fence, Grants, HandOn, HintFate, HintsDo, HintsVerified,
-        HintsVerify, Ingest, InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions,
-        ListDeletions, ListDrops, ListMoves, ListNewDeletions, LoadRead, MakeWish, Mark, MarkList,
-        Marks, MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
-        RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
-        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes,
-        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, Request, SearchFields,
-        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write,
-        WriteImage,
+        AcceptVersions, Arrivals, BeginUpload, CheckPassword, ClockRead, ConfirmTime, Contact,
+        Delete, Deliver, DescribeImage, DialBack, Failure, Fence, Grants, HandOn, HintFate,
+        HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn,
+        ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, ListNewDeletions,
+        LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync,
+        OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended, RaftInstalled,
+        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
+        ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion, Recheck, Recover, RecoverStep,
+        Relay, Relayed, Request, SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed,
+        Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -69,6 +69,10 @@ pub(super) async fn dispatch(
             entry
                 .end_if(work.confirm_time(body).await, |it| it.trusted_ns == it.median_ns)
                 .map(bare)
+        }),
+        AcceptVersions::OP => answer!(AcceptVersions, |_body| async move {
+            let entry = Entry::begin(peer, Some("accept disputed versions".to_owned()));
+            entry.end_if(work.accept_versions().await, |it| it.version.is_some()).map(bare)
         }),
         Write::OP => match frame.message_with_more::<Write, bool>() {
             Ok((body, is_ahead)) => {

@@ -12,6 +12,7 @@ pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod notices;
 mod space;
+mod versions;
 
 use std::sync::Weak;
 

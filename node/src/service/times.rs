@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use quorate_protocol::{
     code::Code,
-    id::Version,
     map::Policy,
-    message::{ClockRead, ConfirmTime, Failure, Notice, TimeConfirmed, TimesRead},
+    message::{
+        ClockRead, ConfirmTime, Failure, Notice, TimeConfirmed, TimesRead, VersionsAccepted,
+    },
 };
 
 use super::Core;
@@ -24,7 +25,20 @@ impl Core {
         }
         let trusted_ns = clocks.trusted_for_others().unwrap_or(0);
         let clock = ClockRead { wall_ns: self.cx.env.clock.wall_ns(), median_ns: clocks.now() };
-        TimesRead { clock, trusted_ns, floor_ns: 0, reached: Version(0) }
+        self.cx.judge_floor();
+        TimesRead {
+            clock,
+            trusted_ns,
+            floor_ns: clocks.floor.now(),
+            reached: clocks.floor.reached(),
+        }
+    }
+
+    /// Answers `AcceptVersions`.
+    pub(crate) async fn accept_versions(&self) -> Result<VersionsAccepted, Failure> {
+        let version = self.replicas.disputed_version();
+        self.replicas.raise_floor(version.unwrap_or_default()).await?;
+        Ok(VersionsAccepted { version })
     }
 
     /// Answers `ConfirmTime`. The regular task saves the result, so a sick disk delays no answer.

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
-    hlc::MAX_CLOCK_SKEW_NS,
     id::{NodeId, Sequence, ShardId, Version},
     message::{
         Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
@@ -106,10 +105,13 @@ impl Core {
             return Err(self.cx.failure(Code::Invalid, why));
         }
         self.learn_versions_of_owners(&snapshot, request.shard).await;
-        let (version, ahead) =
-            (batch.header().part.version, self.replicas.ahead.for_session(session));
+        let version = batch.header().part.version;
+        self.cx.learn_floor_for(version.max(self.replicas.highest_version())).await;
+        let ahead = self.replicas.ahead_for(session);
         if self.is_ahead(version, is_ahead) {
             self.replicas.saw_ahead(version, Some(session));
+        } else {
+            self.replicas.saw_on_time(version);
         }
         let checked = self.replicas.check_part(&snapshot, batch.clone()).await;
         if checked.as_ref().is_err_and(|violation| violation.code == ROUTE_AGAIN) {
@@ -160,7 +162,9 @@ impl Core {
             // An owner that stays silent is a second fault, and must not stop the writes.
             let _ = timeout_at(deadline, dialled).await;
             if let Some(connection) = peer.connection() {
-                self.replicas.saw_ahead(connection.welcome().highest_version, None);
+                let highest = connection.welcome().highest_version;
+                self.cx.learn_floor_for(highest).await;
+                self.replicas.saw_ahead(highest, None);
             }
         }
     }
@@ -323,8 +327,7 @@ impl Core {
         self.may_hint(snapshot, target, batch)?;
         // The target takes a hint whatever its version is, and the client relies on no node having one from the future.
         // A node with a strict limit for its own copies still keeps the hints of other owners.
-        let usual = self.cx.clocks.latest().saturating_add(MAX_CLOCK_SKEW_NS);
-        if batch.header().part.version > self.cx.highest_credible().max(Version(usual)) {
+        if batch.header().part.version > self.cx.highest_credible_elsewhere() {
             return Err(Code::ClockSkew.into());
         }
         self.replicas.accepted.accept(shard, batch.header().max_time, || {

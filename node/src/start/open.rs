@@ -3,10 +3,7 @@
 //! Invariant: when [`open`] returns, the whole journal is visible in the shards, and everything that was found damaged
 //! or missing is noted as a loss.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::AtomicU64},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::id::{Sequence, Version};
 use quorate_transport::pool::Pool;
@@ -35,8 +32,8 @@ use crate::{
     meta::{Meta, links::Links, raft::Lanes},
     repair::{Repairs, hint_limit::HintLimit},
     replica::{
-        Replicas, check::Checks, fence::Fences, highest_version::VersionsAhead,
-        hint_admission::Intake, latest_times::Accepted, pace::Pace,
+        Replicas, check::Checks, fence::Fences, hint_admission::Intake, latest_times::Accepted,
+        pace::Pace, versions::Versions,
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
@@ -80,11 +77,11 @@ pub(super) async fn open(
     let feeds = Feeds::new(config.feed.clone(), shards.clone());
     let ledger = Arc::new(Ledger::open(&data, identity.cluster(), world.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
-    let saved = data.highest_version()?;
+    let saved = data.versions()?;
     // A version that a broken clock left far ahead would hide all others from clients.
-    let limit = saved.0.max(world.env.clock.wall_ns()).saturating_add(config.max_clock_skew_ns());
-    let limit = Version(limit);
-    let mut highest_version = saved;
+    let time = saved.version.0.max(saved.floor_ns).max(world.env.clock.wall_ns());
+    let limit = Version(time.saturating_add(config.max_clock_skew_ns()));
+    let (mut highest_version, mut found) = (saved.version, shards.highest_version());
     // Folds during the replay would hide that a shard has gone back.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable = BTreeSet::new();
@@ -95,7 +92,9 @@ pub(super) async fn open(
         executor,
         sink.clone(),
         &mut |record| {
-            if let Some(version) = sink.take(&record).filter(|version| *version <= limit) {
+            let version = sink.take(&record).unwrap_or_default();
+            found = found.max(version);
+            if version <= limit {
                 highest_version = highest_version.max(version);
             }
             shards.fold_replayed(&mut unfoldable);
@@ -179,6 +178,7 @@ pub(super) async fn open(
         node: identity.node,
         cluster: identity.cluster(),
         clocks,
+        floor_asked: Default::default(),
         meta,
         routing: RoutingTable::new(identity.node),
         pool,
@@ -199,6 +199,7 @@ pub(super) async fn open(
         SecondCluster::new(identity.founder, remembered),
     );
     let replicas = Replicas {
+        versions: Versions::resume(&cx, saved, highest_version, found),
         checks: Checks::new(cx.config.shard.checked_series_bytes, executor),
         cx,
         data,
@@ -210,8 +211,6 @@ pub(super) async fn open(
         fences: Fences::default(),
         passed_on: Fences::default(),
         executor,
-        highest_version: AtomicU64::new(highest_version.0),
-        ahead: VersionsAhead::new(highest_version),
     };
     Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
 }

@@ -46,6 +46,9 @@ impl Node {
         wait_for("the files of the data directory", async {
             core.data.settle().await;
             core.membership.save_extents().await;
+            if let Err(error) = core.replicas.save_versions().await {
+                tracing::warn!(%error, "the highest version could not be saved");
+            }
             if let Err(error) = cx.clocks.save(&core.data, true).await {
                 tracing::warn!(%error, "the trusted time could not be saved");
             }

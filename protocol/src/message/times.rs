@@ -23,7 +23,7 @@ pub struct TimesRead {
     pub clock: ClockRead,
     /// The time by which data may be given up for its age. It is 0 while a new node has none.
     pub trusted_ns: u64,
-    /// The floor of versions.
+    /// The floor of versions, or 0 if the node has none. It advances at half the pace of a clock.
     pub floor_ns: u64,
     /// The highest version that the node has reached.
     pub reached: Version,
@@ -48,4 +48,20 @@ pub struct TimeConfirmed {
     pub median_ns: u64,
     /// The trusted time.
     pub trusted_ns: u64,
+}
+
+/// Has a node raise the floor of versions to the highest version that it stores. Op `0x0008`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptVersions {}
+
+impl AcceptVersions {
+    /// The first minor version that has this op.
+    pub const MINOR: u16 = 6;
+}
+
+/// The answer to [`AcceptVersions`], once the floor is saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionsAccepted {
+    /// The highest version that was disputed, if there was one.
+    pub version: Option<Version>,
 }

@@ -132,6 +132,8 @@ pub(crate) fn cases() -> Vec<Case> {
         case("times-read", 2, TimesRead { clock: ClockRead { wall_ns: 1000, median_ns: 999 }, trusted_ns: 9, floor_ns: 8, reached: Version(7) }, b""),
         case("confirm-time", 2, ConfirmTime { up_to_ns: 1000 }, b""),
         case("time-confirmed", 2, TimeConfirmed { median_ns: 999, trusted_ns: 9 }, b""),
+        case("accept-versions", 2, AcceptVersions {}, b""),
+        case("versions-accepted", 2, VersionsAccepted { version: Some(Version(7)) }, b""),
         case("read-vitals", 2, ReadVitals {}, b""),
         case("vitals", 2, Vitals { meta_index: MetaIndex(12), is_withdrawn: true, sync_ms: 1000, blocked_read_ms: 3 }, b""),
         case("span", 34, Span { shard: ShardId(7), meta_index: MetaIndex(12) }, b""),

@@ -110,6 +110,13 @@ impl Order {
         Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(UNDER_WAY))
     }
 
+    /// Lets go of adopted versions that the cluster refuses at this time. A node that was cut off has reported them.
+    pub(super) fn unbind(&mut self, time: u64) {
+        if self.binding.0 > time.saturating_add(self.skew).saturating_add(UNDER_WAY) {
+            (self.binding, self.adopted) = (Version(0), Version(0));
+        }
+    }
+
     /// Whether no node can have accepted the last version by this time.
     pub(super) fn is_out_of_reach(&self, time: u64) -> bool {
         self.clock.last() > self.limit(time)

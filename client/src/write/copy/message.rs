@@ -160,6 +160,8 @@ pub(super) async fn write(
         }
         refusal
     })?;
+    let highest = written.highest_version.max(ahead.unwrap_or_default());
+    core.versions.hear(highest, &connection, deadline).await;
     core.observe(written.highest_version, written.meta_index);
     part.reported.add(written.highest_version, ahead);
     part.note_rows(node, &written, &covered);

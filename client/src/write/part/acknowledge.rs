@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{batch::EncodedBatch, id::Version};
+use quorate_protocol::{batch::EncodedBatch, code::Code, id::Version};
 use tokio::time::sleep;
 
 use super::{Caller, Collector, Part, PartResult, begin};
@@ -40,6 +40,9 @@ impl Collector {
     /// Its acknowledgement therefore waits until the clock has reached it.
     pub(super) fn answer(&self, caller: Caller, result: PartResult) {
         let versions = &self.core.versions;
+        if result.failure.as_ref().is_some_and(|it| it.code == Code::ClockSkew) {
+            versions.note_refused(self.part.version);
+        }
         let lead = versions.lead(self.part.version);
         let is_declared = self.part.is_ahead || versions.is_ahead(self.part.version);
         // The caller may have dropped the write; the work goes on without it.

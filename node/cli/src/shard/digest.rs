@@ -90,7 +90,11 @@ pub(super) async fn run(args: DigestArgs, env: Env) -> Result<(), Fail> {
     args.connect.with(&env, async |client| compare(client, &args, range).await).await
 }
 
-async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Result<(), Fail> {
+async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> Result<(), Fail> {
+    if args.up_to.is_none() {
+        client.read_version_floor().await;
+        range.up_to = client.version_at(range.up_to.0);
+    }
     let map = client.map();
     let policy = policy(&map, args)?;
     let shards = wanted(&map, Some(&args.target), policy, (range.from, range.to))?;

@@ -27,6 +27,8 @@ impl Core {
         all.extend(self.anti_entropy.comparison_notice());
         all.extend(self.clock_notice());
         all.extend(self.clock_jump_notice());
+        all.extend(self.floor_notice());
+        all.extend(self.disputed_notice());
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());

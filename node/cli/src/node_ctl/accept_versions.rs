@@ -1,0 +1,51 @@
+//! `quorate node-ctl accept-versions`: raises the floor of versions to what one node has stored under a wrong clock.
+//!
+//! Invariant: the command names no version itself, so it changes nothing unless the node has a disputed one.
+
+use clap::Args;
+use quorate_client::Env;
+use serde_json::json;
+
+use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output};
+
+const ABOUT: &str = "\
+A node that was cut off while its clock was ahead may have values that win over all later writes and
+deletions. 'quorate status' then names this command. It makes the versions of the whole cluster go on
+above those values. That cannot be undone, and clients up to 0.1.4 do not follow, so upgrade them first.
+  quorate node-ctl accept-versions n3";
+
+/// Let later writes win over the values that a node took under a wrong clock
+#[derive(Args, Debug)]
+#[command(after_help = ABOUT)]
+pub(crate) struct AcceptVersions {
+    /// The name of the node
+    node: String,
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(super) async fn run(args: AcceptVersions, env: Env) -> Result<(), Fail> {
+    let name = &args.node;
+    if !args.yes {
+        eprintln!("Writes of clients up to 0.1.4 may lose until the clock has caught up.");
+        confirm(name)?;
+    }
+    let accepted = args.connect.with(&env, async |client| {
+        let unknown = || Fail::failed(format!("no member is named {name}; see 'quorate status'"));
+        let node = client.map().member_named(name).ok_or_else(unknown)?.id;
+        Ok(client.admin().accept_versions(node).await?)
+    });
+    let accepted = accepted.await?;
+    let mut out = Output::new();
+    if args.connect.json {
+        out.json(&json!({"node": name, "version": accepted}))?;
+    } else if accepted.is_some() {
+        out.line(&format!("later writes and deletions now win over all values of {name}"))?;
+    } else {
+        out.line(&format!("{name} has no disputed versions"))?;
+    }
+    out.flush()
+}

@@ -1,0 +1,132 @@
+//! The floor of versions: the time by which versions go on after the clocks were set back.
+//!
+//! Invariants: the floor never falls while the node runs, and it advances at half the pace of the steady clock, so the median
+//! overtakes it. Apart from an admin, only a majority can raise it: to a time that their median has shown, or to a version
+//! that each of them has reached. So members may take the highest floor from each other. `tests/writes/floor_model.rs`
+//! checks the rules.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_protocol::{
+    id::{NodeId, Version},
+    message::TimesRead,
+};
+use quorate_transport::env::Clock;
+
+/// A longer step of the steady clock counts as this many ns. Otherwise one broken steady clock would raise every floor.
+const LONGEST_STEP_NS: u64 = 10_000_000_000;
+/// Nothing raises the floor further, so that versions last for another century.
+const HIGHEST_NS: u64 = u64::MAX - 50 * 365 * 86_400 * 1_000_000_000;
+
+/// See the module.
+pub(crate) struct Floor {
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The floor, or 0 if the node has none yet.
+    floor_ns: u64,
+    /// The value of the steady clock at which the floor stood there.
+    at_ns: u64,
+    /// The highest version that this node has accepted, less what it was ahead of the clocks.
+    reached: Version,
+    /// The same of the other members.
+    heard: BTreeMap<NodeId, Version>,
+    /// The other members, once this node knows them.
+    others: Option<Vec<NodeId>>,
+    /// Whether all members know floors. An earlier one would refuse the versions that follow the floor.
+    may_begin: bool,
+}
+
+impl State {
+    fn raise(&mut self, to_ns: u64) {
+        if self.may_begin || self.floor_ns > 0 {
+            self.floor_ns = self.floor_ns.max(to_ns.min(HIGHEST_NS));
+        }
+    }
+
+    /// The highest version that more than half of the members have reached. Returns `None` if too few were heard.
+    fn reached_by_majority(&self) -> Option<Version> {
+        let others = self.others.as_ref()?;
+        let heard = others.iter().filter_map(|node| self.heard.get(node).copied());
+        let mut all = Vec::from_iter(heard.chain([self.reached]));
+        all.sort_unstable();
+        all.into_iter().nth_back(others.len().div_ceil(2))
+    }
+
+    fn follow_majority(&mut self) {
+        self.raise(self.reached_by_majority().unwrap_or_default().0);
+    }
+}
+
+impl Floor {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, state: Mutex::default() }
+    }
+
+    /// The state, advanced to the present.
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let now_ns = self.clock.steady_ns();
+        if state.floor_ns > 0 {
+            let step = (now_ns / 2).saturating_sub(state.at_ns / 2).min(LONGEST_STEP_NS / 2);
+            state.floor_ns = state.floor_ns.saturating_add(step);
+        }
+        state.at_ns = now_ns;
+        state
+    }
+
+    /// Continues from what the data directory holds.
+    pub(crate) fn resume(&self, floor_ns: u64, reached: Version) {
+        let mut state = self.state();
+        (state.floor_ns, state.reached) = (floor_ns, reached);
+    }
+
+    /// The floor, or 0 if there is none.
+    pub(crate) fn now(&self) -> u64 {
+        self.state().floor_ns
+    }
+
+    pub(crate) fn reached(&self) -> Version {
+        self.state().reached
+    }
+
+    /// Whether enough members were heard to know the floor.
+    pub(crate) fn is_known(&self) -> bool {
+        self.state().reached_by_majority().is_some()
+    }
+
+    /// Raises the floor on the word of an admin or of the metadata.
+    pub(crate) fn raise(&self, to_ns: u64) {
+        self.state().raise(to_ns);
+    }
+
+    /// Records a version that is accepted while the median lies between two times. Only the part that the clocks confirm
+    /// counts, so a client gains nothing by many small steps.
+    pub(crate) fn accept(&self, version: Version, earliest: Option<u64>, latest: u64) {
+        let mut state = self.state();
+        state.reached = state.reached.max(version.min(Version(latest)));
+        state.raise(version.0.min(earliest.unwrap_or(0)));
+    }
+
+    /// Takes a member's answer as of now. That errs on the low side, so that members do not push each other ahead.
+    pub(crate) fn hear(&self, node: NodeId, said: &TimesRead) {
+        let mut state = self.state();
+        state.floor_ns = state.floor_ns.max(said.floor_ns);
+        state.heard.insert(node, said.reached);
+        state.follow_majority();
+    }
+
+    /// Sets the other members, and whether all of them know floors.
+    pub(crate) fn judge_by(&self, others: Vec<NodeId>, may_begin: bool) {
+        let mut state = self.state();
+        state.heard.retain(|node, _| others.contains(node));
+        (state.others, state.may_begin) = (Some(others), may_begin);
+        state.follow_majority();
+    }
+}

@@ -1,0 +1,113 @@
+//! Judges versions by the later of the median of the clocks and the floor.
+//!
+//! Invariants: a version that was admitted under a known median stays credible, whatever the clocks do later. Before the node
+//! refuses a version, it can ask the other members for their floor, which costs nothing while versions are credible.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_protocol::{
+    hlc::MAX_CLOCK_SKEW_NS,
+    id::{NodeId, Version},
+    message::ReadTimes,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::Context;
+
+/// How long a request with an incredible version waits for the floors of the other members.
+const ASKING: Duration = Duration::from_millis(500);
+
+impl Context {
+    /// The version that a client with a right clock gives now.
+    pub(crate) fn version_now(&self) -> Version {
+        Version(self.clocks.now().max(self.clocks.floor.now()))
+    }
+
+    /// The highest version that a clock within the allowed skew may give now.
+    pub(crate) fn highest_credible(&self) -> Version {
+        self.limit(self.clocks.latest(), self.config.max_clock_skew_ns())
+    }
+
+    /// The same for a version that is meant for other nodes, which may be less strict than this one.
+    pub(crate) fn highest_credible_elsewhere(&self) -> Version {
+        self.limit(self.clocks.latest(), self.usual_skew_ns())
+    }
+
+    fn limit(&self, latest: u64, skew_ns: u64) -> Version {
+        Version(latest.max(self.clocks.floor.now()).saturating_add(skew_ns))
+    }
+
+    fn usual_skew_ns(&self) -> u64 {
+        self.config.max_clock_skew_ns().max(MAX_CLOCK_SKEW_NS)
+    }
+
+    /// Returns whether a version is credible, and raises the floor so that it stays so.
+    pub(crate) fn admit_version(&self, version: Version) -> bool {
+        let (earliest, latest) = (self.clocks.earliest(), self.clocks.latest());
+        let is_credible = version <= self.limit(latest, self.config.max_clock_skew_ns());
+        if is_credible {
+            self.clocks.floor.accept(version, earliest, latest);
+        }
+        is_credible
+    }
+
+    /// How far the floor is ahead of the clocks in ns, if that is more than clocks may differ.
+    pub(crate) fn floor_lead(&self) -> Option<u64> {
+        let lead = self.clocks.floor.now().saturating_sub(self.clocks.latest());
+        (Duration::from_nanos(lead) > self.config.clock_tolerance()).then_some(lead)
+    }
+
+    /// Brings the floor up to date with the members and the deletions of the map.
+    pub(crate) fn judge_floor(&self) {
+        let map = self.meta.map();
+        // A map from before this node has joined may lack other members too.
+        if map.node(self.node).is_none() {
+            return;
+        }
+        let others =
+            Vec::from_iter(map.active_nodes().map(|it| it.id).filter(|it| *it != self.node));
+        let knows_floors = |node: &NodeId| self.meta.minor_of(*node) >= Some(ReadTimes::MINOR);
+        let may_begin = others.iter().all(knows_floors);
+        self.clocks.floor.judge_by(others, may_begin);
+        // A deletion that is out of reach would cover every later write.
+        self.clocks.floor.raise(map.deleted_version().0.saturating_sub(self.usual_skew_ns()));
+    }
+
+    /// Asks the other members for their floor, until a version is credible or all have answered.
+    pub(crate) async fn learn_floor_for(&self, version: Version) {
+        if version > self.highest_credible() {
+            let deadline = Instant::now() + ASKING;
+            // Without answers, the floor that is known decides. The box keeps the future of every write small.
+            let _ = timeout_at(deadline, Box::pin(self.ask_for_floor(version, deadline))).await;
+        }
+    }
+
+    async fn ask_for_floor(&self, version: Version, deadline: Instant) {
+        let called = Instant::now();
+        // The requests that have waited for one round share the next one.
+        let mut last_round = self.floor_asked.lock().await;
+        if last_round.is_some_and(|begun| begun > called) {
+            return;
+        }
+        let (begun, mut asked) = (Instant::now(), FuturesUnordered::new());
+        self.judge_floor();
+        for connection in self.pool.up() {
+            if connection.welcome().minor >= ReadTimes::MINOR {
+                asked.push(async move {
+                    let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
+                    if let Ok((said, _)) = answer {
+                        self.clocks.floor.hear(connection.node(), &said);
+                    }
+                });
+            }
+        }
+        while version > self.highest_credible() {
+            if asked.next().await.is_none() {
+                *last_round = Some(begun);
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Keeps the highest version of this node, and saves it with the floor.
+//!
+//! A stored version is *disputed* if neither the clocks nor the floor allow it. Only a minority can have accepted it.
+//!
+//! Invariants: a disputed version is not reported, because it would hide all others, and no restart makes it count towards the
+//! floor. Once the clocks are set back, every version that has followed them counts as ahead.
+
+use std::{
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_protocol::{code::Code, id::Version, message::Failure};
+
+use super::{Replicas, highest_version::VersionsAhead};
+use crate::{
+    context::Context,
+    data::{DataError, VersionRecord},
+};
+
+/// See the module.
+pub(crate) struct Versions {
+    highest: AtomicU64,
+    disputed: AtomicU64,
+    ahead: VersionsAhead,
+    /// The highest version that was not ahead when it came, and this node's wall clock at the last look.
+    on_time: Mutex<(Version, u64)>,
+    /// The content of the file. The lock is held while it is written.
+    saved: tokio::sync::Mutex<VersionRecord>,
+}
+
+impl Versions {
+    /// Continues after a start, which has `found` a highest version in the stores, and a highest `credible` one.
+    pub(crate) fn resume(
+        cx: &Context,
+        saved: VersionRecord,
+        credible: Version,
+        found: Version,
+    ) -> Self {
+        let is_disputed = credible < found && found <= saved.disputed;
+        let highest = if is_disputed { credible } else { credible.max(found) };
+        let time = cx.env.clock.wall_ns().max(saved.floor_ns);
+        // An earlier release has left such a version, or a crash has come before the floor was saved.
+        let is_beyond = highest.0 > time.saturating_add(cx.config.max_clock_skew_ns());
+        let reached = if is_beyond { saved.reached.max(highest) } else { saved.reached };
+        cx.clocks.floor.resume(saved.floor_ns, reached);
+        cx.judge_floor();
+        Self {
+            highest: AtomicU64::new(highest.0),
+            disputed: AtomicU64::new(if is_disputed { found.0 } else { 0 }),
+            ahead: VersionsAhead::new(highest),
+            on_time: Mutex::default(),
+            saved: tokio::sync::Mutex::new(saved),
+        }
+    }
+}
+
+impl Replicas {
+    /// The highest version of a batch this node has accepted. Deletions count too, so that clients move past them.
+    pub(crate) fn highest_version(&self) -> Version {
+        let Versions { highest, disputed, .. } = &self.versions;
+        let deleted = self.cx.routing.current().deleted;
+        if deleted.0 > highest.load(Ordering::Relaxed) {
+            self.saw_version(deleted);
+        }
+        let disputed = Version(disputed.load(Ordering::Relaxed));
+        if disputed.0 > highest.load(Ordering::Relaxed) {
+            self.saw_passed_on(disputed);
+        }
+        Version(highest.load(Ordering::Relaxed))
+    }
+
+    /// The highest disputed version, if there is one.
+    pub(crate) fn disputed_version(&self) -> Option<Version> {
+        let disputed = Version(self.versions.disputed.load(Ordering::Relaxed));
+        (disputed > self.highest_version()).then_some(disputed)
+    }
+
+    /// Records a version that this node stores.
+    pub(crate) fn saw_version(&self, version: Version) {
+        let Versions { highest, disputed, .. } = &self.versions;
+        let kept = if self.cx.admit_version(version) { highest } else { disputed };
+        kept.fetch_max(version.0, Ordering::Relaxed);
+    }
+
+    /// Like [`Self::saw_version`], for rows that arrive without their client, which could say whether it is ahead.
+    pub(crate) fn saw_passed_on(&self, version: Version) {
+        self.saw_version(version);
+        if version.0 > self.cx.clocks.now() {
+            self.saw_ahead(version, None);
+        } else {
+            self.saw_on_time(version);
+        }
+    }
+
+    /// Records a version that later writes must exceed, unless no client would believe it.
+    pub(crate) fn saw_ahead(&self, version: Version, session: Option<u64>) {
+        if version <= self.cx.highest_credible() {
+            self.versions.ahead.add(version, session);
+        }
+    }
+
+    /// Records a version that later writes exceed by their clocks, unless those are set back.
+    pub(crate) fn saw_on_time(&self, version: Version) {
+        let mut on_time = self.check_on_time();
+        on_time.0 = on_time.0.max(version);
+    }
+
+    /// The version that the writes of a session must exceed.
+    pub(crate) fn ahead_for(&self, session: u64) -> Version {
+        drop(self.check_on_time());
+        self.versions.ahead.for_session(session)
+    }
+
+    /// Notices that the clocks were set back. The median shows that only after the next reading, so this node's clock counts too.
+    fn check_on_time(&self) -> MutexGuard<'_, (Version, u64)> {
+        let mut on_time = self.versions.on_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let wall_ns = self.cx.env.clock.wall_ns();
+        let (version, last_wall_ns) = &mut *on_time;
+        let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));
+        if wall_ns < *last_wall_ns || lead > self.cx.config.clock_tolerance() {
+            self.saw_ahead(std::mem::take(version), None);
+        }
+        *last_wall_ns = wall_ns;
+        on_time
+    }
+
+    /// Disputes the highest version if the other members do not confirm it.
+    pub(crate) async fn review_versions(&self) {
+        let (cx, Versions { highest, disputed, ahead, .. }) = (&self.cx, &self.versions);
+        cx.judge_floor();
+        cx.learn_floor_for(self.highest_version()).await;
+        let is_known = cx.clocks.earliest().is_some() && cx.clocks.floor.is_known();
+        if !cx.admit_version(self.highest_version()) && is_known {
+            // The present stands in for the versions that the disputed one has hidden.
+            let now = cx.version_now();
+            disputed.fetch_max(highest.swap(now.0, Ordering::Relaxed), Ordering::Relaxed);
+            ahead.reset(now);
+        }
+    }
+
+    /// Raises the floor to a version that an admin vouches for, durably.
+    pub(crate) async fn raise_floor(&self, version: Version) -> Result<(), Failure> {
+        self.cx.judge_floor();
+        self.cx.clocks.floor.raise(version.0);
+        if version > self.cx.highest_credible() {
+            let detail = "the data has versions from the future, which the cluster takes only when all nodes are newer than \
+                          0.1.4; see 'quorate status'";
+            return Err(self.cx.failure(Code::ClockSkew, detail));
+        }
+        self.saw_passed_on(version);
+        self.save_versions().await.map_err(|error| self.cx.failure(Code::Io, error.to_string()))
+    }
+
+    /// Lets a version of a backup in, however far ahead it is. A version that the clocks will soon pass needs no floor.
+    pub(crate) async fn allow_restored(&self, version: Version) -> Result<(), Failure> {
+        let is_leading = self.cx.floor_lead().is_some();
+        let limit = if is_leading { self.cx.version_now() } else { self.cx.highest_credible() };
+        if version > limit { self.raise_floor(version).await } else { Ok(()) }
+    }
+
+    /// Saves the versions if they have changed. The floor only has to keep them credible, so an idle node writes nothing.
+    pub(crate) async fn save_versions(&self) -> Result<(), DataError> {
+        let mut saved = self.versions.saved.lock().await;
+        let record = VersionRecord {
+            version: self.highest_version(),
+            disputed: self.disputed_version().unwrap_or_default(),
+            floor_ns: self.cx.clocks.floor.now(),
+            reached: self.cx.clocks.floor.reached(),
+        };
+        let skew_ns = self.cx.config.max_clock_skew_ns();
+        let gist = |it: VersionRecord| {
+            (it.version, it.disputed, it.version.0 <= it.floor_ns.saturating_add(skew_ns))
+        };
+        if gist(record) != gist(*saved) {
+            self.data.run(move |data| data.save_versions(&record)).await?;
+            *saved = record;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,41 @@
+//! Reports versions that are far ahead of the clocks.
+//!
+//! Invariant: neither notice makes the node unhealthy, because it goes on taking writes and may last for years.
+
+use quorate_certs::validity::Moment;
+use quorate_protocol::message::Notice;
+
+use crate::{notice::notice, service::Core};
+
+/// Rounds a time up to a minute, so that all nodes tend to give the same text.
+fn date(ns: u64) -> Moment {
+    Moment(ns.div_ceil(60_000_000_000).cast_signed() * 60)
+}
+
+impl Core {
+    /// Reports that the floor of versions leads the clocks.
+    pub(crate) fn floor_notice(&self) -> Option<Notice> {
+        let lead = self.cx.floor_lead()?;
+        let until = date(self.cx.clocks.now().saturating_add(lead.saturating_mul(2)));
+        let detail = format!(
+            "versions run ahead of the clock until {until}, because data was written at a later time than it shows now; \
+             until then, a write of a client or gateway up to 0.1.4 may lose against earlier writes and deletions: check \
+             the clock, and upgrade such clients"
+        );
+        Some(notice("versions_ahead", false, detail))
+    }
+
+    /// Reports stored versions that only a minority has accepted.
+    pub(crate) fn disputed_notice(&self) -> Option<Notice> {
+        let disputed = self.replicas.disputed_version()?;
+        (disputed > self.cx.highest_credible_elsewhere()).then(|| {
+            let (until, name) = (date(disputed.0), self.cx.name_of(self.cx.node));
+            let detail = format!(
+                "some values were written under a wrong clock that no majority confirms, so they cannot be overwritten, \
+                 deleted or copied before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \
+                 accept-versions {name}'"
+            );
+            notice("versions_disputed", false, detail)
+        })
+    }
+}
