@@ -1,13 +1,15 @@
 //! Adds a snapshot to a directory: the metadata, and one copy of each shard.
 //!
 //! The shards are those of the metadata at the start, because later groups have only later writes. The snapshot gets the
-//! fields, deletions and tokens of the metadata at the end, because the copies may include later writes.
+//! fields, deletions and tokens of the metadata at the end, because the copies may include later writes. The progress of
+//! continuous queries is that of the start.
 //!
 //! Invariant: the manifest has an index for each shard of its metadata, and each was brought up to date by this run,
 //! unless the manifest lists the shard as lost.
 
 mod owners;
 mod plan;
+mod queries;
 mod shard;
 
 use std::{cell::LazyCell, collections::BTreeMap, path::Path, sync::Arc};
@@ -66,6 +68,7 @@ pub async fn backup(
             copy_all(&run, &target, &due, &mut copies).await?;
             let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
             keep_earlier_databases(&mut metadata, &earlier);
+            queries::keep_earlier_progress(&mut metadata, &earlier);
             let gone = earlier.databases.iter().filter(|database| !has(&metadata, database.id));
             dropped_databases.extend(gone.map(|database| database.name.clone()));
             if let Some(name) = only.filter(|_| metadata.databases.is_empty()) {
