@@ -92,12 +92,13 @@ async fn compete(client: &Client, clock: &Clock, contender: &mut Contender) {
         let has_jobs = known.is_admin
             && (known.queries().next().is_some() || known.subscriptions().next().is_some());
         let own_ns = signed(client.env().clock.wall_ns());
-        // Whatever was planned by a clock that was ahead is planned again in a new turn.
-        let went_back = is_current && has_jobs && clock.set(signed(known.now_ns), asked, own_ns);
-        if !has_jobs || went_back || clock.is_wrong() {
+        // Whatever was planned by a clock that has jumped is planned again in a new turn.
+        let has_jumped = is_current && has_jobs && clock.set(signed(known.now_ns), asked, own_ns);
+        if !has_jobs || has_jumped || clock.is_wrong() {
             contender.hand_over(Instant::now() + ROUND).await;
         } else if Instant::now() >= round {
             round = Instant::now() + ROUND;
+            clock.read_other_times(client).await;
             contender.take_or_renew(&known, is_current).await;
         }
         contender.follow(&known).await;

@@ -147,7 +147,7 @@ impl Precedence {
                 if gives_way(&self.table, time, version) {
                     continue;
                 }
-                let is_result = self.table.superseded.iter().any(|it| it.query.is_own(version));
+                let is_result = self.table.superseded.iter().any(|it| it.query.has_marked(version));
                 for column in &rows.columns {
                     if let Some(stored) = column.get(row)
                         && let Some((value, is_equal)) =
@@ -182,14 +182,14 @@ pub(crate) async fn has_written(
     Ok(false)
 }
 
-const fn is_imported(version: Version) -> bool {
+pub(crate) const fn is_imported(version: Version) -> bool {
     version.0 % MARK_STEP == MARK
 }
 
 /// Whether a copy may replace a value of the cluster.
 fn gives_way(table: &Table, time: i64, version: Version) -> bool {
     is_imported(version)
-        || table.superseded.iter().any(|it| time < it.before && it.query.is_own(version))
+        || table.superseded.iter().any(|it| time < it.before && it.query.has_marked(version))
 }
 
 /// The lowest version of an import that is at least `lowest`.

@@ -4,7 +4,8 @@
 //! a day. So the import does this work, and its exit code covers it.
 //!
 //! Invariants: a query is computed after those that feed it. It keeps to the rule for finished windows, so it replaces no
-//! correction, and no result whose source has lost points. But like the copy, it brings back what was deleted.
+//! correction, and no result whose source has lost points. But like the copy, it replaces what an import has brought, and brings
+//! back what was deleted.
 
 use std::ops::Range;
 
@@ -16,6 +17,7 @@ use quorate_protocol::{definition::Tally, name::shell_word};
 use crate::{
     error::Error,
     options::{Event, Phase},
+    precedence::is_imported,
     queries::{self, Earlier, Query},
     switch::Switch,
     tasks::Sides,
@@ -178,7 +180,7 @@ async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i
     let (mut answer, mut first) = (sides.client.query_versions(scan).await?, end);
     while let Some((_, rows)) = answer.try_next().await? {
         for (&time, &version) in rows.times.iter().zip(&rows.versions) {
-            if query.parsed.is_own(version) {
+            if query.parsed.has_marked(version) {
                 first = first.min(time);
             }
         }
@@ -201,10 +203,12 @@ async fn compute(
         history = answer.and_then(|(_, all)| Some(all.of(stored.id)?.history.clone()));
     }
     let history = history.unwrap_or_default();
-    queries::sort_out(match Overwrite::by_the_rule(client, &known, stored, times, history) {
-        Ok(work) => work.run(true, drop).await,
-        Err(error) => Err(error),
-    })
+    queries::sort_out(
+        match Overwrite::by_the_rule(client, &known, stored, times, (history, is_imported)).await {
+            Ok(work) => work.run(true, drop).await,
+            Err(error) => Err(error),
+        },
+    )
 }
 
 fn unrepeatable(query: &Query, why: &str, times: &Range<i64>) -> String {

@@ -1,13 +1,12 @@
 //! Finds the window in which InfluxDB got its last point, for each continuous query, and holds back the results from there on.
 //!
-//! Senders switch in the middle of a window, so InfluxDB computes that window and its neighbours from a part of their points.
+//! Senders switch in the middle of a window, so InfluxDB computes that window and its neighbours from a part of their points. A
+//! sender that lags also delivers points of earlier windows to Quorate, which InfluxDB would have counted with `RESAMPLE`.
 //!
 //! Invariants: a result is held back only until a query has computed its window. Then the values are copied wherever the
 //! cluster has none, because somebody else may write that field too. Only rows that a query chooses itself are left out.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
-
-use quorate_influxql::Schedule;
 
 use crate::{
     catalog,
@@ -20,10 +19,12 @@ use crate::{
     tasks::Sides,
 };
 
-/// Where one query passes from InfluxDB to Quorate. Times are the bounds of its windows.
+/// Where one query passes from InfluxDB to Quorate. Its ranges are whole windows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Switch {
-    /// The windows that depend on InfluxDB's last raw point, if it has one. The first of them holds that point.
+    /// The time of InfluxDB's last raw point, if it has one.
+    last: Option<i64>,
+    /// The windows that depend on that point, and the earlier ones that InfluxDB still had to compute again then.
     pub(crate) windows: Option<Range<i64>>,
     /// Where the results of InfluxDB end and those of Quorate begin. None if InfluxDB has neither points nor results.
     pub(crate) start: Option<i64>,
@@ -64,14 +65,14 @@ pub(crate) async fn find(
     Ok(switches)
 }
 
-/// The windows of a query that depend on the last raw point of its sources, or of the sources of the queries that feed it.
+/// The last raw point in the sources of a query, or of the queries that feed it, and the windows of the switch at that point.
 async fn last_windows(
     sides: &Sides,
     plan: &Plan,
     queries: &[Query],
     switches: &[Switch],
     at: usize,
-) -> Result<Option<Range<i64>>, Error> {
+) -> Result<Option<(i64, Range<i64>)>, Error> {
     let (query, mut sources) = (&queries[at], Vec::new());
     for table in &plan.tables {
         if query.reads(table) {
@@ -81,21 +82,26 @@ async fn last_windows(
     }
     // A point with a time in the future says nothing about the switch.
     let now = sides.options.now();
-    let raw = last_window(sides, query.schedule(), sources, now).await?;
+    let raw = last_time(sides, sources, now).await?;
     let upstream = query.relations.upstream.iter().filter(|_| !query.relations.reads_itself);
-    let fed = upstream.filter_map(|at| Some((&queries[*at], switches[*at].windows.clone()?)));
-    let fed = Vec::from_iter(fed);
-    let all = || raw.iter().chain(fed.iter().map(|(_, windows)| windows));
-    let Some((last, end)) = all().map(|it| it.start).max().zip(all().map(|it| it.end).max()) else {
-        return Ok(None);
+    let fed = Vec::from_iter(upstream.filter_map(|at| {
+        Some((&queries[*at], switches[*at].last?, switches[*at].windows.clone()?))
+    }));
+    let Some(last) = fed.iter().map(|it| it.1).chain(raw).max() else { return Ok(None) };
+    let pending = |it: &Query| match it.relations.unrepeatable {
+        Some(_) => it.schedule().window(last).start,
+        None => it.schedule().pending_after(last),
     };
     // A result that this query reads has the time at which its window begins.
-    let first = fed.iter().map(|(it, _)| it.schedule().window(last).start).fold(last, i64::min);
+    let starts =
+        fed.iter().map(|(it, own, windows)| if *own == last { windows.start } else { pending(it) });
+    let first = starts.fold(pending(query), i64::min);
+    let end = fed.iter().map(|it| it.2.end).fold(last.saturating_add(1), i64::max);
     let windows = query.schedule().window(first).start..query.schedule().affected(first..end).end;
     if fed.is_empty() && has_gone_on(sides, plan, query, &windows, now).await? {
         return Ok(None);
     }
-    Ok(Some(windows))
+    Ok(Some((last, windows)))
 }
 
 /// Whether InfluxDB has finished results after these windows, and Quorate has got no point for any of them. Then senders have
@@ -111,7 +117,8 @@ async fn has_gone_on(
     if until < windows.end {
         return Ok(false);
     }
-    let last = last_window(sides, query.schedule(), targets(plan, query), until).await?;
+    let last = last_time(sides, targets(plan, query), until).await?;
+    let last = last.map(|time| query.schedule().window(time));
     let Some(last) = last.filter(|last| last.end > windows.end) else { return Ok(false) };
     let times = Span { first: windows.start, last: last.end.saturating_sub(1) };
     for table in &plan.tables {
@@ -137,38 +144,47 @@ async fn with_start(
     sides: &Sides,
     plan: &Plan,
     query: &Query,
-    windows: Option<Range<i64>>,
+    found: Option<(i64, Range<i64>)>,
 ) -> Result<Switch, Error> {
-    let (schedule, first) = (query.schedule(), windows.as_ref().map(|it| it.start));
-    let mut complete = i64::MIN;
+    let (schedule, mut complete) = (query.schedule(), i64::MIN);
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
             complete = complete.max(schedule.window(sides.options.horizon(table.retention)).end);
         }
     }
     // A window whose points have begun to expire cannot be computed any better than InfluxDB has done.
+    let whole = |(last, all): (i64, Range<i64>)| {
+        (last, all.start.max(complete.min(schedule.window(last).start))..all.end)
+    };
+    let (point, windows) = found.map(whole).unzip();
+    let first = windows.as_ref().map(|it| it.start);
     let open = schedule.window(sides.options.now()).start;
     let end = first.map_or(open, |first| first.max(complete).min(open));
-    let last = last_window(sides, schedule, targets(plan, query), end.saturating_sub(1)).await?;
+    let last = last_time(sides, targets(plan, query), end.saturating_sub(1)).await?;
+    let last = last.map(|time| schedule.window(time));
     // The last point may have expired. It cannot lie further before the last result than a run reaches.
     let guess = last.clone().map(|last| schedule.affected(last).start);
-    Ok(Switch { windows, start: last.map(|it| it.end).or(first), whole_before: first.or(guess) })
+    Ok(Switch {
+        last: point,
+        windows,
+        start: last.map(|it| it.end).or(first),
+        whole_before: first.or(guess),
+    })
 }
 
-/// The window of the latest value that any of these fields has up to the time `until`.
-async fn last_window(
+/// The time of the latest value that any of these fields has up to the time `until`.
+async fn last_time(
     sides: &Sides,
-    schedule: &Schedule,
     tables: Vec<(&Table, Vec<&Field>)>,
     until: i64,
-) -> Result<Option<Range<i64>>, Error> {
-    let mut last = None::<Range<i64>>;
+) -> Result<Option<i64>, Error> {
+    let mut last = None::<i64>;
     for (table, fields) in tables {
-        let later = Span::ALL.clip(last.as_ref().map_or(i64::MIN, |it| it.end), until);
+        let later = Span::ALL.clip(last.map_or(i64::MIN, |it| it.saturating_add(1)), until);
         if let Some(later) = later.filter(|_| !fields.is_empty()) {
             let time = catalog::last_time(sides, table, &fields, later).await;
             let time = time.map_err(|error| table.explain(error))?;
-            last = time.map(|time| schedule.window(time)).or(last);
+            last = time.or(last);
         }
     }
     Ok(last)

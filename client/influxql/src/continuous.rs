@@ -1,6 +1,6 @@
 //! Computes the windows of continuous queries, and decides which results may be written. A gateway says when.
 //!
-//! The rule: a finished result changes only if its own source has got a value since it was computed, and only if that
+//! The rule: an open window is computed as in InfluxDB. A finished result changes only if its query has written it, and its
 //! source is still complete. `rule` states it for one result. `lineage` knows the source of a result, `history` and `losses`
 //! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule.
 //!
@@ -22,6 +22,7 @@ use std::{
 
 use quorate_protocol::{
     hash::series_hash,
+    hlc::MAX_CLOCK_SKEW_NS,
     id::Version,
     map::{ClusterMap, Database, Policy},
 };
@@ -29,8 +30,8 @@ use quorate_protocol::{
 use self::lineage::{Lineage, Origin};
 pub use self::{
     overwrite::Overwrite,
-    pass::{Computer, Executor, Outcome},
-    rule::Purpose,
+    pass::{Computer, Executor, Outcome, Times},
+    rule::{Purpose, REASONS, left_alone},
 };
 use crate::{
     Need, Owner, Schedule,
@@ -73,7 +74,6 @@ impl Query {
     /// The text is no continuous query that could run.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let ((owner, statement), query) = (Owner::split(text), ContinuousQuery::parse(text)?);
-        // The results stay the query's own if it is created again by somebody else.
         let parsed = Self::of(&query, series_hash(statement.as_bytes()))?;
         Ok(Self { owner: owner.map(|owner| (owner, query.needs())), ..parsed })
     }
@@ -153,16 +153,20 @@ impl Query {
         })
     }
 
-    /// The start of the first window for which the source has a shard group.
+    /// The start of the first window for which the source has a shard group, or `from` if that is later. Groups that concern
+    /// only windows before `from` do not count.
     #[must_use]
-    pub fn first_window(&self, map: &ClusterMap) -> i64 {
-        let starts = self.sources().filter_map(|it| Some(find(map, it)?.1.groups.first()?.start));
-        starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start)
+    pub fn first_window(&self, map: &ClusterMap, from: i64) -> i64 {
+        let read = self.schedule.read_by(moment(from), true).start;
+        let starts = self.sources().filter_map(|place| {
+            Some(find(map, place)?.1.groups.iter().find(|it| it.end > read)?.start)
+        });
+        starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start).max(from)
     }
 
-    /// Whether a value with this version is one of its results.
+    /// Whether a value with this version is a result of a query with this text.
     #[must_use]
-    pub const fn is_own(&self, version: Version) -> bool {
+    pub const fn has_marked(&self, version: Version) -> bool {
         version.0 % (1 << MARK_BITS) == self.mark
     }
 
@@ -218,6 +222,11 @@ pub fn find<'m>(map: &'m ClusterMap, place: &Place) -> Option<(&'m Database, &'m
 
 const fn moment(time: i64) -> Range<i64> {
     time..time.saturating_add(1)
+}
+
+/// Whether only another setting of the clock can have given a time or a version, if the present one is `now`.
+fn is_ahead(time: i64, now: i64) -> bool {
+    time > now.saturating_add(signed(MAX_CLOCK_SKEW_NS))
 }
 
 fn signed(ns: u64) -> i64 {

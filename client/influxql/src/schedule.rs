@@ -15,6 +15,7 @@ use crate::{
     admin::ContinuousQuery,
     ast::{Expr, Fill, Input, Operator, Page, Select, Statement},
     error::Error,
+    operator::Math,
     plan,
     syntax::duration::short,
 };
@@ -154,7 +155,21 @@ impl Schedule {
     #[must_use]
     pub fn times(&self, due: i64) -> Range<i64> {
         let [start, end] = self.shifts().map(|shift| self.window(due.saturating_add(shift)).start);
-        start.min(self.window(self.last_due(due.saturating_sub(1))).start)..end
+        start.min(self.open_before(due))..end
+    }
+
+    /// The start of the window that was open at the run before this one. All earlier windows are finished.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn open_before(&self, due: i64) -> i64 {
+        self.window(self.last_due(due.saturating_sub(1))).start
+    }
+
+    /// The start of the first window that a run after this time still covers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pending_after(&self, time: i64) -> i64 {
+        self.times(self.next_due(time)).start
     }
 
     /// The end of the windows that miss a point which arrives at this time, and that no run covers within a minute.
@@ -291,7 +306,9 @@ fn follows_now(select: &Select) -> bool {
 fn lookback(select: &Select) -> Result<(i64, i64), Error> {
     fn windows(expr: &Expr) -> i64 {
         let own = match expr {
-            Expr::Call { name, arguments } if !LOCAL.contains(&name.as_str()) => {
+            Expr::Call { name, arguments }
+                if !LOCAL.contains(&name.as_str()) && Math::named(name).is_none() =>
+            {
                 match arguments.last() {
                     Some(Expr::Integer(count)) => (*count).max(1),
                     _ => 1,

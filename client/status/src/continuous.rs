@@ -3,12 +3,13 @@
 use quorate_client::admin::{ClusterMap, Definitions};
 use quorate_influxql::{
     Owner,
-    continuous::{Query, Relations},
+    continuous::{Query, REASONS, Relations},
 };
 use serde_json::{Value, json};
 
 /// One object for each query, oldest first: `database`, `name`, `query`, `owner`, `lag_s`, `error`, `backfill_percent`, `runner`,
-/// `warnings`, `late_points`, and `why_no_late_points` if that is false.
+/// `warnings`, `late_points`, and `why_no_late_points` if that is false. `left_alone` counts how often it has not written a
+/// differing result, and `why_left_alone` is the last reason.
 #[must_use]
 pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
     let runner = known.runs.turn_at(known.now_ns).map(|turn| &turn.name);
@@ -24,6 +25,11 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             100 * u128::from(done.abs_diff(asked.from)) / u128::from(asked.to.abs_diff(asked.from))
         });
         let (owner, statement) = Owner::split(&query.text);
+        let (left_alone, reason) =
+            known.runs.of(query.id).map_or((0, 0), |it| (it.dropped, it.dropped_ns));
+        let reason = (1..)
+            .zip(REASONS)
+            .find_map(|(number, text): (u64, _)| (number == reason).then_some(text));
         Some(json!({
             "database": map.database(query.database)?.name,
             "name": query.name,
@@ -36,6 +42,8 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             "warnings": Vec::from_iter(parsed.as_ref().and_then(|it| it.warning(map))),
             "late_points": unrepeatable.is_none(),
             "why_no_late_points": unrepeatable,
+            "left_alone": left_alone,
+            "why_left_alone": reason,
         }))
     });
     described.collect()

@@ -48,7 +48,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
         return Ok(());
     }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let mut table = Table::new(&["DATABASE", "NAME", "LAG", "LATE POINTS", "STATE"]);
+    let mut table = Table::new(&["DATABASE", "NAME", "LAG", "LATE POINTS", "LEFT ALONE", "STATE"]);
     for query in &queries {
         let lag = query["lag_s"].as_u64().filter(|lag| *lag > 0);
         let lag =
@@ -62,7 +62,14 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
         let late = query["why_no_late_points"]
             .as_str()
             .map_or("yes".to_owned(), |why| format!("no, {why}"));
-        table.row([text(&query["database"]), text(&query["name"]), lag, late, state]);
+        table.row([
+            text(&query["database"]),
+            text(&query["name"]),
+            lag,
+            late,
+            query["left_alone"].to_string(),
+            state,
+        ]);
     }
     out.table(&table)?;
     out.flush()?;
@@ -70,6 +77,11 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
         let (name, database) = (&query["name"], &query["database"]);
         if let Some(error) = query["error"].as_str() {
             tell(&format!("warning: {name} of {database} fails: {error}"));
+        }
+        if let Some(why) = query["why_left_alone"].as_str() {
+            tell(&format!(
+                "{name} of {database} last left a differing result alone because {why}; 'quorate cq backfill --help' shows how to overwrite it"
+            ));
         }
         if let Some(warning) = query["warnings"][0].as_str() {
             tell(&format!("warning: {name} of {database}: {warning}"));

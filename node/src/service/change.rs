@@ -86,6 +86,7 @@ impl Core {
         let other_leaves = matches!(change, Change::LeaveNode { node } | Change::Leave { node } if node != self.cx.node);
         let is_mixed = !self.cx.meta.all_speak(&self.cx.meta.map(), MakeWish::MINOR);
         let leave = (other_leaves && is_mixed && !request.forwarded).then(|| change.clone());
+        let change = self.with_query_version(change);
         let (mut proposed, forwarded) = self.cx.submit_with_room(request, change, deadline).await?;
         if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
             let _ = self.cx.meta.wait_for(proposed.index, deadline).await;

@@ -10,8 +10,9 @@ use aws_lc_rs::pbkdf2::{PBKDF2_HMAC_SHA256, verify};
 use bytes::Bytes;
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
+    change::Change,
     code::Code,
-    definition::{Definition, DefinitionKey, PasswordHash, Runs, User},
+    definition::{Definition, DefinitionKey, Edit, PasswordHash, Runs, User},
     grant::Access,
     map::ClusterMap,
     message::{
@@ -54,6 +55,24 @@ impl Core {
         let answer =
             DefinitionList { index: map.index, edition, now_ns: self.cx.clocks.now(), is_admin };
         Ok((answer, if edition == request.edition { runs } else { [runs, list].concat().into() }))
+    }
+
+    /// Adds the present version to a change that creates or restores continuous queries, once all members can apply that.
+    pub(super) fn with_query_version(&self, change: Change) -> Change {
+        let newer = match &change {
+            Change::Define { edit: edit @ Edit::CreateQuery { .. } } => {
+                Change::DefineAt { edit: edit.clone(), version: self.cx.version_now() }
+            }
+            Change::RestoreQueryStates { states } => Change::RestoreQueryStatesAt {
+                states: states.clone(),
+                version: self.cx.version_now(),
+            },
+            _ => return change,
+        };
+        // Until the log has a command of this version, only the leader knows whether it will take one.
+        let meta = &self.cx.meta;
+        let knows = meta.role() == RaftRole::Leader || meta.level() >= newer.minor();
+        if knows && meta.all_speak(&meta.map(), newer.minor()) { newer } else { change }
     }
 
     /// Compares a password with that of a user.

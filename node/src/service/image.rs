@@ -200,7 +200,7 @@ impl Core {
         if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
             return Err(self.cx.failure(Code::Invalid, super::schemas::OTHER_TYPES));
         }
-        let metadata = Metadata::of(map).with_query_states(map, self.cx.clocks.now());
+        let metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
         let payload = postcard::to_allocvec(&(
             &metadata,
             &map.not_whole,

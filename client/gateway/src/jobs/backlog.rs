@@ -12,7 +12,7 @@ use std::{
 use quorate_client::ClusterMap;
 use quorate_influxql::{
     Error,
-    continuous::{Computer, Executor, Outcome, Query},
+    continuous::{Computer, Executor, Outcome, Query, left_alone},
 };
 use quorate_protocol::{
     definition::{Backfill, ContinuousQuery, Progress, QueryState, Tally},
@@ -25,6 +25,8 @@ use super::{brief, lock, query::Done, signed};
 
 /// The most measurements whose failed windows are kept apart.
 const NAMED: usize = 16;
+/// The start of 2020, in ns. A clock that falls behind it has lost its setting.
+const CREDIBLE: i64 = 1_577_836_800_000_000_000;
 
 /// What the task of a query shares with the runner and with the reader of arrivals.
 pub(super) struct Job {
@@ -35,11 +37,15 @@ pub(super) struct Job {
     pub(super) first_due: i64,
     /// Runs that are due until then may have been executed before this turn.
     pub(super) resumed_until: i64,
+    /// Runs that are due until then are made up for.
+    pub(super) missed_until: i64,
     /// When the first run is due that has not ended. The channel closes with the task.
     pub(super) done: watch::Receiver<i64>,
     pub(super) backlog: Mutex<Backlog>,
     pub(super) wake: Notify,
-    is_corrected: bool,
+    corrected_from: Option<i64>,
+    /// The stored progress, if the clock has lost its setting. It stays, so that the query goes on there when the clock is set.
+    kept_due: Option<i64>,
     /// The labels of its metrics.
     labels: [(&'static str, String); 2],
 }
@@ -59,24 +65,33 @@ pub(super) struct Backlog {
     pub(super) backfill: Option<Backfill>,
     /// The id of a backfill, the time up to which it is done, and what it has done.
     pub(super) backfilled: Option<(u64, i64, Tally)>,
+    /// How often a differing result was left alone, and the number of the last reason.
+    left_alone: (u64, u64),
 }
 
 impl Job {
-    /// Goes on from the stored records. Another gateway had the turn until `previous_end`.
+    /// Goes on from the stored records. Another gateway had the turn until `previous_end`, and this one since `began`.
     pub(super) fn new(
         computer: &Arc<Computer>,
         (query, definition): (Query, &ContinuousQuery),
         (progress, state): (Option<&Progress>, Option<&QueryState>),
-        (previous_end, now): (i64, i64),
+        (previous_end, began, now): (i64, i64, i64),
     ) -> (Arc<Self>, Done) {
         // The clock of the program that has created the query may have been ahead.
         let created = signed(definition.at_ns).min(now);
         let is_ahead = definition.due
             > query.schedule.next_due(created.saturating_add(signed(MAX_CLOCK_SKEW_NS)));
         let corrected = is_ahead.then(|| query.schedule.times(created).start);
-        let corrected = state.and_then(|it| it.corrected_from).or(corrected);
+        let stored_from = state.and_then(|it| it.corrected_from);
+        let corrected = stored_from.into_iter().chain(corrected).min();
         let first_due = corrected.map_or(definition.due, |from| query.schedule.next_due(from));
-        let (sender, done) = watch::channel(progress.map_or(first_due, |it| it.due.max(first_due)));
+        let due = progress.map_or(first_due, |it| it.due.max(first_due));
+        let kept_due = Some(progress.map_or(definition.due, |it| it.due));
+        let kept_due = kept_due.filter(|due| now < CREDIBLE && *due >= CREDIBLE);
+        // Only the first run of a new query is due off the schedule. A restored or imported one has run in its earlier life.
+        let is_new = query.schedule.last_due(definition.due) < definition.due
+            && definition.due.abs_diff(created) <= MAX_CLOCK_SKEW_NS;
+        let (sender, done) = watch::channel(due);
         let labels = [("database", query.database().to_owned()), ("name", definition.name.clone())];
         let history = state.map(|it| it.history.clone());
         let (state, progress) =
@@ -87,6 +102,7 @@ impl Job {
         let backlog = Backlog {
             backfill: definition.backfill,
             backfilled: progress.backfilled.map(|(id, done)| (id, done, tally(id))),
+            left_alone: (progress.dropped, progress.dropped_ns),
             candidates: state.candidates,
             failed: state
                 .failed
@@ -101,16 +117,17 @@ impl Job {
                 Arc::clone(computer),
                 (query, definition),
                 history,
-                previous_end,
+                (due.min(now).saturating_sub(1), previous_end),
             ),
-            from: corrected.unwrap_or(definition.from),
+            from: corrected.map_or(definition.from, |from| from.min(definition.from)),
             first_due,
-            // A restored query has run in its earlier life.
-            resumed_until: previous_end.max(created),
+            resumed_until: if is_new { previous_end } else { previous_end.max(created) },
+            missed_until: began,
             done,
             backlog: Mutex::new(backlog),
             wake: Notify::new(),
-            is_corrected: corrected.is_some(),
+            corrected_from: if kept_due.is_some() { stored_from } else { corrected },
+            kept_due,
             labels,
         };
         (Arc::new(job), sender)
@@ -158,6 +175,10 @@ impl Job {
         if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
             failed.remove(windows);
         }
+        let counts = outcome.iter().flat_map(|it| left_alone(&it.tally)).zip(1..);
+        for (count, reason) in counts.filter(|(count, _)| *count > 0) {
+            backlog.left_alone = (backlog.left_alone.0 + count, reason);
+        }
         let failures = match outcome {
             Ok(outcome) => outcome.failures.clone(),
             Err(error) if is_final => {
@@ -191,7 +212,8 @@ impl Job {
         stores_states: bool,
     ) -> (Progress, QueryState) {
         // A run notes its failures before it counts as ended.
-        let (due, history) = (*self.done.borrow(), self.executor.history(map));
+        let (due, history) =
+            (self.kept_due.unwrap_or_else(|| *self.done.borrow()), self.executor.history(map));
         let backlog = lock(&self.backlog);
         let failed =
             Vec::from_iter(backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())));
@@ -203,14 +225,15 @@ impl Job {
             due: first_failed.filter(|_| !stores_states).map_or(due, |failed| failed.min(due)),
             backfilled: backlog.backfilled.map(|(id, done, _)| (id, done)),
             error: backlog.error(),
-            ..Progress::default()
+            dropped: backlog.left_alone.0,
+            dropped_ns: backlog.left_alone.1,
         };
         self.publish(now.saturating_sub(progress.due).max(0), progress.error.is_some());
         let mut candidates = backlog.candidates.clone();
         candidates.add(backlog.working.clone());
         let state = QueryState {
             id: self.id,
-            corrected_from: self.is_corrected.then_some(self.from),
+            corrected_from: self.corrected_from,
             history,
             candidates,
             failed,

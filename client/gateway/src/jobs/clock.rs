@@ -1,17 +1,23 @@
-//! The cluster's time, by which runs are due and results get their versions.
+//! The cluster's time, by which runs are due, and its trusted time, by which their sources expire.
 //!
 //! Invariant: the time goes on from a node's last answer by a clock that nobody can set. This machine's own clock only places
 //! that answer within the time that the request has taken.
 
 use std::{sync::Mutex, time::Duration};
 
+use quorate_client::Client;
+use quorate_influxql::continuous::Times;
 use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::{lock, signed};
+use super::{ROUND, lock, signed};
 
 #[derive(Default)]
-pub(super) struct Clock(Mutex<Option<Reading>>);
+pub(super) struct Clock {
+    median: Mutex<Option<Reading>>,
+    /// The trusted time, and when it was read.
+    trusted: Mutex<Option<(i64, Instant)>>,
+}
 
 #[derive(Clone, Copy)]
 struct Reading {
@@ -23,14 +29,15 @@ struct Reading {
 
 impl Clock {
     /// Takes the time from an answer that has just come, to a request that began at `asked`. Returns whether the cluster's
-    /// clock was set back by much.
+    /// clock has jumped.
     pub(super) fn set(&self, answered_ns: i64, asked: Instant, own_ns: i64) -> bool {
         let expected = self.now();
         let latest = answered_ns.saturating_add(signed(asked.elapsed().as_nanos()));
         let cluster_ns = own_ns.clamp(answered_ns, latest);
         let error = own_ns.abs_diff(cluster_ns);
         let is_wrong = error > MAX_CLOCK_SKEW_NS;
-        let before = lock(&self.0).replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
+        let before =
+            lock(&self.median).replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
         if is_wrong && !before.is_some_and(|it| it.is_wrong) {
             tracing::warn!(
                 by = ?Duration::from_secs(error / 1_000_000_000),
@@ -38,16 +45,31 @@ impl Clock {
                  subscriptions to others; set the clock, for example with 'chronyc makestep'"
             );
         }
-        expected.saturating_sub(cluster_ns) > signed(MAX_CLOCK_SKEW_NS)
+        before.is_some() && expected.abs_diff(cluster_ns) > MAX_CLOCK_SKEW_NS
+    }
+
+    /// Brings the trusted time and the client's floor of versions up to date.
+    pub(super) async fn read_other_times(&self, client: &Client) {
+        let _ = timeout(ROUND, client.read_version_floor()).await;
+        let trusted = client.admin().trusted_time(ROUND).await;
+        *lock(&self.trusted) = trusted.map(|time| (signed(time), Instant::now()));
+    }
+
+    /// Both times. Nothing is old until a node has told the trusted one.
+    pub(super) fn times(&self) -> Times {
+        let (now, read) = (self.now(), *lock(&self.trusted));
+        let trusted =
+            read.map_or(0, |(time, at)| time.saturating_add(signed(at.elapsed().as_nanos())));
+        Times { now, trusted: trusted.min(now) }
     }
 
     pub(super) fn is_wrong(&self) -> bool {
-        lock(&self.0).is_some_and(|it| it.is_wrong)
+        lock(&self.median).is_some_and(|it| it.is_wrong)
     }
 
     /// The time in ns since the Unix epoch, or 0 before the first answer.
     pub(super) fn now(&self) -> i64 {
-        lock(&self.0)
+        lock(&self.median)
             .map_or(0, |it| it.cluster_ns.saturating_add(signed(it.at.elapsed().as_nanos())))
     }
 }

@@ -94,6 +94,7 @@ impl Reader {
         if !list.is_complete {
             return jobs.iter().for_each(|job| self.mark_horizon(job, read));
         }
+        let trusted = self.clock.times().trusted;
         let of_policy = arrived.chunk_by(|one, other| one.policy == other.policy);
         let of_policy =
             BTreeMap::<PolicyId, _>::from_iter(of_policy.map(|list| (list[0].policy, list)));
@@ -102,9 +103,12 @@ impl Reader {
             for times in
                 policies.filter_map(|(_, policy)| of_policy.get(&policy.id)).copied().flatten()
             {
-                // A result is as late as the point that has caused it, whatever time it has.
-                let is_result = job.executor.is_fed() && times.from > i64::MIN;
-                let oldest = if is_result { i64::MIN } else { read.saturating_sub(self.horizon) };
+                let oldest = match times.from {
+                    i64::MIN => read.saturating_sub(self.horizon),
+                    // A result is as late as the point that has caused it, whatever time it has.
+                    _ if job.executor.is_fed() => i64::MIN,
+                    _ => read.min(trusted).saturating_sub(self.horizon),
+                };
                 let arrival = now.saturating_sub(i64::from(times.age_ms) * 1_000_000);
                 job.mark_late(times.from.max(oldest)..times.to, arrival);
             }

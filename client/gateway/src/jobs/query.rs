@@ -25,7 +25,9 @@ use super::{backlog::Job, clock::Clock, lock};
 const DELAY: i64 = 100_000_000;
 /// Progress that is further ahead than this, in ns, was made under a wrong clock.
 const AHEAD: i64 = 2_000_000_000;
-/// How far back runs are resumed at most, in ns, after the clock was wrong.
+/// A run that begins later than this, in ns, is not punctual.
+const LATE: i64 = 600_000_000_000;
+/// After the clock was set back, so much of the past is computed again, and runs are careful for so long at most, in ns.
 const RESUMED: i64 = 86_400_000_000_000;
 /// The pause after a failure that may pass, and the time until runs that have failed for good are tried again.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
@@ -97,6 +99,7 @@ pub(super) async fn run(
         upstream,
         done,
         resumed_until,
+        missed_until: job.missed_until,
         retry,
         retry_length: i64::MAX,
     };
@@ -118,6 +121,8 @@ struct Task<'a> {
     done: Done,
     /// Runs that are due until then may have been executed before.
     resumed_until: i64,
+    /// Runs that are due until then are made up for.
+    missed_until: i64,
     /// When failed windows are tried again, and from which measurement and time on.
     retry: (Instant, (String, i64)),
     /// The most time that the next retry covers, in ns.
@@ -140,10 +145,11 @@ impl<'a> Task<'a> {
             return;
         }
         let since = now.saturating_sub(due.saturating_sub(now).min(RESUMED));
-        self.done.send_replace(self.schedule().last_due(since).max(self.job.first_due));
-        // The results of those runs have late versions, so the runs themselves would leave them alone.
-        self.resumed_until = now;
-        self.job.mark_late(since..due, due);
+        // The present goes first if the past can follow as candidates.
+        let from = if self.job.executor.is_repeatable() { now } else { since };
+        self.done.send_replace(self.schedule().last_due(from).max(self.job.first_due));
+        self.resumed_until = due.min(now.saturating_add(RESUMED));
+        self.job.mark_late(since..now, due);
         tracing::warn!(
             "a clock was ahead, so a continuous query goes back and computes its latest windows again"
         );
@@ -156,9 +162,10 @@ impl<'a> Task<'a> {
         if due > until {
             return false;
         }
-        let purpose = if due <= self.resumed_until { Purpose::Resumed } else { Purpose::Scheduled };
-        if purpose == Purpose::Resumed {
+        if due <= self.resumed_until {
             until = if job.executor.is_repeatable() { until.min(self.resumed_until) } else { due };
+        } else if due <= self.missed_until {
+            until = until.min(self.missed_until);
         }
         let mut run = schedule.run(due, until);
         for older in &mut self.upstream {
@@ -167,14 +174,23 @@ impl<'a> Task<'a> {
         }
         let fed_until =
             self.upstream.iter().map(|it| it.borrow().saturating_sub(1)).fold(until, i64::min);
+        let purpose = if due <= self.resumed_until {
+            Purpose::Resumed
+        } else if due <= self.missed_until.max(self.clock.now().saturating_sub(LATE)) {
+            Purpose::Missed
+        } else {
+            Purpose::Punctual(schedule.open_before(due))
+        };
         let kept = job.from.max(run.times.start)..run.times.end;
         let outcome = self.slots.run(job.executor.run(purpose, run.clone(), kept.clone())).await;
         if !self.settle(&kept, None, &outcome).await {
             self.resumed_until = self.resumed_until.max(run.due);
+            self.missed_until = self.clock.now();
             return true;
         }
-        // After a long outage, the runs whose source has expired are passed over at once.
-        let first = job.executor.query.first_window(&self.client.map());
+        // After a long outage or a jump of the clock, the runs whose source has no shard group are passed over at once.
+        let first =
+            job.executor.query.first_window(&self.client.map(), schedule.pending_after(run.due));
         let passed = schedule.last_due(first.min(fed_until));
         if outcome.is_ok() && passed > run.due && schedule.times(passed).end <= first {
             run.due = passed;
@@ -187,7 +203,7 @@ impl<'a> Task<'a> {
     /// likely to have changed.
     fn late_step(&self, only_urgent: bool) -> Option<Range<i64>> {
         let (schedule, backlog) = (self.schedule(), lock(&self.job.backlog));
-        let finished = schedule.window(schedule.last_due(self.due().saturating_sub(1))).start;
+        let finished = schedule.open_before(self.due());
         let all = if only_urgent { &backlog.urgent } else { &backlog.candidates };
         let last = all.within(i64::MIN..finished).next_back()?;
         Some(
@@ -307,8 +323,8 @@ impl<'a> Task<'a> {
             return;
         }
         tally += outcome.map(|it| it.tally).unwrap_or_default();
-        // Nothing is left to do before the oldest point, or after the runs that have ended.
-        let end = windows.end.max(self.job.executor.query.first_window(&self.client.map()));
+        // Nothing is left to do where the source has no shard group, or after the runs that have ended.
+        let end = self.job.executor.query.first_window(&self.client.map(), windows.end);
         let end = if end >= self.due() { i64::MAX } else { end };
         lock(&self.job.backlog).backfilled = Some((id, end, tally));
     }

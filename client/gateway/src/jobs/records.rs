@@ -100,7 +100,8 @@ impl Records {
         let is_urgent = |new: &QueryState| {
             self.queries.get(&new.id).is_none_or(|old| {
                 let (old, new) = (&old.history, &new.history);
-                (&old.policies, old.newest_node) != (&new.policies, new.newest_node)
+                (&old.policies, old.newest_node, &old.rolled_back)
+                    != (&new.policies, new.newest_node, &new.rolled_back)
             })
         };
         let has_backfilled = |new: &Progress| {

@@ -40,6 +40,8 @@ pub(super) struct Runner {
     pub(super) stored: (Runs, Checkpoint),
     /// The end of the turn before this one. Runs that were due until then may have been executed.
     previous_end: i64,
+    /// The start of this turn.
+    began: i64,
     /// The edition of the definitions and the index of the map that the tasks follow.
     followed: Option<(u64, MetaIndex)>,
     jobs: BTreeMap<u64, (Arc<Job>, AbortOnDropHandle<()>)>,
@@ -57,7 +59,7 @@ impl Runner {
         previous_end: i64,
     ) -> Self {
         let (client, time) = (shared.store.client().clone(), Arc::clone(&clock));
-        let while_lasting = move || lease.lasts().then(|| time.now());
+        let while_lasting = move || lease.lasts().then(|| time.times());
         let horizon = Duration::from_secs(shared.config.late_points_s);
         Self {
             computer: Arc::new(Computer::new(client.clone(), shared.engine.clone(), while_lasting)),
@@ -69,6 +71,7 @@ impl Runner {
                 stored.1.cursors.clone(),
             ),
             forwarding: Forwarding::new(shared),
+            began: clock.now(),
             client,
             clock,
             stored,
@@ -139,7 +142,7 @@ impl Runner {
                 }
             };
             let stored = (runs.of(id), checkpoint.of(id));
-            let times = (self.previous_end, self.clock.now());
+            let times = (self.previous_end, self.began, self.clock.now());
             let has_cursors =
                 before.is_none() && stored.1.is_some_and(|it| !it.history.policies.is_empty());
             new.push((Job::new(&self.computer, (query, definition), stored, times), has_cursors));

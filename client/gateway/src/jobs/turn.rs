@@ -111,9 +111,9 @@ impl Contender {
             return self.end();
         };
         let map = self.asker.client.map();
-        // A restore stores the states of its queries during a turn.
+        // A creation or a restore stores the states of its queries during a turn.
         if self.asker.is_upgraded && runner.has_new_queries(known, &map) {
-            let Ok(stored) = timeout(REQUEST, self.asker.stored()).await else { return };
+            let Ok(stored) = timeout(REQUEST, self.asker.stored(known)).await else { return };
             runner.stored = stored;
         }
         runner.follow(known, &map);
@@ -140,7 +140,7 @@ impl Contender {
             return;
         }
         let stored = match self.asker.is_upgraded {
-            true => timeout(REQUEST, self.asker.stored()).await.ok(),
+            true => timeout(REQUEST, self.asker.stored(known)).await.ok(),
             false => Some((known.runs.clone(), Checkpoint::default())),
         };
         let Some((runs, checkpoint)) = stored else {
@@ -254,8 +254,9 @@ impl Asker {
         Ok(())
     }
 
-    /// The stored records, from a node that knows of this gateway's turn, and so of everything before it.
-    async fn stored(&self) -> (Runs, Checkpoint) {
+    /// The stored records, from a node that knows of these definitions and of this gateway's turn.
+    async fn stored(&self, known: &Definitions) -> (Runs, Checkpoint) {
+        let _ = self.client.watch().wait_for(|map| map.index >= known.index).await;
         loop {
             let mut answers = self.client.admin().checkpoints(REQUEST);
             while let Some(stored) = answers.next().await {

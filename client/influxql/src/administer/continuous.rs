@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate_protocol::{definition::Edit, map::ClusterMap};
+use quorate_protocol::{change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::define;
 use crate::{
@@ -97,7 +97,7 @@ impl Engine {
     }
 
     /// Creates a continuous query at the time `now`. With `from`, it makes up for all windows from that time on, and
-    /// never writes an earlier one.
+    /// never writes an earlier one. It then also continues any earlier query with its text, and owns that one's results.
     ///
     /// # Errors
     /// The query could never write, another one has its name, or the cluster does not answer.
@@ -146,12 +146,23 @@ impl Engine {
         while answer.try_next().await?.is_some() {}
 
         let due = from.map_or(now, |from| schedule.next_due(from).min(now));
+        let continues = from.is_some();
         let from = from.unwrap_or_else(|| schedule.times(now).start);
         let (name, database) = (query.name.clone(), query.database.clone());
         let text = owner.map_or_else(|| query.to_string(), |it| it.join(&query.to_string()));
         // A bound parameter can have a value that no literal can spell.
         ContinuousQuery::parse(&text)?;
-        match define(self.cluster()?, Edit::CreateQuery { database, name, text, due, from }).await {
+        let edit = Edit::CreateQuery { database, name, text, due, from };
+        if continues {
+            let change = Change::DefineAt { edit: edit.clone(), version: Version(0) };
+            match self.cluster()?.admin().change_metadata(change).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.retryable() => return Err(error.into()),
+                // Beside an earlier node, the plain command has this meaning. It also explains any other refusal.
+                Err(_) => {}
+            }
+        }
+        match define(self.cluster()?, edit).await {
             Err(Error::Statement(_)) if self.runs_already(&query).await? => Ok(()),
             created => created,
         }

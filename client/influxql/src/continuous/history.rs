@@ -1,19 +1,23 @@
 //! Notes what the source and the target of a query lose, while the map still shows it.
 //!
-//! Invariant: what was once incomplete stays so. Only times in the future, which a wrong clock has added, are taken back.
+//! Invariant: what was once incomplete stays so. Points expire by the trusted time. Times in the future, which a wrong clock
+//! has added, are taken back only as the query reaches them, because it may be the present clock that is wrong.
+
+use std::ops::Range;
 
 use quorate_protocol::{
     definition::History,
     hlc::MAX_CLOCK_SKEW_NS,
-    id::{Epoch, PolicyId},
+    id::{Epoch, PolicyId, Version},
     map::{ClusterMap, DeleteReason, Policy},
+    ranges::Ranges,
 };
 
-use super::{Query, find, signed};
+use super::{Query, Times, find, is_ahead, signed};
 
 /// Points count as expired this long after their policy's duration, in ns, unless their group goes earlier. So the last run
 /// of a window still finds it complete, if the policy keeps points for exactly one window.
-const GRACE: i64 = 60_000_000_000;
+pub(super) const GRACE: i64 = 60_000_000_000;
 
 impl Query {
     /// Brings a history up to date with a map. The query has written no result after `written_until`.
@@ -21,7 +25,7 @@ impl Query {
         &self,
         history: &mut History,
         map: &ClusterMap,
-        now: i64,
+        Times { now, trusted }: Times,
         written_until: i64,
     ) {
         let places = [&self.target].into_iter().chain(self.sources());
@@ -34,9 +38,9 @@ impl Query {
             history.policies = policies.iter().copied().map(seen).collect();
             history.newest_node = newest_node;
         }
-        history.incomplete.remove(&(now.saturating_add(signed(MAX_CLOCK_SKEW_NS))..i64::MAX));
         let History { incomplete, erased, .. } = history;
         let finished_at = |time: i64| self.schedule.window(time).start;
+        erased.remove(&(finished_at(now)..now.saturating_add(signed(MAX_CLOCK_SKEW_NS))));
         for (at, (known, policy)) in history.policies.iter_mut().zip(policies).enumerate() {
             // This map is older than the one that the history has seen.
             if known.0.0 >= map.next.policy {
@@ -45,6 +49,7 @@ impl Query {
             let before = std::mem::replace(known, seen(policy));
             let is_gone = before.0 != PolicyId(0) && before.0 != known.0;
             let stones = policy.into_iter().flat_map(|policy| &policy.deleted);
+            let stones = stones.filter(|it| !is_ahead(signed(it.at_ns), now));
             let asked = stones.clone().filter(|it| it.reason == DeleteReason::Asked);
             let dropped = asked.map(|it| it.start..it.end.min(finished_at(signed(it.at_ns))));
             if at == 0 {
@@ -53,7 +58,8 @@ impl Query {
             }
             let expired = stones.filter(|it| it.reason == DeleteReason::Expired).map(|it| it.end);
             let durations = [before.1, known.1].into_iter().filter(|duration| *duration > 0);
-            let edges = durations.map(|it| now.saturating_sub_unsigned(it).saturating_sub(GRACE));
+            let edges =
+                durations.map(|it| trusted.saturating_sub_unsigned(it).saturating_sub(GRACE));
             let complete_from = expired.chain(edges).chain(is_gone.then_some(now)).max();
             incomplete.extend(dropped.chain(complete_from.map(|from| i64::MIN..from.min(now))));
             // A node that is the only owner of an old shard as soon as it appears has taken the place of a lost disk.
@@ -68,5 +74,23 @@ impl Query {
             incomplete.extend(lost.map(|group| group.start..group.end.min(now)));
         }
         history.newest_node = history.newest_node.max(newest_node);
+    }
+}
+
+fn reaches_ahead(set: &Ranges, now: i64) -> bool {
+    set.as_slice().last().is_some_and(|last| is_ahead(last.end, now))
+}
+
+/// Notes that a run has computed these windows while they were open, and has met no result that it had to leave alone.
+pub(super) fn reach(history: &mut History, windows: &Range<i64>, now: i64) {
+    if reaches_ahead(&history.incomplete, now) {
+        history.incomplete.remove(windows);
+    }
+}
+
+/// Moves a creation or a restore under a fast clock back to the present version, above which the cluster has no result.
+pub(super) fn limit_versions(history: &mut History, present: Version) {
+    if reaches_ahead(&history.rolled_back, signed(present.0)) {
+        history.rolled_back.remove(&(signed(present.0)..i64::MAX));
     }
 }

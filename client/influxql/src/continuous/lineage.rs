@@ -84,11 +84,7 @@ impl Lineage {
     }
 
     /// The measurement of an origin that a result comes from, if that is one.
-    pub(super) fn measurement<'a>(
-        &self,
-        origin: &'a Origin,
-        result: &'a SeriesName,
-    ) -> Option<&'a [u8]> {
+    fn measurement<'a>(&self, origin: &'a Origin, result: &'a SeriesName) -> Option<&'a [u8]> {
         match &origin.name {
             _ if self.keeps_names => Some(&result.measurement),
             Matcher::Name(name) => Some(name.as_bytes()),
@@ -97,7 +93,7 @@ impl Lineage {
     }
 
     /// The value that a tag has in every source of a result, if the query groups by it.
-    pub(super) fn tag<'a>(&self, result: &'a SeriesName, key: &[u8]) -> Option<&'a [u8]> {
+    fn tag<'a>(&self, result: &'a SeriesName, key: &[u8]) -> Option<&'a [u8]> {
         let is_grouped = self.group_by.iter().any(|it| match it {
             Expr::Name { name, .. } => name.as_bytes() == key,
             Expr::Regex(pattern) => pattern.is_match(&String::from_utf8_lossy(key)),
@@ -106,21 +102,6 @@ impl Lineage {
         // A subquery may have dropped a tag that its sources have.
         let absent = (!self.has_subquery).then_some(&b""[..]);
         result.tag(key).or(absent).filter(|_| is_grouped)
-    }
-
-    /// Whether a series of an origin is a source of a result.
-    pub(super) fn is_source(
-        &self,
-        origin: &Origin,
-        series: &SeriesName,
-        result: &SeriesName,
-    ) -> bool {
-        let mut keys = series.tags.iter().chain(&result.tags).map(|(key, _)| key);
-        self.may_read(origin, &series.measurement, result)
-            && keys.all(|key| {
-                self.tag(result, key).is_none_or(|it| it == series.tag(key).unwrap_or_default())
-            })
-            && origin.admits(&|key| series.tag(key))
     }
 
     /// Whether a deletion in the policy of an origin may have taken a series that is a source of a result.

@@ -13,7 +13,7 @@ use quorate_protocol::{
     select::Matcher,
 };
 
-use super::{Origin, Place, Purpose, Query, find, moment, signed};
+use super::{Origin, Place, Purpose, Query, find, history::GRACE, is_ahead, moment, signed};
 
 /// The deletions of the databases that a query reads and writes, by the name of the database.
 pub(super) type Recorded = BTreeMap<String, Arc<Deletions>>;
@@ -23,6 +23,7 @@ pub(super) struct Losses<'a> {
     query: &'a Query,
     history: &'a History,
     purpose: Purpose,
+    present: Present,
     times: Range<i64>,
     of_source: Vec<(&'a Origin, &'a Deletion, &'a Matcher)>,
     of_target: Option<(PolicyId, &'a Deletions)>,
@@ -37,9 +38,19 @@ pub(super) struct SeriesLosses<'a> {
     of_target: Vec<&'a Deletion>,
 }
 
-/// When a deletion was made. A restore gives it a new time, and keeps its version.
-fn made_at(deletion: &Deletion) -> i64 {
-    signed(deletion.at_ns.min(deletion.version.0))
+/// Where a query stands in time.
+#[derive(Clone, Copy)]
+pub(super) struct Present {
+    pub(super) now: i64,
+    /// The time from which the query has gone on in this turn.
+    pub(super) resumed: i64,
+}
+
+impl Present {
+    /// When a deletion was made. One with a date in the future was made before the clock was set back, which ends a turn.
+    fn made_at(self, deletion: &Deletion) -> i64 {
+        Some(signed(deletion.at_ns)).filter(|at| !is_ahead(*at, self.now)).unwrap_or(self.resumed)
+    }
 }
 
 fn overlaps(deletion: &Deletion, times: &Range<i64>) -> bool {
@@ -54,7 +65,7 @@ impl<'a> Losses<'a> {
         (map, recorded): (&ClusterMap, &'a Recorded),
         (purpose, ignores_drops): (Purpose, bool),
         times: Range<i64>,
-        begun: MetaIndex,
+        (begun, present): (MetaIndex, Present),
     ) -> Option<Self> {
         let of_place = |place: &Place| Some((find(map, place)?.1.id, &**recorded.get(&place.0)?));
         let (read, mut of_source) = (query.schedule.read_by(times.clone(), true), Vec::new());
@@ -72,27 +83,20 @@ impl<'a> Losses<'a> {
                 if deletion.index > begun {
                     return None;
                 }
-                if made_at(deletion) >= first_end {
+                if present.made_at(deletion) >= first_end {
                     of_source.push((origin, deletion, matcher));
                 }
             }
         }
         let of_target = of_place(&query.target);
-        Some(Self { query, history, purpose, times, of_source, of_target, ignores_drops })
+        Some(Self { query, history, purpose, present, times, of_source, of_target, ignores_drops })
     }
 
-    /// Whether the source of any of the windows may be incomplete.
-    pub(super) fn concern_source(&self) -> bool {
-        !self.of_source.is_empty()
-            || self
-                .history
-                .incomplete
-                .overlaps(&self.query.schedule.read_by(self.times.clone(), false))
-            || self.history.rolled_back.overlaps(&(self.times.start..i64::MAX))
-    }
-
-    pub(super) fn is_rolled_back(&self, version: Version) -> bool {
-        self.history.rolled_back.overlaps(&moment(signed(version.0)))
+    /// Whether the source of any window before this time may be incomplete.
+    pub(super) fn concern_source(&self, before: i64) -> bool {
+        let read = self.query.schedule.read_by(self.times.start..before, false);
+        self.times.start < before
+            && (!self.of_source.is_empty() || self.history.incomplete.overlaps(&read))
     }
 
     pub(super) fn of_series(&'a self, key: &[u8], name: &SeriesName) -> SeriesLosses<'a> {
@@ -110,23 +114,26 @@ impl<'a> Losses<'a> {
 impl SeriesLosses<'_> {
     /// Whether the source of a field's result in this window may have lost points.
     pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8]) -> bool {
-        let Losses { query, history, purpose, .. } = self.all;
-        // The range of `RESAMPLE FOR` may always reach into what has expired, and must not stop the newest windows.
-        let is_scheduled = matches!(purpose, Purpose::Scheduled | Purpose::Resumed);
+        let Losses { query, history, purpose, present, .. } = self.all;
+        // What a function looks back to, and the range of `RESAMPLE FOR`, may always have expired. That must not stop the
+        // newest windows, which their punctual runs compute without it too.
+        let read = match window.end.saturating_add(GRACE) > present.now {
+            true => window.clone(),
+            false => query.schedule.read_by(window.clone(), !purpose.is_scheduled()),
+        };
         let has_taken = |(origin, deletion): &(&Origin, &Deletion)| {
             let only = deletion.predicate().field.as_ref();
-            window.end <= made_at(deletion)
+            window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &query.schedule.read_by(window.clone(), true))
                 && only.is_none_or(|it| query.lineage.is_input(origin, it, field))
         };
-        history.incomplete.overlaps(&query.schedule.read_by(window.clone(), !is_scheduled))
-            || self.of_source.iter().any(has_taken)
+        history.incomplete.overlaps(&read) || self.of_source.iter().any(has_taken)
     }
 
     /// Whether a field's result at this time of a window may have been deleted.
     pub(super) fn is_deleted(&self, window: &Range<i64>, time: i64, field: &[u8]) -> bool {
         let has_taken = |deletion: &&Deletion| {
-            window.end <= made_at(deletion)
+            window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &moment(time))
                 && deletion.predicate().field.as_ref().is_none_or(|it| it == field)
         };

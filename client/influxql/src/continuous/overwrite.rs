@@ -1,20 +1,24 @@
 //! Computes windows outside a gateway. This is mostly the only exception to the rule: a user has the results of some windows
 //! replaced by what their source gives now. An import computes the windows of the switch in the same way, but keeps to the rule,
-//! except that it brings deleted results back.
+//! except that it takes imported results over, and brings deleted results back.
 //!
 //! Invariant: the same steps count the results and replace them. Replacing twice changes nothing more.
 
 use std::{ops::Range, sync::Arc};
 
 use quorate_client::{Client, admin::Definitions};
-use quorate_protocol::definition::{ContinuousQuery, History};
+use quorate_protocol::{
+    definition::{ContinuousQuery, History},
+    id::Version,
+};
 use tokio::time::Instant;
 
-use super::{Computer, Executor, Outcome, Purpose, Query, Relations, signed};
+use super::{Computer, Executor, Outcome, Purpose, Query, Relations, Times, signed};
 use crate::{Engine, Limits, error::Error};
 
 /// Some windows of a continuous query, to be computed in this process.
 pub struct Overwrite {
+    client: Client,
     purpose: Purpose,
     executor: Arc<Executor>,
     times: Range<i64>,
@@ -27,52 +31,57 @@ impl Overwrite {
     ///
     /// # Errors
     /// The query cannot be read.
-    pub fn new(
+    pub async fn new(
         client: &Client,
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
     ) -> Result<Self, Error> {
-        Self::of(client, known, query, times, (Purpose::Overwrite, None))
+        Self::of(client, known, query, times, (History::default(), None)).await
     }
 
     /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays, and
-    /// one that was deleted comes back.
+    /// one that was deleted comes back. One whose version `is_imported` counts as the query's own.
     ///
     /// # Errors
     /// The query cannot be read.
-    pub fn by_the_rule(
+    pub async fn by_the_rule(
         client: &Client,
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
-        history: History,
+        (history, is_imported): (History, fn(Version) -> bool),
     ) -> Result<Self, Error> {
-        Self::of(client, known, query, times, (Purpose::Again, Some(history)))
+        Self::of(client, known, query, times, (history, Some(is_imported))).await
     }
 
-    fn of(
+    async fn of(
         client: &Client,
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
-        (purpose, history): (Purpose, Option<History>),
+        (history, import): (History, Option<fn(Version) -> bool>),
     ) -> Result<Self, Error> {
         let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
+        let trusted = client.admin().trusted_time(client.options().timeout).await;
+        let trusted = trusted.map_or(i64::MIN, signed).min(now);
         let others = known.queries().filter(|it| it.id != query.id);
         let others = Vec::from_iter(others.filter_map(|it| Query::parse(&it.text).ok()));
         let relations =
             Relations::of(&Vec::from_iter([&own].into_iter().chain(&others))).swap_remove(0);
-        let clock =
-            move || Some(now.saturating_add(i64::try_from(began.elapsed().as_nanos()).ok()?));
+        let clock = move || {
+            let passed = i64::try_from(began.elapsed().as_nanos()).ok()?;
+            Some(Times { now: now.saturating_add(passed), trusted: trusted.saturating_add(passed) })
+        };
         let mut computer =
             Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
-        computer.is_import = purpose == Purpose::Again;
-        let times = times.start.max(own.first_window(&client.map()))..times.end.min(now);
+        computer.import = import;
+        let purpose = if import.is_some() { Purpose::Again } else { Purpose::Overwrite };
+        let times = own.first_window(&client.map(), times.start)..times.end.min(now);
         let due = own.schedule.next_due(now);
-        let executor = Executor::new(Arc::new(computer), (own, query), history, now);
+        let executor = Executor::new(Arc::new(computer), (own, query), Some(history), (now, now));
         executor.relate(relations);
-        Ok(Self { purpose, executor, times, due })
+        Ok(Self { client: client.clone(), purpose, executor, times, due })
     }
 
     /// Computes the windows, and writes the results if `writes` is set. `progress` gets the percentage that is done.
@@ -81,6 +90,7 @@ impl Overwrite {
     /// A run has failed as a whole. The windows before it are done.
     pub async fn run(&self, writes: bool, mut progress: impl FnMut(u64)) -> Result<Outcome, Error> {
         let (Range { start, end }, mut all) = (self.times.clone(), Outcome::default());
+        self.client.read_version_floor().await;
         let mut done = start;
         while done < end {
             progress(

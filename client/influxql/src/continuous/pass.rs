@@ -1,6 +1,6 @@
 //! Executes the runs of continuous queries at quorum, and writes what the rule allows.
 //!
-//! Invariants: the version of a result follows the cluster's time and bears the mark of its query. It is ahead of that time
+//! Invariants: the version of a result follows the cluster's versions and bears the mark of its query. It is ahead of them
 //! only as far as a value that it replaces, or a deletion, makes necessary. A run takes each version while its gateway has the
 //! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
 //! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
@@ -31,8 +31,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    MARK_BITS, Purpose, Query, Relations, find,
-    losses::{Losses, Recorded},
+    MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
+    losses::{Losses, Present, Recorded},
     signed,
     stored::{Cell, Cells, Comparison, Selected},
 };
@@ -56,32 +56,46 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// How often the client had reloaded its map, and the index of that map.
 type AsOf = (u64, MetaIndex);
 
+/// The cluster's times, in ns since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct Times {
+    /// The median of its clocks, by which runs are due.
+    pub now: i64,
+    /// The time by which points expire.
+    pub trusted: i64,
+}
+
 /// What all queries of a gateway share.
 pub struct Computer {
     client: Client,
     engine: Engine,
-    clock: Box<dyn Fn() -> Option<i64> + Send + Sync>,
+    clock: Box<dyn Fn() -> Option<Times> + Send + Sync>,
     /// The deletions of each database, as of a map.
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
     /// The users, once a query with an owner has run.
     users: tokio::sync::Mutex<Definitions>,
-    /// Whether it works for an import. A run then brings deleted results back, and leaves the results that were written after
-    /// it began, because a gateway runs the same query.
-    pub(super) is_import: bool,
+    /// If it works for an import, the test for the versions of imported values. A run then takes those over, and brings deleted
+    /// results back. It leaves the results that were written after it began, because a gateway runs the same query.
+    pub(super) import: Option<fn(Version) -> bool>,
 }
 
 impl Computer {
-    /// `clock` gives the cluster's time in ns, and `None` once nothing may be written any more.
+    /// `clock` gives the cluster's times, and `None` once nothing may be written any more. The caller keeps the client's floor
+    /// of versions up to date.
     pub fn new(
         client: Client,
         engine: Engine,
-        clock: impl Fn() -> Option<i64> + Send + Sync + 'static,
+        clock: impl Fn() -> Option<Times> + Send + Sync + 'static,
     ) -> Self {
         let (deletions, users) = Default::default();
-        Self { client, engine, clock: Box::new(clock), deletions, users, is_import: false }
+        Self { client, engine, clock: Box::new(clock), deletions, users, import: None }
     }
 
-    fn now(&self) -> Result<i64, Error> {
+    fn version_at(&self, now: i64) -> Version {
+        self.client.version_at(now.max(0).unsigned_abs())
+    }
+
+    fn times(&self) -> Result<Times, Error> {
         (self.clock)().ok_or(Error::Interrupted)
     }
 
@@ -143,34 +157,47 @@ pub struct Executor {
     version: Mutex<Version>,
     /// Until this time, a result of another gateway may be ahead of the clocks.
     wary_until: i64,
+    /// When the query was created or restored, and from when it has gone on in this turn.
+    defined: i64,
+    resumed: i64,
 }
 
 impl Executor {
-    /// Goes on from a stored history. No other gateway has written a result after `written_until`.
+    /// Goes on from a stored history, and from the time `resumed`. No other gateway has written a result after `written_until`.
     #[must_use]
     pub fn new(
         computer: Arc<Computer>,
         (query, definition): (Query, &definition::ContinuousQuery),
         history: Option<History>,
-        written_until: i64,
+        (resumed, written_until): (i64, i64),
     ) -> Arc<Self> {
         let mut history = history.unwrap_or_else(|| {
-            // The backup of an earlier version has no history. A restored query is due since before its restore.
+            // A backup of 0.1.3 has no history, and its query is due since well before its restore.
             let mut history = History::default();
-            if query.target.0 != query.database {
+            if query.target.0 != query.database
+                && is_ahead(signed(definition.at_ns), definition.due)
+            {
                 let backup = query.schedule.times(definition.due).start;
                 history.rolled_back.add(backup..signed(definition.at_ns));
             }
             history
         });
-        let now = computer.now().unwrap_or(written_until);
-        query.observe(&mut history, &computer.client.map(), now, written_until.min(now));
+        if let Ok(times) = computer.times() {
+            query.observe(
+                &mut history,
+                &computer.client.map(),
+                times,
+                written_until.min(times.now),
+            );
+        }
         Arc::new(Self {
             query,
             computer,
             history: Mutex::new(history),
             relations: Mutex::default(),
             version: Mutex::default(),
+            defined: signed(definition.at_ns),
+            resumed,
             wary_until: written_until.saturating_add(signed(MAX_CLOCK_SKEW_NS)),
         })
     }
@@ -193,8 +220,8 @@ impl Executor {
     /// Its history, with what this map shows.
     pub fn history(&self, map: &ClusterMap) -> History {
         let mut history = lock(&self.history);
-        if let Ok(now) = self.computer.now() {
-            self.query.observe(&mut history, map, now, now);
+        if let Ok(times) = self.computer.times() {
+            self.query.observe(&mut history, map, times, times.now);
         }
         history.clone()
     }
@@ -209,7 +236,13 @@ impl Executor {
         run: Run,
         kept: Range<i64>,
     ) -> Result<Outcome, Error> {
-        self.pass(Pass::new(self, purpose, kept), vec![run]).await
+        let newest = self.query.schedule.open_before(run.due)..kept.end;
+        let outcome = self.pass(Pass::new(self, purpose, kept), vec![run]).await?;
+        let now = self.computer.times()?.now;
+        if outcome.tally.incomplete == 0 && !is_ahead(now, newest.end) {
+            history::reach(&mut lock(&self.history), &newest, now);
+        }
+        Ok(outcome)
     }
 
     /// Computes these windows as the runs before `due` would, for one measurement of the source or for all.
@@ -241,8 +274,10 @@ impl Executor {
         let Computer { client, engine, .. } = &*self.computer;
         let duration = find(&client.map(), &self.query.target).map_or(0, |(_, it)| it.duration);
         if duration > 0 {
-            pass.kept.start =
-                pass.kept.start.max(self.computer.now()?.saturating_sub_unsigned(duration));
+            pass.kept.start = pass
+                .kept
+                .start
+                .max(self.computer.times()?.trusted.saturating_sub_unsigned(duration));
         }
         if pass.kept.is_empty() {
             return Ok(Outcome::default());
@@ -276,7 +311,13 @@ impl Executor {
     }
 
     fn version_above(&self, other: Version) -> Result<Version, Error> {
-        let now = self.computer.now()?.max(0).unsigned_abs();
+        let Version(now) = self.computer.version_at(self.computer.times()?.now);
+        let other = {
+            let mut history = lock(&self.history);
+            history::limit_versions(&mut history, Version(now));
+            let newest = history.rolled_back.as_slice().last().map_or(0, |it| it.end.max(0));
+            other.max(Version(newest.unsigned_abs()))
+        };
         let mut last = lock(&self.version);
         // A version that no node would accept was taken while the cluster's clock was ahead.
         let own = Some(*last).filter(|last| last.0 <= now.saturating_add(MAX_CLOCK_SKEW_NS));
@@ -378,16 +419,19 @@ impl Running {
         let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
         let ignores_drops =
             *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
+        let now = computer.times()?.now;
         let losses = Losses::of(
             (query, &history),
             (&map, &recorded),
             (*purpose, ignores_drops),
             kept.clone(),
-            self.index,
+            (self.index, Present { now, resumed: executor.resumed }),
         );
-        let (losses, now) = (losses.ok_or(Error::Interrupted)?, computer.now()?);
-        let is_wary = now < executor.wary_until && query.schedule.overlaps_earlier_runs();
-        if *purpose == Purpose::Scheduled && !is_wary && !losses.concern_source() {
+        let (losses, present) = (losses.ok_or(Error::Interrupted)?, computer.version_at(now));
+        let may_lose = now < executor.wary_until || signed(present.0) > now;
+        let is_wary = may_lose && query.schedule.overlaps_earlier_runs()
+            || kept.start < executor.defined && history.restores().next().is_some();
+        if matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open)) {
             if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
                 return self.send(level, batch, self.version).await.map(drop);
             }
@@ -403,12 +447,16 @@ impl Running {
             query,
             losses: &losses,
             purpose: *purpose,
-            due: Version(self.run.due.max(0).unsigned_abs()),
+            history: &history,
+            // Versions advance no faster than the clock.
+            executed: (*purpose == Purpose::Resumed)
+                .then(|| Version(present.0.saturating_sub(now.abs_diff(self.run.due)))),
+            pending: query.schedule.pending_after(self.run.due),
             begun: self.version,
-            latest: Version(now.max(0).unsigned_abs().saturating_add(MAX_CLOCK_SKEW_NS)),
+            latest: Version(present.0.saturating_add(MAX_CLOCK_SKEW_NS)),
             is_repeatable: unrepeatable.is_none(),
             reads_itself,
-            restores: computer.is_import,
+            import: computer.import,
         };
         let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
         let is_read = comparison.read_together(&map, &mut all).await?;
@@ -420,9 +468,7 @@ impl Running {
             }
         }
         let version = match selected.replaced {
-            replaced if replaced >= self.version && !computer.is_import => {
-                executor.version_above(replaced)?
-            }
+            replaced if replaced >= self.version => executor.version_above(replaced)?,
             _ => self.version,
         };
         let refused = self.send(level, &selected.batch, version).await?;

@@ -1,24 +1,39 @@
 //! Decides whether one computed value is written.
 //!
-//! Invariant: only [`Purpose::Overwrite`] replaces a value whose source is incomplete. The same source always gives the same
-//! result, so a result of the query itself that differs shows that its source has got a value. A value from somebody else
-//! shows nothing, and the versions of the source decide.
+//! Invariant: only a punctual run and [`Purpose::Overwrite`] replace a value that the query has not written. Only the latter
+//! replaces a finished result whose source is incomplete, or a result from between a backup and its restore.
 
 use quorate_protocol::{
     definition::Tally,
-    id::Version,
     point::{Value, ValueRef},
 };
 
 /// Floats that differ by less than this share of their size are the same result, added up in another order.
 const ROUNDING: f64 = 256.0 * f64::EPSILON;
 
+/// Why a differing result is left alone, in the order of [`left_alone`]. Records of progress number these from 1.
+pub const REASONS: [&str; 4] = [
+    "its source has lost points, by a deletion, its retention or a restore",
+    "results of its time were deleted",
+    "the target has a value that this query has not written",
+    "its window has results, and the query cannot be computed twice",
+];
+
+/// How many results were left alone for each of the [`REASONS`].
+#[must_use]
+pub const fn left_alone(tally: &Tally) -> [u64; 4] {
+    [tally.incomplete, tally.deleted, tally.foreign, tally.unrepeatable]
+}
+
 /// Why windows are computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// A scheduled run that has not been executed before. It overwrites as in InfluxDB, while the source is complete.
-    Scheduled,
-    /// A scheduled run that may have been executed before, in whole or in part.
+    /// A run that has fallen due in this turn, and cannot have been executed before. It overwrites as in InfluxDB: the windows
+    /// from this time on, which were open at the run before, and older ones while their source is complete.
+    Punctual(i64),
+    /// A run that is made up for, and has not been executed before.
+    Missed,
+    /// A run that may have been executed before, in whole or in part.
     Resumed,
     /// The windows may have got late points, or a backfill asks for them.
     Again,
@@ -28,27 +43,35 @@ pub enum Purpose {
     Overwrite,
 }
 
+impl Purpose {
+    pub(super) const fn is_scheduled(self) -> bool {
+        matches!(self, Self::Punctual(_) | Self::Missed | Self::Resumed)
+    }
+}
+
 /// What is known about one computed value.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Facts {
+    pub(super) time: i64,
     /// What the target has in its place.
     pub(super) stored: Option<Stored>,
     /// Whether its source may have lost points.
     pub(super) is_incomplete: bool,
     /// Whether a result in its place may have been deleted.
     pub(super) is_deleted: bool,
-    /// For a query that cannot be computed twice, the highest version of any result in the window.
-    pub(super) window: Option<Version>,
+    /// If the query cannot be computed twice and the window has results, whether this very run may have written one.
+    pub(super) window: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stored {
-    pub(super) version: Version,
     pub(super) is_same: bool,
-    /// Whether the query has written it.
+    /// Whether this very query has written it.
     pub(super) is_own: bool,
     /// Whether it was written between a backup of the source and its restore.
     pub(super) is_rolled_back: bool,
+    /// Whether a later run than this one may have written it.
+    pub(super) is_later: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,32 +82,27 @@ pub(super) enum Verdict {
     Keep,
     Incomplete,
     Deleted,
-    /// The value is somebody else's. It is replaced only if its source has a later one.
+    /// The value is somebody else's.
     Foreign,
     Unrepeatable,
 }
 
-/// Judges a value of the run that was due at the time of the version `due`.
-pub(super) fn judge(purpose: Purpose, due: Version, facts: Facts) -> Verdict {
-    let Facts { stored, is_incomplete, is_deleted, window } = facts;
-    let overwrites = purpose == Purpose::Scheduled && !is_incomplete;
-    if !overwrites && stored.is_some_and(|it| it.is_same) {
-        return Verdict::Keep;
-    }
-    let is_later =
-        |version: Version| purpose != Purpose::Resumed || is_incomplete || version >= due;
-    if !overwrites && window.is_some_and(is_later) {
-        return Verdict::Unrepeatable;
-    }
+pub(super) fn judge(purpose: Purpose, facts: Facts) -> Verdict {
+    let Facts { time, stored, is_incomplete, is_deleted, window } = facts;
+    let is_as_influxdb =
+        matches!(purpose, Purpose::Punctual(open) if time >= open || !is_incomplete);
+    let is_taken =
+        window.is_some_and(|has_run| has_run || is_incomplete || !purpose.is_scheduled());
     match stored {
-        None if is_deleted && !overwrites && purpose != Purpose::Overwrite => Verdict::Deleted,
+        None if is_as_influxdb => Verdict::Add,
+        Some(it) if is_as_influxdb && !it.is_rolled_back => Verdict::Replace,
+        Some(it) if it.is_same || it.is_own && it.is_later => Verdict::Keep,
+        _ if is_taken => Verdict::Unrepeatable,
+        None if is_deleted && purpose != Purpose::Overwrite => Verdict::Deleted,
         None => Verdict::Add,
         Some(_) if purpose == Purpose::Overwrite => Verdict::Replace,
-        Some(it) if is_incomplete || it.is_rolled_back && (it.is_own || !overwrites) => {
-            Verdict::Incomplete
-        }
-        Some(it) if purpose == Purpose::Resumed && it.version >= due => Verdict::Keep,
-        Some(it) if overwrites || it.is_own => Verdict::Replace,
+        Some(it) if is_incomplete || it.is_rolled_back => Verdict::Incomplete,
+        Some(it) if it.is_own => Verdict::Replace,
         Some(_) => Verdict::Foreign,
     }
 }

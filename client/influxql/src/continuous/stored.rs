@@ -1,6 +1,6 @@
 //! Compares computed results with what the target has, and selects those that the rule allows to be written.
 //!
-//! Invariant: memory grows with the batch of results, and not with what the target or the source holds.
+//! Invariant: memory grows with the batch of results, and not with what the target holds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, Point, error::RowId};
 use quorate_protocol::{
-    definition::Tally,
+    definition::{History, Tally},
     id::Version,
     map::ClusterMap,
     message::TagMatch,
@@ -22,6 +22,7 @@ use super::{
     Place, Purpose, Query,
     losses::Losses,
     rule::{Facts, Stored, Verdict, is_same, judge},
+    signed,
 };
 use crate::{error::Error, source};
 
@@ -37,7 +38,7 @@ pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
 
 pub(super) struct Cell {
     value: Value,
-    stored: Option<Stored>,
+    stored: Option<(Version, Stored)>,
 }
 
 impl Cell {
@@ -50,7 +51,7 @@ impl Cell {
 #[derive(Default)]
 pub(super) struct Selected {
     pub(super) batch: Batch,
-    /// The highest version of a value that they replace.
+    /// The highest version over which they must win.
     pub(super) replaced: Version,
     /// What is left out, and what each row of the batch adds and replaces.
     left_out: Tally,
@@ -76,16 +77,19 @@ pub(super) struct Comparison<'a> {
     pub(super) query: &'a Query,
     pub(super) losses: &'a Losses<'a>,
     pub(super) purpose: Purpose,
-    /// When the run was due.
-    pub(super) due: Version,
+    pub(super) history: &'a History,
+    /// If the run may have been executed before, the lowest version that it can have had then.
+    pub(super) executed: Option<Version>,
+    /// The start of the windows that later runs cover too.
+    pub(super) pending: i64,
     /// The lowest version that the run writes.
     pub(super) begun: Version,
     /// The highest version that the nodes accept.
     pub(super) latest: Version,
     pub(super) is_repeatable: bool,
     pub(super) reads_itself: bool,
-    /// Whether results are written where some were deleted.
-    pub(super) restores: bool,
+    /// See [`Computer::import`](super::Computer::import).
+    pub(super) import: Option<fn(Version) -> bool>,
 }
 
 type Series = (Bytes, SeriesName, Cells);
@@ -133,7 +137,7 @@ impl Comparison<'_> {
             let windows =
                 if is_read { BTreeMap::new() } else { self.read_target(name, some).await? };
             for series in &*some {
-                self.select_in(series, &windows, selected).await?;
+                self.select_in(series, &windows, selected)?;
             }
         }
         Ok(())
@@ -165,8 +169,11 @@ impl Comparison<'_> {
         while let Some((key, rows)) = answer.try_next().await? {
             let mut cells = all.binary_search_by(|it| it.0.cmp(&key)).ok().map(|at| &mut all[at].2);
             for (row, (&time, &version)) in rows.times.iter().zip(&rows.versions).enumerate() {
-                let is_own = self.query.is_own(version);
-                let is_earlier = if is_own { version < self.begun } else { !self.reads_itself };
+                let is_earlier = if self.query.has_marked(version) {
+                    version < self.begun
+                } else {
+                    !self.reads_itself
+                };
                 if !self.is_repeatable && is_earlier {
                     let highest = windows.entry(schedule.window(time).start).or_default();
                     *highest = version.max(*highest);
@@ -176,9 +183,10 @@ impl Comparison<'_> {
                     if let Some(value) = column.get(row)
                         && let Some(cell) = cells.get_mut(&(time, column.name.clone()))
                     {
-                        let (is_same, is_rolled_back) =
-                            (is_same(&cell.value, value), self.losses.is_rolled_back(version));
-                        cell.stored = Some(Stored { version, is_same, is_own, is_rolled_back });
+                        cell.stored = Some((
+                            version,
+                            self.stored(time, version, is_same(&cell.value, value)),
+                        ));
                     }
                 }
             }
@@ -186,7 +194,33 @@ impl Comparison<'_> {
         Ok(windows)
     }
 
-    async fn select_in(
+    fn is_own(&self, version: Version) -> bool {
+        self.query.has_marked(version) && version >= self.history.created()
+    }
+
+    /// Whether an import takes this value over for the query, from InfluxDB or from an earlier query.
+    fn adopts(&self, version: Version) -> bool {
+        let is_result = |is_imported: fn(Version) -> bool| {
+            is_imported(version) || self.query.has_marked(version)
+        };
+        self.import.is_some_and(is_result) && !self.is_own(version)
+    }
+
+    fn stored(&self, time: i64, version: Version, is_same: bool) -> Stored {
+        Stored {
+            is_same,
+            is_own: self.is_own(version) || self.adopts(version),
+            is_rolled_back: self.history.restores().any(|it| it.contains(&signed(version.0))),
+            is_later: time >= self.pending && self.may_have_written(version),
+        }
+    }
+
+    /// Whether an earlier execution of this run, or a run after that, may have written this version.
+    fn may_have_written(&self, version: Version) -> bool {
+        self.executed.is_some_and(|lowest| version >= lowest)
+    }
+
+    fn select_in(
         &self,
         (key, name, cells): &Series,
         windows: &BTreeMap<i64, Version>,
@@ -196,20 +230,20 @@ impl Comparison<'_> {
         let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
             let window = schedule.window(*time);
             let facts = Facts {
-                stored: cell.stored,
+                time: *time,
+                stored: cell.stored.map(|it| it.1),
                 is_incomplete: losses.is_incomplete(&window, field),
-                is_deleted: !self.restores && losses.is_deleted(&window, *time, field),
-                window: windows.get(&window.start).copied(),
+                is_deleted: self.import.is_none() && losses.is_deleted(&window, *time, field),
+                window: windows.get(&window.start).map(|it| self.may_have_written(*it)),
             };
-            (*time, field, cell, judge(self.purpose, self.due, facts))
+            (*time, field, cell, judge(self.purpose, facts))
         }));
-        let foreign = judged.iter().filter(|it| it.3 == Verdict::Foreign).map(|it| it.0);
-        let sources = self.read_sources(name, self.windows_of(foreign)).await?;
         for row in judged.chunk_by(|one, other| one.0 == other.0) {
             let (time, mut values, mut written) = (row[0].0, Vec::new(), Tally::default());
             for &(_, field, cell, mut verdict) in row {
-                let stored = cell.stored.map(|it| it.version).unwrap_or_default();
-                if verdict == Verdict::Foreign && self.has_later(&sources, (time, field), stored) {
+                let stored = cell.stored.map(|it| it.0).unwrap_or_default();
+                // Even an equal result is written anew, so that the query counts its late points.
+                if verdict == Verdict::Keep && self.adopts(stored) {
                     verdict = Verdict::Replace;
                 }
                 if verdict == Verdict::Replace && stored > self.latest {
@@ -219,7 +253,9 @@ impl Comparison<'_> {
                 let writes = matches!(verdict, Verdict::Add | Verdict::Replace);
                 verdict.count(if writes { &mut written } else { &mut selected.left_out });
                 if writes {
-                    selected.replaced = selected.replaced.max(stored);
+                    if self.import.is_none() || self.adopts(stored) {
+                        selected.replaced = selected.replaced.max(stored);
+                    }
                     values.push((field, cell.value.clone()));
                 }
             }
@@ -237,53 +273,6 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// The highest versions in the sources of a series of results.
-    async fn read_sources(
-        &self,
-        result: &SeriesName,
-        windows: Range<i64>,
-    ) -> Result<Versions, Error> {
-        let (Query { schedule, lineage, .. }, mut versions) = (self.query, Versions::new());
-        for (at, origin) in lineage.origins.iter().enumerate().filter(|_| !windows.is_empty()) {
-            let grouped = result.tags.iter().filter(|(key, _)| lineage.tag(result, key).is_some());
-            let read = quorate_client::Query {
-                measurement: lineage.measurement(origin, result).map(Bytes::copy_from_slice),
-                tags: grouped.map(|(key, value)| tag_in(key, [value])).collect(),
-                ..scan(&origin.place, schedule.read_by(windows.clone(), false))
-            };
-            let mut answer = self.client.query_versions(read).await?;
-            while let Some((key, rows)) = answer.try_next().await? {
-                if !lineage.is_source(origin, &SeriesName::parse(&key), result) {
-                    continue;
-                }
-                for (row, (time, version)) in rows.times.iter().zip(&rows.versions).enumerate() {
-                    let fields = versions.entry(schedule.window(*time).start).or_default();
-                    for column in rows.columns.iter().filter(|column| column.present.get(row)) {
-                        let highest = fields.entry((at, column.name.clone())).or_default();
-                        *highest = (*version).max(*highest);
-                    }
-                }
-            }
-        }
-        Ok(versions)
-    }
-
-    /// Whether the source of a result has a value with a higher version than `stored`.
-    fn has_later(
-        &self,
-        sources: &Versions,
-        (time, result): (i64, &Bytes),
-        stored: Version,
-    ) -> bool {
-        let Query { schedule, lineage, .. } = self.query;
-        let read = schedule.read_by(schedule.window(time), false);
-        let mut fields =
-            sources.range(schedule.window(read.start).start..read.end).flat_map(|it| it.1);
-        fields.any(|((at, field), version)| {
-            *version > stored && lineage.is_input(&lineage.origins[*at], field, result)
-        })
-    }
-
     /// The windows from that of the earliest time to that of the latest.
     fn windows_of(&self, times: impl Iterator<Item = i64> + Clone) -> Range<i64> {
         let window = |time| self.query.schedule.window(time);
@@ -294,9 +283,6 @@ impl Comparison<'_> {
             .map_or(0..0, |(first, last)| window(first).start..window(last).end)
     }
 }
-
-/// For each window, the highest version of each field of each origin.
-type Versions = BTreeMap<i64, BTreeMap<(usize, Bytes), Version>>;
 
 fn scan((database, policy): &Place, times: Range<i64>) -> quorate_client::Query {
     let (policy, Range { start: from, end: to }) = (Some(policy.clone()), times);

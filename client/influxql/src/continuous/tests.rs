@@ -92,27 +92,25 @@ proptest! {
     fn a_version_bears_the_mark_and_is_less_than_a_step_ahead(lowest in 0..u64::MAX / 2) {
         let query = query("SELECT sum(v) INTO n FROM m GROUP BY time(1m)");
         let version = query.version_from(lowest);
-        prop_assert!(query.is_own(version) && (lowest..lowest + (1 << MARK_BITS)).contains(&version.0));
+        prop_assert!(query.has_marked(version) && (lowest..lowest + (1 << MARK_BITS)).contains(&version.0));
     }
 
     #[test]
     fn no_purpose_but_overwriting_spoils_a_result(
-        purpose in prop::sample::select(vec![Purpose::Scheduled, Purpose::Resumed, Purpose::Again, Purpose::Retry]),
-        stored in prop::option::of((0..3_u64, any::<[bool; 3]>())),
-        (is_incomplete, is_deleted, window) in (any::<bool>(), any::<bool>(), prop::option::of(0..3_u64)),
+        purpose in prop::sample::select(vec![Purpose::Punctual(1), Purpose::Missed, Purpose::Resumed, Purpose::Again, Purpose::Retry]),
+        (time, stored) in (0..2_i64, any::<Option<[bool; 4]>>()),
+        (is_incomplete, is_deleted, window) in any::<(bool, bool, Option<bool>)>(),
     ) {
-        let stored = stored.map(|(version, [is_same, is_own, is_rolled_back])| {
-            Stored { version: Version(version), is_same, is_own, is_rolled_back }
-        });
-        let verdict = judge(purpose, Version(1), Facts { stored, is_incomplete, is_deleted, window: window.map(Version) });
-        let is_as_influxdb = purpose == Purpose::Scheduled && !is_incomplete;
-        match verdict {
+        let stored = stored.map(|[is_same, is_own, is_rolled_back, is_later]| Stored { is_same, is_own, is_rolled_back, is_later });
+        let is_as_influxdb = purpose == Purpose::Punctual(1) && (time == 1 || !is_incomplete);
+        match judge(purpose, Facts { time, stored, is_incomplete, is_deleted, window }) {
             Verdict::Add => prop_assert!(stored.is_none() && (is_as_influxdb || !is_deleted)),
             Verdict::Replace => {
                 let it = stored.unwrap();
-                prop_assert!(!(is_incomplete || it.is_own && it.is_rolled_back));
-                prop_assert!(is_as_influxdb || it.is_own && !it.is_same);
+                prop_assert!(!it.is_rolled_back);
+                prop_assert!(is_as_influxdb || it.is_own && !it.is_same && !is_incomplete);
             }
+            _ if is_as_influxdb => prop_assert!(stored.unwrap().is_rolled_back),
             _ => prop_assert!(stored.is_some() || is_deleted || window.is_some()),
         }
     }

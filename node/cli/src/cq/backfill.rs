@@ -24,7 +24,7 @@ use crate::{
     output::Output,
     progress::{Throttle, animate},
     tell,
-    time::{Time, parse_time},
+    time::{Time, format_time, parse_time},
 };
 
 const POLL: Duration = Duration::from_millis(500);
@@ -87,6 +87,9 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     }
     out.flush()?;
     args.explain(tally);
+    if args.overwrite {
+        name_followers(&known, query.id, times.clone());
+    }
     warn_of_retention(query, &map, times.start, known.now_ns);
     failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
 }
@@ -161,14 +164,44 @@ fn results(count: u64) -> String {
     format!("{count} result{}", if count == 1 { "" } else { "s" })
 }
 
+/// Prints the same command for each query that reads the results of this one, directly or through others. A deletion in all
+/// policies has made their sources incomplete too, so they may not follow by themselves.
+fn name_followers(known: &Definitions, id: u64, times: Range<i64>) {
+    let parsed = known.queries().filter_map(|it| Some((it, Query::parse(&it.text).ok()?)));
+    let (mut reached, mut others): (Vec<_>, Vec<_>) = parsed.partition(|it| it.0.id == id);
+    while let Some(at) = others.iter().position(|it| reached.iter().any(|by| by.1.feeds(&it.1))) {
+        reached.push(others.remove(at));
+    }
+    let mut named = Vec::<(Query, Range<i64>)>::new();
+    while !reached.is_empty() {
+        // Each query comes after those that feed it, unless they form a circle.
+        let is_ready =
+            |it: &(_, Query)| named.is_empty() || !reached.iter().any(|by| by.1.feeds(&it.1));
+        let at = reached.iter().position(is_ready).unwrap_or(0);
+        let (definition, query) = reached.remove(at);
+        let read = named.iter().filter(|by| by.0.feeds(&query)).map(|by| by.1.clone());
+        let windows = match read.reduce(|all, it| all.start.min(it.start)..all.end.max(it.end)) {
+            Some(read) => query.schedule.affected(read),
+            None => query.schedule.window(times.start).start..times.end,
+        };
+        if definition.id != id {
+            let (database, name) = (shell_word(query.database()), shell_word(&definition.name));
+            let (from, to) = (format_time(windows.start), format_time(windows.end));
+            tell(&format!(
+                "{name} builds on these results; to correct it too: quorate cq backfill {database} {name} --overwrite --from {from} --to {to}"
+            ));
+        }
+        named.push((query, windows));
+    }
+}
+
 /// Warns if the source has points from `from` on whose results the target would not keep.
 fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_ns: u64) {
     let Ok(query) = Query::parse(&query.text) else { return };
     let Some((_, policy)) = find(map, query.target()).filter(|(_, it)| it.duration > 0) else {
         return;
     };
-    if from.max(query.first_window(map))
-        < now_ns.cast_signed().saturating_sub_unsigned(policy.duration)
+    if query.first_window(map, from) < now_ns.cast_signed().saturating_sub_unsigned(policy.duration)
     {
         tell(&format!(
             "left out the windows that are older than the policy {:?} keeps results",
@@ -186,7 +219,7 @@ async fn overwrite(
     (known, query): (&Definitions, &ContinuousQuery),
     times: Range<i64>,
 ) -> Result<Report, Fail> {
-    let work = Overwrite::new(client, known, query, times).map_err(Fail::failed)?;
+    let work = Overwrite::new(client, known, query, times).await.map_err(Fail::failed)?;
     let run = async |writes, doing: &str| {
         let (bar, lines) = (
             args.bar(&format!("{doing} {{wide_bar}} {{pos}}%")),
