@@ -14,6 +14,11 @@ INSERT m v=3 7200000000000
 CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT mean(v) AS v INTO means FROM m GROUP BY time(1h) END";
 const CHANGES: &str = "DELETE FROM m WHERE time = 1; DELETE FROM means WHERE time = 3600000000000
 INSERT means v=7 7200000000000";
+/// Two more queries, out of their order, whose results have the false reading.
+const CHAIN: &str = "INSERT days v=500 0
+INSERT weeks v=500 0
+CREATE CONTINUOUS QUERY weekly ON metrics BEGIN SELECT max(v) AS v INTO weeks FROM days GROUP BY time(7d) END;
+CREATE CONTINUOUS QUERY daily ON metrics BEGIN SELECT max(v) AS v INTO days FROM means GROUP BY time(1d) END";
 const OTHER_TYPE: &str = "INSERT counts v=1.5 1
 DROP CONTINUOUS QUERY c ON metrics;
 CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT last(t) AS v INTO counts FROM texts GROUP BY time(1h) END
@@ -58,8 +63,18 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         assert!(code == Some(1) && said.contains("replace 2 results and add 1"), "{said}");
         assert_eq!(means().await, "500 7");
 
+        let listed = cluster.quorate(&["cq", "ls"]).await.stderr;
+        assert!(listed.contains("last left a differing result alone"), "{listed}");
+
+        ql(CHAIN).await;
         let (code, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
         assert_eq!((code, means().await.as_str()), (Some(0), "1 2 3"), "{said}");
+        let named = said.lines().filter_map(|line| Some(line.split_once("too: quorate ")?.1));
+        assert_eq!(named.clone().count(), 2, "{said}");
+        for command in named {
+            cluster.quorate(&Vec::from_iter(command.split(' ').chain(["--yes"]))).await;
+        }
+        assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
 
         // Refused results do not count as added, and the advised drop mends them at once.
         ql(OTHER_TYPE).await;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a result gets [`MINUTE`] to change, which is the promise for late points. It counts as unchanged only after that time.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{net::Ipv4Addr, num::NonZeroU64, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::{Client, Level, LineOptions, WriteOptions};
@@ -218,6 +218,16 @@ impl Scene {
     pub async fn back_up(&self) -> TempDir {
         let dir = TempDir::new().unwrap();
         backup(&self.client, dir.path(), &BackupOptions::default()).await.unwrap();
+        dir
+    }
+
+    /// Makes a backup that takes about so many seconds.
+    pub async fn back_up_slowly(&self, seconds: u64) -> TempDir {
+        let [trial, dir] = [(); 2].map(|()| TempDir::new().unwrap());
+        let mut options = BackupOptions::default();
+        let bytes = backup(&self.client, trial.path(), &options).await.unwrap().copied_bytes;
+        options.transfer.rate = NonZeroU64::new(bytes.div_ceil(seconds));
+        backup(&self.client, dir.path(), &options).await.unwrap();
         dir
     }
 

@@ -1,4 +1,4 @@
-//! Random events around three continuous queries, whose results must always be those that the model in `rule` permits.
+//! Random events around five continuous queries, whose results must always be those that the model in `rule` permits.
 //!
 //! In each round a user does something to the source or to the results, and then points arrive during a fault. In some rounds
 //! no gateway runs meanwhile. `QUORATE_SEED=N` runs one seed alone. Printed times are seconds since the start.
@@ -6,6 +6,7 @@
 //! Invariant: the results must agree with the model within a minute of each step, and the next step waits for that. A result
 //! gets at most one point in a round, so the order of its points and its runs does not matter.
 
+mod new_lives;
 mod rule;
 
 use std::{collections::BTreeMap, ops::Range, panic::catch_unwind, time::Duration};
@@ -30,10 +31,12 @@ const FIRST_SEED: u64 = 62_000;
 const ROUNDS: u64 = 8;
 const RAW: &str =
     "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h";
-const QUERIES: [&str; 3] = [
+const QUERIES: [&str; 5] = [
     "plain ON metrics BEGIN SELECT sum(v) AS v INTO archive..:MEASUREMENT FROM raw./cpu|mem/ GROUP BY time(5s), *",
     "total ON archive RESAMPLE FOR 15s BEGIN SELECT sum(v) AS v INTO total FROM metrics.raw.cpu GROUP BY time(5s)",
     "chained ON archive BEGIN SELECT sum(v) AS v INTO chained FROM cpu GROUP BY time(10s), *",
+    "steps ON archive BEGIN SELECT difference(sum(v)) AS v INTO steps FROM metrics.raw.mem GROUP BY time(5s) fill(0)",
+    "running ON archive RESAMPLE EVERY 5s BEGIN SELECT cumulative_sum(sum(v)) AS v INTO running FROM metrics.raw.mem GROUP BY time(1000d)",
 ];
 /// The `FOR` of `total`.
 const RESAMPLED: u64 = 15;
@@ -98,14 +101,24 @@ impl World {
         // The queries begin in the past, so that a shorter retention can take points of their windows.
         let old = origin - 4 * HOUR;
         let engine = Engine::new(scene.client.clone(), Limits::default());
-        let [now, from] = [scene.now(), old].map(|time| (time * SECOND).cast_signed());
+        let [now, from, recent] =
+            [scene.now(), old, origin].map(|time| (time * SECOND).cast_signed());
         for text in QUERIES {
             let query = ContinuousQuery::parse(&format!("CREATE CONTINUOUS QUERY {text} END"));
-            engine.create_continuous_query(&query.unwrap(), now, Some(from)).await.unwrap();
+            let from = match text.split(' ').next() {
+                Some("running") => None,
+                // Its runs cannot be joined, so four hours of them would take long.
+                Some("steps") => Some(recent),
+                _ => Some(from),
+            };
+            engine.create_continuous_query(&query.unwrap(), now, from).await.unwrap();
         }
         let mut world = Self {
             scene,
-            model: Model::new(old, vec![old - 2 * WINDOW..old + 4 * WINDOW, origin..u64::MAX]),
+            model: Model::new(
+                (old, origin),
+                vec![old - 2 * WINDOW..old + 4 * WINDOW, origin..u64::MAX],
+            ),
             dice: Dice::new(seed),
             story: Story::new(seed),
             writers,
@@ -153,8 +166,8 @@ impl World {
     /// All values of a database, except those that only prepare shard groups.
     async fn read(&self, database: &str) -> Result<BTreeMap<Key, i64>, String> {
         let mut found = BTreeMap::new();
-        let measurements = ["cpu", "mem", "total", "chained"];
-        for name in &measurements[..if database == "archive" { 4 } else { 2 }] {
+        let measurements = ["cpu", "mem", "total", "chained", "steps", "running"];
+        for name in &measurements[..if database == "archive" { 6 } else { 2 }] {
             let select = format!("SELECT v FROM {:?}.{name} GROUP BY h", policy(database));
             for row in try_ql_in(&self.scene.client, database, &select).await?.lines() {
                 let [host, time, value] = Vec::from_iter(row.split(' '))[..] else {
@@ -202,8 +215,7 @@ impl World {
             self.blur();
         }
         if is_stored {
-            let is_ordered = name != "slow" && self.scene.now() > self.blurred_until;
-            self.model.write(point, value, is_ordered || writer.is_none());
+            self.model.write(point, value);
         }
     }
 
@@ -234,7 +246,7 @@ impl World {
                 (_, 1) => (any, self.origin + self.dice.below(before - self.origin)),
                 _ => self.some_point(),
             };
-            let measurement = if measurement == "mem" { "mem" } else { "cpu" };
+            let measurement = if ["mem", "steps"].contains(&measurement) { "mem" } else { "cpu" };
             // A neighbour's point makes a window a candidate, and must change nothing else.
             let host = if host.is_empty() || self.dice.below(3) == 0 { any.1 } else { host };
             let point = ((measurement, host), time - time % WINDOW + self.dice.below(WINDOW));
@@ -355,13 +367,14 @@ impl World {
     }
 
     async fn act(&mut self) {
-        match self.dice.below(14) {
+        match self.dice.below(16) {
             0..3 => self.delete_points().await,
             3..5 => self.delete_results().await,
             5..9 => self.correct().await,
             9 | 10 => self.change_retention().await,
             11 => self.replace_source(false).await,
             12 => self.replace_source(true).await,
+            13 | 14 => self.create_again().await,
             _ => self.back_up().await,
         }
     }
@@ -462,14 +475,22 @@ impl World {
         }
         let open = now - now % (2 * WINDOW);
         let mut late = self.late_points(open, !(1..5).contains(&fault));
+        if matches!(fault, 3 | 4) {
+            // This window ends while its point may still be a hint.
+            late.push((self.dice.one(&SOURCES).unwrap(), open + 2 * WINDOW));
+        }
+        // The points of neighbouring windows would meet in a difference.
+        let mut taken = vec![now / WINDOW];
+        late.retain(|(series, time)| {
+            let is_free =
+                series.0 != "mem" || taken.iter().all(|it| it.abs_diff(time / WINDOW) > 1);
+            taken.extend((series.0 == "mem").then_some(time / WINDOW));
+            is_free
+        });
         match fault {
             0 => self.put_all(None, &late, Level::Quorum).await,
             1 | 2 => self.put_all(Some(fault as usize), &late, Level::Quorum).await,
-            3 | 4 => {
-                // This window ends while its point may still be a hint.
-                late.push((self.dice.one(&SOURCES).unwrap(), open + 2 * WINDOW));
-                self.put_as_hints(&late).await;
-            }
+            3 | 4 => self.put_as_hints(&late).await,
             5 => self.put_without_a_node(&late).await,
             6 | 7 => self.put_during_a_takeover(&late).await,
             _ => self.put_under_a_wrong_clock(&late).await,
@@ -487,6 +508,8 @@ async fn sequence(seed: u64) {
         world.round().await;
         if round == 1 {
             world.back_up().await;
+        } else if round == ROUNDS - 2 {
+            world.restore_a_slow_backup().await;
         }
     }
     world.tell("a quiet minute passes");

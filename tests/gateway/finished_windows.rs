@@ -1,6 +1,6 @@
 //! Finished results of continuous queries under restarts, corrections and deletions.
 //!
-//! Invariant: a finished result changes only if its own source has got a value since it was computed.
+//! Invariant: a finished result changes only if its query has written it, and its source has got a value since.
 
 use std::net::UdpSocket;
 
@@ -140,7 +140,7 @@ fn a_correction_by_hand_outlasts_a_restart_and_a_takeover() {
 }
 
 #[test]
-fn a_correction_by_hand_gives_way_only_to_a_late_point_of_its_own_series() {
+fn a_correction_by_hand_outlasts_late_points_and_a_backfill() {
     simulated(async {
         let (scene, start) = corrected(6206).await;
         let late = start + 1;
@@ -149,7 +149,8 @@ fn a_correction_by_hand_gives_way_only_to_a_late_point_of_its_own_series() {
         scene.put("default", &format!("m,h=a v=7i {}", start + 10)).await;
         scene.stays(RESULTS, "20 7 12").await;
         scene.put("default", &format!("m,h=a v=1i {late}")).await;
-        scene.becomes(RESULTS, "1000 7 12").await;
+        scene.backfill("c", start).await;
+        scene.stays(RESULTS, "20 7 12").await;
         scene.finish().await;
     });
 }

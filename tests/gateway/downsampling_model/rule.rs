@@ -1,10 +1,11 @@
 //! The rule for finished windows, as a model that knows the raw points and every result.
 //!
-//! The queries sum `cpu` and `mem` by host, `cpu` over all hosts into `total`, and the results for `cpu` into `chained`.
+//! The queries sum `cpu` and `mem` by host, `cpu` over all hosts into `total`, and the results for `cpu` into `chained`. For `mem`,
+//! `steps` has the difference of each sum from the one before, and `running` the sum of a window that stays open.
 //!
 //! Invariants: it is pure, and times are in seconds. A result has several permitted values only after an event for which
 //! the rule allows several: a loss that has taken no point of a window may or may not count against that window, and nobody
-//! can order a correction and a write whose clock is wrong.
+//! can order a correction and a result whose version is ahead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,15 +34,14 @@ enum Is {
 #[derive(Clone, Debug)]
 struct Cell {
     values: Values,
-    /// Whether a result that exists stays as it is, because its source is incomplete.
+    /// Whether a result that exists stays as it is, because its source is incomplete, or the query does not own it.
     frozen: Is,
     deleted: Is,
-    is_corrected: bool,
 }
 
 impl Default for Cell {
     fn default() -> Self {
-        Self { values: [None].into(), frozen: Is::No, deleted: Is::No, is_corrected: false }
+        Self { values: [None].into(), frozen: Is::No, deleted: Is::No }
     }
 }
 
@@ -49,10 +49,12 @@ impl Default for Cell {
 pub struct Model {
     pub points: BTreeMap<Key, i64>,
     results: BTreeMap<Key, Cell>,
-    /// The start of the first window of the queries.
-    first: u64,
+    /// The start of the first window of the other queries, and of `steps`.
+    first: (u64, u64),
     /// The times at which points may be written.
     used: Vec<Range<u64>>,
+    /// A restored result of the open window, which stays if it was written during the backup.
+    restored_total: Option<i64>,
 }
 
 pub fn length((measurement, _): Series) -> u64 {
@@ -65,8 +67,11 @@ fn window(series: Series, time: u64) -> Key {
 
 /// The results that a raw point belongs to.
 fn of_point((series, time): Key) -> Vec<Key> {
-    let total = (series.0 == "cpu").then_some(("total", ""));
-    [series].into_iter().chain(total).map(|series| window(series, time)).collect()
+    let others = match series.0 {
+        "cpu" => vec![(("total", ""), time)],
+        _ => vec![(("steps", ""), time), (("steps", ""), time + WINDOW)],
+    };
+    [(series, time)].into_iter().chain(others).map(|(series, time)| window(series, time)).collect()
 }
 
 /// The result that another result belongs to.
@@ -74,12 +79,16 @@ fn of_result(((measurement, host), time): Key) -> Option<Key> {
     (measurement == "cpu").then(|| window(("chained", host), time))
 }
 
+fn running_total(found: &BTreeMap<Key, i64>) -> Option<i64> {
+    found.iter().find(|(key, _)| key.0.0 == "running").map(|(_, value)| *value)
+}
+
 fn add(a: Option<i64>, b: Option<i64>) -> Option<i64> {
     a.into_iter().chain(b).reduce(|a, b| a + b)
 }
 
 impl Model {
-    pub fn new(first: u64, used: Vec<Range<u64>>) -> Self {
+    pub fn new(first: (u64, u64), used: Vec<Range<u64>>) -> Self {
         Self { first, used, ..Self::default() }
     }
 
@@ -91,7 +100,9 @@ impl Model {
     fn computed(&self, key: Key) -> Values {
         if key.0.0 != "chained" {
             let own = self.points.iter().filter(|(point, _)| of_point(**point).contains(&key));
-            return [own.map(|(_, value)| Some(*value)).fold(None, add)].into();
+            let signed =
+                own.map(|(point, value)| Some(if point.1 < key.1 { -value } else { *value }));
+            return [signed.fold(None, add)].into();
         }
         let parts = self.results.iter().filter(|(part, _)| of_result(**part) == Some(key));
         parts.fold([None].into(), |sums, (_, part)| {
@@ -101,7 +112,8 @@ impl Model {
 
     /// The source of a result has got a value, or perhaps has.
     fn compute(&mut self, key: Key, got: Is) {
-        let (new, is_early) = (self.computed(key), key.1 < self.first);
+        let first = if key.0.0 == "steps" { self.first.1 } else { self.first.0 };
+        let (new, is_early) = (self.computed(key), key.1 < first);
         let cell = self.cell(key).clone();
         if is_early || cell.deleted == Is::Yes {
             return;
@@ -127,12 +139,41 @@ impl Model {
         }
     }
 
-    /// A point arrives. Without `is_ordered`, it may seem older than a correction that it follows.
-    pub fn write(&mut self, point: Key, value: i64, is_ordered: bool) {
+    /// A point arrives.
+    pub fn write(&mut self, point: Key, value: i64) {
         self.points.insert(point, value);
         for key in of_point(point) {
-            let is_sure = is_ordered || !self.cell(key).is_corrected;
-            self.compute(key, if is_sure { Is::Yes } else { Is::Perhaps });
+            self.compute(key, Is::Yes);
+        }
+    }
+
+    /// The queries are created again. They own no result, and know of no loss but the deletions.
+    pub fn create_again(&mut self) {
+        for cell in self.results.values_mut() {
+            cell.frozen = match (cell.values.contains(&None), cell.values.len()) {
+                (false, _) => Is::Yes,
+                (true, 1) => cell.frozen.min(Is::Perhaps),
+                (true, _) => Is::Perhaps,
+            };
+        }
+    }
+
+    /// Source and target are restored with these values. The windows from `begun` on have ended during the backup.
+    pub fn restore_both(
+        &mut self,
+        points: BTreeMap<Key, i64>,
+        found: &BTreeMap<Key, i64>,
+        begun: u64,
+    ) {
+        (self.points, self.restored_total) = (points, running_total(found));
+        let mut keys = Vec::from_iter(self.results.keys().copied().filter(|key| key.1 >= begun));
+        keys.sort_by_key(|key| key.0.0 == "chained");
+        for key in keys {
+            let (values, frozen) = match found.get(&key) {
+                Some(value) => ([Some(*value)].into(), Is::Yes),
+                None => (self.computed(key), Is::No),
+            };
+            *self.cell(key) = Cell { values, frozen, deleted: Is::No };
         }
     }
 
@@ -145,15 +186,13 @@ impl Model {
         sure.map(|(key, _)| *key).collect()
     }
 
-    /// A user writes over a result. Without `is_ordered`, that may seem older or newer than it is.
+    /// A user writes over a result. Without `is_ordered`, the result may have the higher version.
     pub fn correct(&mut self, key: Key, value: i64, is_ordered: bool) {
         let mut values = Values::from([Some(value)]);
         if !is_ordered {
             values.extend(self.cell(key).values.clone());
-            values.extend(self.computed(key).into_iter().filter(Option::is_some));
-            self.freeze(key, Is::Perhaps);
         }
-        self.cell(key).is_corrected = true;
+        self.freeze(key, if is_ordered { Is::Yes } else { Is::Perhaps });
         self.set(key, values);
     }
 
@@ -190,7 +229,7 @@ impl Model {
     pub fn restore(&mut self, points: BTreeMap<Key, i64>, begun: u64) {
         for start in self.starts(&(0..u64::MAX), begun) {
             for key in SOURCES.into_iter().flat_map(|series| of_point((series, start))) {
-                self.freeze(key, Is::Yes);
+                self.freeze(key, if key.1 < begun { Is::Yes } else { Is::Perhaps });
             }
         }
         self.points = points;
@@ -224,14 +263,20 @@ impl Model {
     /// One line for each result that the rule does not permit.
     pub fn differences(&self, found: &BTreeMap<Key, i64>, origin: u64) -> Vec<String> {
         let keys = BTreeSet::from_iter(found.keys().chain(self.results.keys()));
-        let lines = keys.into_iter().filter_map(|key| {
+        let lines = keys.into_iter().filter(|key| key.0.0 != "running").filter_map(|key| {
             let (cell, found) = (self.results.get(key).cloned().unwrap_or_default(), found.get(key));
             (!cell.values.contains(&found.copied())).then(|| {
                 let (time, source) = (key.1.cast_signed() - origin.cast_signed(), self.computed(*key));
                 format!("{:?} at {time} is {found:?}; the model has {cell:?}, and the source gives {source:?}", key.0)
             })
         });
-        lines.collect()
+        // The open window follows its source, whatever that has lost. An empty one keeps its result.
+        let points = self.points.iter().filter(|(point, _)| point.0.0 == "mem");
+        let (sum, total) = (points.map(|it| Some(*it.1)).fold(None, add), running_total(found));
+        let is_right =
+            sum.is_none() || total == sum || total.is_some() && total == self.restored_total;
+        let open = (!is_right).then(|| format!("the running total is {total:?}, and not {sum:?}"));
+        lines.chain(open).collect()
     }
 
     /// How many results there may be, and how many of them have more than one permitted value.
