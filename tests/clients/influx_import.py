@@ -180,11 +180,11 @@ class Hourly:
 
     HOUR = 3_600 * SECOND
 
-    def __init__(self, server: Influxd, name: str, column: str = "sum(v)") -> None:
+    def __init__(self, server: Influxd, name: str, column: str = "sum(v)", resample: str = "") -> None:
         self.server, self.name = server, name
         self.start = time.time_ns() // (24 * self.HOUR) * (24 * self.HOUR) - 72 * self.HOUR
         self.select = f"SELECT {column} INTO o FROM m %s GROUP BY time(1h), *"
-        server.run(f"CREATE DATABASE {name}; CREATE CONTINUOUS QUERY c ON {name} BEGIN {self.select % ''} END")
+        server.run(f"CREATE DATABASE {name}; CREATE CONTINUOUS QUERY c ON {name} {resample} BEGIN {self.select % ''} END")
 
     def at(self, hours: float) -> int:
         """The time so many hours after the start."""
@@ -266,6 +266,18 @@ def results_outlive_their_points_in_influxdb(server: Influxd) -> None:
     server.run(f"DELETE FROM m WHERE time >= {db.at(1.5)}", "outlived")
     for _ in range(2):
         assert b"keeps" not in db.run() and db.has(6, 6, 6, 6, 6), db.results()
+
+
+def a_sender_that_lags_counts_only_where_influxdb_would_count_it(server: Influxd) -> None:
+    """Its points reach Quorate in two windows that InfluxDB has computed. A backfill leaves the older one alone too."""
+    db = Hourly(server, "lagging", resample="RESAMPLE FOR 2h")
+    db.feed(0, 3.5)
+    db.run()
+    quorate("write", "lagging", lines=b"".join(b"m,h=a v=1 %d\n" % (db.at(hour) + 1) for hour in (1, 2)))
+    db.run()
+    assert db.has(6, 6, 7, 3), db.results()
+    said = quorate("cq", "backfill", "lagging", "c", "--from", str(db.at(0)), "--to", str(db.at(4))).stderr
+    assert b"left out 1 result in whose place" in said and db.has(6, 6, 7, 3), (said, db.results())
 
 
 def the_warning_for_top_keeps_its_range(server: Influxd) -> None:
@@ -441,6 +453,7 @@ def main() -> None:
         deletions_at_the_switch_have_a_way_out(server)
         other_writers_at_the_switch_are_copied(server)
         results_outlive_their_points_in_influxdb(server)
+        a_sender_that_lags_counts_only_where_influxdb_would_count_it(server)
         the_warning_for_top_keeps_its_range(server)
         it_continues_and_catches_up(server)
         a_lacking_value_is_a_failure(server)

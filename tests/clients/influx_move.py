@@ -1,7 +1,8 @@
-"""Follows "Moving from InfluxDB" with a live sender, and compares the answers with a twin InfluxDB that is never moved.
+"""Follows "Moving from InfluxDB" with live senders, and compares the answers with a twin InfluxDB that is never moved.
 
 Invariant: InfluxDB ignores a late point, and Quorate does not. So the sender's clock is ahead, and the results around a point
-that is late all the same are not compared. Raw points always are.
+that is late all the same are not compared. Raw points always are. Further hosts lag, as Telegraf does between two flushes,
+and their queries have a `RESAMPLE FOR` that covers that.
 """
 
 import json
@@ -23,12 +24,16 @@ from influxd import PATIENCE_S, influxd
 DB = "moved"
 # In ms: the time between two points, how far the sender's clock is ahead, and how far the results of a point reach.
 STEP, LEAD, REACH = 250, 3_000, 8_000
+# How far each host's points are behind the sender's clock, in ms.
+LAGS = (0, LEAD + 1_500, LEAD + 5_000)
 SCHEMA = f"CREATE DATABASE {DB} WITH DURATION 7d NAME raw; CREATE RETENTION POLICY long ON {DB} DURATION INF REPLICATION 1"
 QUERIES = {
     "energy": "BEGIN SELECT sum(wh) AS wh INTO long.energy FROM meter GROUP BY time(2s), * END",
     "chained": "BEGIN SELECT sum(wh) AS wh INTO long.chained FROM long.energy GROUP BY time(4s) END",
     "filled": "RESAMPLE FOR 6s BEGIN SELECT count(wh) AS n INTO long.filled FROM meter GROUP BY time(2s) fill(0) END",
     "means": "BEGIN SELECT mean(*) INTO long.:MEASUREMENT FROM /air|meter/ GROUP BY time(2s), * END",
+    "lagged": "RESAMPLE FOR 14s BEGIN SELECT sum(n) AS n INTO long.lagged FROM requests GROUP BY time(2s) END",
+    "behind": "RESAMPLE FOR 16s BEGIN SELECT sum(n) AS n INTO long.behind FROM long.lagged GROUP BY time(4s) END",
     "today": "RESAMPLE EVERY 1s BEGIN SELECT sum(wh) AS wh INTO long.today FROM meter GROUP BY time(1d) END",
 }
 LISTENERS = """
@@ -86,7 +91,9 @@ class Sender:
     def lines(self, at: int) -> str:
         """The points of one time. The last one overwrites a total that grows."""
         n = (at - self.first) // STEP
-        return f"meter,id=a wh={n % 7 + 1}i {at}\nmeter,id=b wh=1i {at}\nair t={n % 5} {at}\ntotal steps={n}i {self.first}\n"
+        hosts = "".join(f"requests,lag={lag} n=1i {at - lag}\n" for lag in LAGS)
+        own = f"meter,id=a wh={n % 7 + 1}i {at}\nmeter,id=b wh=1i {at}\nair t={n % 5} {at}\ntotal steps={n}i {self.first}\n"
+        return hosts + own
 
     def run(self, url: str) -> None:
         """Sends one server its points, until the end."""
@@ -110,6 +117,7 @@ def differences(sender: Sender) -> list[tuple]:
         return [row for row in rows(url, source) if is_sure(row[0])]
 
     sources = ["raw.meter", "raw.air", "raw.total", "long.energy", "long.chained", "long.filled", "long.air", "long.meter"]
+    sources += ["raw.requests", "long.lagged", "long.behind"]
     # The twin does not come back to a day that has ended, so a late point may be missing there.
     sources += ["long.today"] * (not sender.late)
     answers = [(source, settled(sender.twin, source), settled(sender.new, source)) for source in sources]
