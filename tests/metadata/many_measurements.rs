@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::Cluster,
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     observe::{create_database, wait_healthy, wait_until},
     ql::{put, ql},
 };
@@ -54,7 +54,7 @@ fn the_limit_rises_once_every_member_is_upgraded() {
 #[test]
 fn many_measurements_are_listed_after_a_restart_and_a_restore() {
     simulated(async {
-        let count = if soak() { MAX_MEASUREMENTS } else { MAX_MEASUREMENTS_AT_FIRST + 1 };
+        let count = soak_or(MAX_MEASUREMENTS_AT_FIRST + 1, MAX_MEASUREMENTS);
         let mut cluster = Cluster::simulated(1, 7_336).await;
         let (client, ids) = (cluster.client().await, cluster.ids());
         create_database(&client, "metrics", 1).await;

@@ -329,6 +329,24 @@ fn measurements_are_limited() {
     assert_eq!(cluster.map.databases[0].measurements.len(), 10_000);
 }
 
+#[test]
+fn the_names_of_a_cluster_are_bounded_but_a_small_database_keeps_a_reserve() {
+    use quorate_protocol::schema::MAX_NAME_BYTES;
+    let (mut cluster, long) = (Cluster::new(), "x".repeat(60_000));
+    let register = |database, n: u32| Change::RegisterFields {
+        database: DatabaseId(database),
+        fields: vec![field(&format!("{n:04}{long}"), &long, FieldType::Float)],
+    };
+    cluster.apply(Change::AllowManyMeasurements);
+    cluster.apply(create("small", spec(0, 0)));
+    let mut fitting = |database| {
+        (0..2_000).take_while(|n| cluster.apply(register(database, *n)) == Outcome::Done).count()
+    };
+    let each = 128 + 60_004 + 64 + 60_000;
+    assert_eq!([fitting(1), fitting(2)], [MAX_NAME_BYTES / each, 2]);
+    assert_eq!(cluster.map.name_bytes(), (MAX_NAME_BYTES / each + 2) * each);
+}
+
 /// A step of a random history.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a history has few events")]
