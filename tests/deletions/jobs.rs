@@ -104,6 +104,26 @@ fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
     });
 }
 
+#[test]
+fn a_job_with_a_pattern_of_measurements_does_not_list_them_in_each_run() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 7336).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+        let lines = String::from_iter((0..50).map(|n| format!("tmp{n} v=1 1\n")));
+        put(&client, "default", &(lines + "kept v=1 1")).await.unwrap();
+        let (map, mut weights) = (client.map(), Vec::new());
+        for times in ["time >= 0h AND time < 1h", "time >= 1h AND time < 2h"] {
+            ql(&client, &format!("DELETE FROM /^tmp/ WHERE {times}")).await;
+            let set = client.admin().deletion_set(&map.databases[0], None).await.unwrap();
+            weights.push(set.shared_weight());
+        }
+        assert!((weights[1] - weights[0]) * 87_660 < 16 << 20, "{weights:?}");
+        assert_eq!(export(&client, "metrics", None).await.unwrap(), "kept v=1 1000000000\n");
+        cluster.finish().await;
+    });
+}
+
 /// Empties the measurement `top`, and writes 20 fields.
 async fn rewrite(client: &Client, round: u32) {
     wait_for("a deletion", TIME_LIMIT, async || try_ql(client, "DELETE FROM top").await).await;

@@ -21,6 +21,9 @@ use crate::{Pattern, ast::Matcher, error::Error};
 const DROP_BYTES: usize = 512 << 10;
 /// The most measurements of a statement while each needs a record of its own. More would outlast the request.
 const ONE_BY_ONE: usize = 1_000;
+/// About what a pattern in `FROM` weighs in its first record, and in each later one that differs only in its times.
+const PATTERN_BYTES: usize = 4 << 10;
+const REPEATED_PATTERN_BYTES: usize = 96;
 
 /// The measurements that `FROM` selects, ascending by name.
 pub(super) fn selected<'d>(database: &'d Database, from: &[Matcher]) -> Vec<&'d Measurement> {
@@ -57,7 +60,7 @@ pub(super) async fn delete_together(
     from: &[Matcher],
 ) -> Result<(), quorate_client::Error> {
     if !checked.drops {
-        let query = checked.query.clone().condition(condition(names, from));
+        let query = checked.query.clone().condition(condition(names, from, &checked.query));
         return client.admin().delete(&query).await.map(drop);
     }
     let longest = names.iter().map(Bytes::len).max().unwrap_or(0);
@@ -69,7 +72,7 @@ pub(super) async fn delete_together(
 
 /// The condition that selects these measurements: their names, or else the patterns of `from` if those weigh less. The
 /// cluster keeps the record for a long time, and has room for few lists of thousands of names.
-fn condition(names: &[Bytes], from: &[Matcher]) -> Condition {
+fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Condition {
     let listed = |values| Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values };
     let by_patterns = || {
         let (mut named, mut any) = (Vec::new(), Vec::new());
@@ -91,7 +94,14 @@ fn condition(names: &[Bytes], from: &[Matcher]) -> Condition {
     let are_texts = names.iter().all(|name| str::from_utf8(name).is_ok());
     let by_names = listed(names.to_vec());
     let by_patterns = are_texts.then(by_patterns).flatten();
-    by_patterns.filter(|it| weight_of(it) < weight_of(&by_names)).unwrap_or(by_names)
+    // A job repeats a statement with other times. If it names tag values, those may change too, and nothing is shared.
+    let may_repeat = query.from > i64::MIN
+        && (query.condition == Condition::default() || weight_of(&query.condition) > PATTERN_BYTES);
+    let patterns = from.iter().filter(|it| matches!(it, Matcher::Regex(_))).count();
+    let repeated = (may_repeat && patterns > 0).then_some(patterns * REPEATED_PATTERN_BYTES);
+    let is_lighter =
+        |it: &Condition| repeated.unwrap_or_else(|| weight_of(it)) < weight_of(&by_names);
+    by_patterns.filter(is_lighter).unwrap_or(by_names)
 }
 
 /// Refuses a statement that could not finish with one record for each measurement, which earlier nodes need.
