@@ -128,6 +128,7 @@ mod membership {
 
 /// Raft, the cluster map, policies and shard groups.
 mod metadata {
+    mod expired_names;
     mod failover;
     mod large_groups;
     mod many_fields;

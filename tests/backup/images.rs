@@ -5,7 +5,7 @@ use std::{fs, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_client::{
     Client, WriteOptions,
-    admin::{DigestRange, Metadata, Restore, RestoredShard},
+    admin::{DeleteQuery, DigestRange, Metadata, Restore, RestoredShard},
 };
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
@@ -260,6 +260,23 @@ fn the_upload_of_a_restore_that_is_given_up_frees_its_space_soon() {
         let dropped = Instant::now();
         wait_until("the end of the upload", async || !has_upload()).await;
         assert!(dropped.elapsed() < Duration::from_secs(60));
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_file_is_restored_whose_field_was_emptied_and_forgotten_during_the_backup() {
+    simulated(async {
+        let mut scene = Scene::start(7309).await;
+        let mut query = DeleteQuery::all("db");
+        query.to = EPOCH + 1;
+        scene.client.admin().delete(&query).await.unwrap();
+        scene.metadata = scene.client.admin().export_metadata(TIME_LIMIT).await.unwrap();
+        Arc::make_mut(&mut scene.metadata.databases[0]).measurements.clear();
+        let restore = scene.begin().await;
+        assert_eq!(scene.upload(restore.shards[0], scene.file.clone()).await, Ok(true));
+        scene.finish(restore).await;
+        assert_eq!(export(&scene.client, "copy", None).await.unwrap(), "");
         scene.cluster.finish().await;
     });
 }
