@@ -58,6 +58,29 @@ async fn check_restore(client: &Client) {
     assert_eq!(points("copy").await, points("metrics").await);
 }
 
+/// Prints the processor time of a write, a run of the job and a query. One thread runs the whole simulated cluster.
+async fn print_costs(client: &Client, first_hour: i64) {
+    let used_us = || {
+        let counts = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+        counts.split(' ').next().and_then(|ns| ns.parse::<u64>().ok()).unwrap_or(0) / 1_000
+    };
+    let (mut costs, rounds) = ([0; 3], soak_or(1, 40));
+    for hour in (first_hour..).take(rounds) {
+        for (step, cost) in costs.iter_mut().enumerate() {
+            let before = used_us();
+            match step {
+                0 => put(client, "default", &format!("cpu,host=test1 v=1 {}", hour * 3_600))
+                    .await
+                    .unwrap(),
+                1 => drop(ql(client, &hourly(hour)).await),
+                _ => drop(ql(client, "SELECT sum(v) FROM cpu").await),
+            }
+            *cost += (used_us() - before) / rounds as u64;
+        }
+    }
+    println!("a write, a deletion and a query take {costs:?} µs");
+}
+
 async fn restart_as(cluster: &mut Cluster, client: &Client, node: NodeId, minor: u16) {
     cluster.stop(node).await;
     cluster.set_minor(node, minor);
@@ -92,6 +115,7 @@ fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
         restart_as(&mut cluster, &client, NodeId(1), MINOR).await;
         assert_eq!(ql(&client, "SELECT sum(v) FROM cpu").await, "0 33.0");
         expect_notice(&client, "limit_deletions", &[]).await;
+        print_costs(&client, hours + 3).await;
         check_restore(&client).await;
         try_ql_in(&client, "copy", "DROP SERIES WHERE host =~ /^old/").await.unwrap();
 
@@ -100,6 +124,7 @@ fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
         assert!(known.iter().zip(newer.iter()).all(|(a, b)| std::ptr::eq(a, b)), "fetched again");
         ql(&client, "DELETE FROM cpu WHERE host =~ /^test/ AND time < now()").await;
         assert_eq!(admin.deletion_set(database, Some(newer)).await.unwrap().len(), 1);
+        print_costs(&client, hours + 3).await;
         cluster.finish().await;
     });
 }
@@ -119,6 +144,8 @@ fn a_job_with_a_pattern_of_measurements_does_not_list_them_in_each_run() {
             weights.push(set.shared_weight());
         }
         assert!((weights[1] - weights[0]) * 87_660 < 16 << 20, "{weights:?}");
+        ql(&client, "DELETE FROM /^tmp/ WHERE time < now()").await;
+        assert_eq!(records(&client).await.len(), 1);
         assert_eq!(export(&client, "metrics", None).await.unwrap(), "kept v=1 1000000000\n");
         cluster.finish().await;
     });

@@ -99,13 +99,24 @@ impl<'a> Losses<'a> {
             && (!self.of_source.is_empty() || self.history.incomplete.overlaps(&read))
     }
 
-    pub(super) fn of_series(&'a self, key: &[u8], name: &SeriesName) -> SeriesLosses<'a> {
+    /// The losses of a series whose results lie from the time `first` to the time `last`.
+    pub(super) fn of_series(
+        &'a self,
+        key: &[u8],
+        name: &SeriesName,
+        (first, last): (i64, i64),
+    ) -> SeriesLosses<'a> {
         let touching = self.of_source.iter().filter(|(origin, deletion, matcher)| {
             self.query.lineage.is_touched(origin, (deletion.predicate(), matcher), name)
         });
-        let cover = self.of_target.map(|(policy, set)| set.cover(policy, key).deletions().to_vec());
+        let reach = Reach::of(&(first..=last), Version(0));
+        let cover = self
+            .of_target
+            .map(|(policy, set)| set.cover_within(policy, key, reach).deletions().to_vec());
         let mut of_target = cover.unwrap_or_default();
-        of_target.retain(|it| !(self.ignores_drops && it.request.drops));
+        of_target.retain(|it| {
+            first < self.present.made_at(it) && !(self.ignores_drops && it.request.drops)
+        });
         let of_source = touching.map(|(origin, deletion, _)| (*origin, *deletion)).collect();
         SeriesLosses { all: self, of_source, of_target }
     }

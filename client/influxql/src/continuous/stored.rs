@@ -226,7 +226,9 @@ impl Comparison<'_> {
         windows: &BTreeMap<i64, Version>,
         selected: &mut Selected,
     ) -> Result<(), Error> {
-        let (schedule, losses) = (&self.query.schedule, self.losses.of_series(key, name));
+        let times = || cells.keys().map(|(time, _)| *time);
+        let span = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+        let (schedule, losses) = (&self.query.schedule, self.losses.of_series(key, name, span));
         let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
             let window = schedule.window(*time);
             let facts = Facts {

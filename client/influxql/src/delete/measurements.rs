@@ -95,7 +95,7 @@ fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Conditio
     let by_names = listed(names.to_vec());
     let by_patterns = are_texts.then(by_patterns).flatten();
     // A job repeats a statement with other times. If it names tag values, those may change too, and nothing is shared.
-    let may_repeat = query.from > i64::MIN
+    let may_repeat = (query.from, query.to) != (i64::MIN, i64::MAX)
         && (query.condition == Condition::default() || weight_of(&query.condition) > PATTERN_BYTES);
     let patterns = from.iter().filter(|it| matches!(it, Matcher::Regex(_))).count();
     let repeated = (may_repeat && patterns > 0).then_some(patterns * REPEATED_PATTERN_BYTES);
