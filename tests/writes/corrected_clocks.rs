@@ -259,7 +259,7 @@ fn a_node_that_was_alone_with_a_fast_clock_raises_nothing_until_an_admin_accepts
 fn a_backup_with_versions_from_the_future_restores_into_a_new_cluster() {
     for (nodes, has_deletion) in [(1, true), (3, false)] {
         simulated(async {
-            let ((mut old, client), dir) = (start(1, 3, 7327).await, TempDir::new().unwrap());
+            let ((mut old, client), dir) = (start(1, nodes, 7327).await, TempDir::new().unwrap());
             write_ahead(&mut old, &client, MONTHS).await;
             if has_deletion {
                 delete_all(&client).await;
@@ -268,7 +268,7 @@ fn a_backup_with_versions_from_the_future_restores_into_a_new_cluster() {
             backup(&client, dir.path(), &BackupOptions::default()).await.unwrap();
             old.finish().await;
 
-            let mut new = Cluster::simulated(nodes, 7328).await;
+            let mut new = Cluster::simulated(nodes.into(), 7328).await;
             let (client, idle) = (new.client().await, new.client().await);
             restore(&client, dir.path()).await;
             assert_eq!(values(&client, "db").await, "v=90i");

@@ -183,7 +183,9 @@ impl Versions {
 
     /// The wall clock, or the time that the cluster vouches for if that is later.
     fn cluster_time(&self) -> u64 {
-        self.wall.wall_ns().max(self.last_reading().map_or(0, |(it, age)| it.vouched(age)))
+        self.wall
+            .wall_ns()
+            .max(self.last_reading().map_or(0, |(it, age)| it.vouched.saturating_add(age)))
     }
 
     /// The later of a time and the floor.
@@ -197,7 +199,7 @@ impl Versions {
     /// Asks a node for its times, and returns its median.
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
         let reading = Reading::ask(connection, &*self.wall, deadline).await?;
-        let (Reading { median, floor, asked }, wall) = (reading, self.wall.wall_ns());
+        let (Reading { median, floor, asked, .. }, wall) = (reading, self.wall.wall_ns());
         *self.reading() = Some(reading);
         let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
         self.floor_origin.store(origin, Ordering::Relaxed);

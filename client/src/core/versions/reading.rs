@@ -13,6 +13,9 @@ pub(super) struct Reading {
     pub(super) median: u64,
     /// The floor of versions, or 0 if the node has none.
     pub(super) floor: u64,
+    /// The time by which the client adopts versions. A majority stands behind it, whereas a node that is cut off tells its own
+    /// clock as the median.
+    pub(super) vouched: u64,
     /// When the node was asked, by the steady clock. The reading thus errs on the late side.
     pub(super) asked: u64,
 }
@@ -24,26 +27,22 @@ impl Reading {
         deadline: Instant,
     ) -> Option<Self> {
         let (minor, asked) = (node.welcome().minor, clock.steady_ns());
-        let (median, floor) = if minor >= ReadTimes::MINOR {
+        if minor >= ReadTimes::MINOR {
             let (said, _) = node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
-            (said.clock.median_ns, said.floor_ns)
-        } else if minor >= ReadClock::MINOR {
-            (node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns, 0)
+            let (median, floor) = (said.clock.median_ns, said.floor_ns);
+            return Some(Self { median, floor, vouched: floor.max(said.trusted_ns), asked });
+        }
+        let median = if minor >= ReadClock::MINOR {
+            node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
         } else {
             // Nodes of the first release tell no time, so this machine's clock must do.
-            (clock.wall_ns(), 0)
+            clock.wall_ns()
         };
-        Some(Self { median, floor, asked })
+        Some(Self { median, floor: 0, vouched: median, asked })
     }
 
     /// The time by which the node judges versions, `age` after it was asked.
     pub(super) fn time(self, age: u64) -> u64 {
         self.median.saturating_add(age).max(self.floor.saturating_add(age / 2))
-    }
-
-    /// The time by which the client adopts versions. A majority stands behind a floor, whereas a node that is cut off tells its
-    /// own clock as the median.
-    pub(super) const fn vouched(self, age: u64) -> u64 {
-        age.saturating_add(if self.floor > 0 { self.floor } else { self.median })
     }
 }
