@@ -36,11 +36,16 @@ impl Repairs {
         self.ingest_run(shard, run.rows).await
     }
 
-    async fn ingest_run(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), AgreeError> {
+    async fn ingest_run(
+        &self,
+        shard: ShardId,
+        mut rows: Vec<SeriesRows>,
+    ) -> Result<(), AgreeError> {
         if rows.is_empty() {
             return Ok(());
         }
         self.wait_for_room(shard).await?;
+        self.replicas.replace_forgotten_ids(shard, &mut rows).await.map_err(AgreeError::Here)?;
         self.replicas.take_in(shard, rows).await.map(drop).map_err(AgreeError::Here)
     }
 }

@@ -132,31 +132,38 @@ impl Replicas {
         }
     }
 
-    /// Does for rows what [`Self::check_part`] does for a part, and returns the map by which to check them. Only a node that
-    /// was no member during the round can have rows with forgotten ids.
+    /// Takes the marks off the fields of rows, and returns the map by which to check them.
     pub(super) async fn admit_fields_of(
         &self,
         shard: ShardId,
-        rows: &mut Vec<SeriesRows>,
+        rows: &[SeriesRows],
     ) -> Result<Arc<Snapshot>, Violation> {
-        loop {
-            let snapshot = self.cx.routing.current();
-            if !forgotten_in(&snapshot, shard, rows).is_empty() {
-                strip_rows(&snapshot, shard, rows);
-                // Rows do not name their map. After this command, this node's is at least as new.
-                let fields = forgotten_in(&snapshot, shard, rows);
-                self.register_again(&snapshot, shard, fields).await?;
-                renumber_rows(&self.cx.routing.current(), shard, rows);
-            }
-            if marked(&snapshot, shard).is_empty() {
-                break;
-            }
+        let snapshot = self.cx.routing.current();
+        if !marked(&snapshot, shard).is_empty() {
             let fields = Vec::from_iter(columns_of(rows).into_keys());
-            if !self.keep_fields(&snapshot, shard, fields).await.map_err(failed)? {
-                break;
-            }
+            self.keep_fields(&snapshot, shard, fields).await.map_err(failed)?;
         }
         self.list_fields_of(shard, rows).await
+    }
+
+    /// Replaces the forgotten ids in rows that a removed node hands over. Rows from another owner must keep their ids,
+    /// because that owner keeps its copy, and would pull the same values back as another field.
+    pub(crate) async fn replace_forgotten_ids(
+        &self,
+        shard: ShardId,
+        rows: &mut Vec<SeriesRows>,
+    ) -> Result<(), Failure> {
+        let snapshot = self.cx.routing.current();
+        if forgotten_in(&snapshot, shard, rows).is_empty() {
+            return Ok(());
+        }
+        strip_rows(&snapshot, shard, rows);
+        // Rows do not name their map. After this command, this node's is at least as new.
+        let fields = forgotten_in(&snapshot, shard, rows);
+        let registered = self.register_again(&snapshot, shard, fields).await;
+        registered.map_err(|Violation { code, rule }| self.cx.failure(code, rule))?;
+        renumber_rows(&self.cx.routing.current(), shard, rows);
+        Ok(())
     }
 }
 

@@ -61,13 +61,13 @@ impl Replicas {
     async fn take_rows(
         self: &Arc<Self>,
         shard: ShardId,
-        mut rows: Vec<SeriesRows>,
+        rows: Vec<SeriesRows>,
     ) -> Result<Taken, Failure> {
         let _under_way = self.passed_on.enter();
         let snapshot = self.cx.routing.current();
         owned(&snapshot, self.cx.node, shard)
             .map_err(|refusal| self.refuse_rows(shard, refusal))?;
-        let sound = match self.admit_fields_of(shard, &mut rows).await {
+        let sound = match self.admit_fields_of(shard, &rows).await {
             Ok(listing) => self.checks.check_rows(&listing, shard, rows).await,
             Err(violation) => Err(violation),
         };
