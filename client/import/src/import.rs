@@ -67,6 +67,7 @@ impl Import {
             0 => 0,
             now => now.cast_signed().saturating_sub(options.now()),
         };
+        client.read_version_floor().await;
         let sides = Arc::new(Sides { influx, client: client.clone(), options, cursors, skew });
         let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;

@@ -72,7 +72,7 @@ impl Precedence {
     ) -> Result<Self, Error> {
         let supersedes = table.superseded.iter().any(|it| span.first < it.before);
         let age = if is_current || supersedes { 0 } else { MAX_CLOCK_SKEW_NS };
-        let mut lowest = sides.cluster_time().saturating_sub(age);
+        let mut lowest = sides.version().0.saturating_sub(age);
         let mut guarded = HashMap::<u64, Span>::new();
         let targets = table.fields.iter().flat_map(|field| &field.targets);
         let fields = BTreeSet::from_iter(targets.map(|(_, name)| name.as_bytes()));

@@ -8,6 +8,7 @@ use quorate_client::{
     Client,
     backoff::{Backoff, Retries},
 };
+use quorate_protocol::id::Version;
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 
 use crate::{
@@ -38,9 +39,9 @@ pub(crate) struct Sides {
 }
 
 impl Sides {
-    /// The cluster's time, in ns since the Unix epoch.
-    pub(crate) fn cluster_time(&self) -> u64 {
-        self.options.env.clock.wall_ns().saturating_add_signed(self.skew)
+    /// The version that stands for the cluster's present time.
+    pub(crate) fn version(&self) -> Version {
+        self.client.version_at(self.options.env.clock.wall_ns().saturating_add_signed(self.skew))
     }
 
     /// Repeats an attempt until it succeeds, or has failed for too long.
