@@ -71,7 +71,7 @@ pub(crate) async fn compare_after(
     let copied = copy.await?;
     let found = find_columns(sides, portion, &expected).await?;
     if found.against(&expected).missing > 0 {
-        let horizon = sides.options.horizon(portion.table.retention);
+        let horizon = sides.horizon(portion.table.retention);
         let first = if portion.table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
         let left = portions::tally(sides, portion, portion.span.clip(first, i64::MAX)).await?;
         for (column, count) in &mut expected {

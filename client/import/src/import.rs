@@ -68,7 +68,10 @@ impl Import {
             now => now.cast_signed().saturating_sub(options.now()),
         };
         client.read_version_floor().await;
-        let sides = Arc::new(Sides { influx, client: client.clone(), options, cursors, skew });
+        let trusted = client.admin().trusted_time(client.options().timeout).await;
+        let lead = options.env.clock.wall_ns().saturating_sub(trusted.unwrap_or(0));
+        let sides =
+            Arc::new(Sides { influx, client: client.clone(), options, cursors, skew, lead });
         let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;
         let mut plan = plan::plan(&databases, &map, &sides.options);
@@ -326,7 +329,7 @@ async fn count_span(
     table: Arc<Table>,
     span: Span,
 ) -> Result<(Vec<Portion>, Option<Partial>), Error> {
-    let (horizon, reader) = (sides.options.horizon(table.retention), &table.reader);
+    let (horizon, reader) = (sides.horizon(table.retention), &table.reader);
     let (mut portions, mut expired) = (Vec::new(), 0);
     let periods = sides.retry(|| reader.periods(&sides, span)).await;
     for period in periods.map_err(|error| table.explain(error))? {

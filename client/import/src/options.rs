@@ -173,11 +173,6 @@ impl ImportOptions {
         (self.observer)(event);
     }
 
-    /// The earliest time that a policy with this retention keeps now.
-    pub(crate) fn horizon(&self, retention: u64) -> i64 {
-        if retention == 0 { i64::MIN } else { self.now().saturating_sub_unsigned(retention) }
-    }
-
     pub(crate) fn now(&self) -> i64 {
         i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX)
     }

@@ -149,7 +149,7 @@ async fn with_start(
     let (schedule, mut complete) = (query.schedule(), i64::MIN);
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
-            complete = complete.max(schedule.window(sides.options.horizon(table.retention)).end);
+            complete = complete.max(schedule.window(sides.horizon(table.retention)).end);
         }
     }
     // A window whose points have begun to expire cannot be computed any better than InfluxDB has done.

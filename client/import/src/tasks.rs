@@ -36,9 +36,17 @@ pub(crate) struct Sides {
     pub(crate) cursors: Semaphore,
     /// How far the cluster's clock is ahead of this process, in ns.
     pub(crate) skew: i64,
+    /// How far the clock of this process is ahead of the cluster's trusted time, in ns.
+    pub(crate) lead: u64,
 }
 
 impl Sides {
+    /// The earliest time that a policy with this retention keeps now.
+    pub(crate) fn horizon(&self, retention: u64) -> i64 {
+        let now = self.options.now().saturating_sub_unsigned(self.lead);
+        if retention == 0 { i64::MIN } else { now.saturating_sub_unsigned(retention) }
+    }
+
     /// The version that stands for the cluster's present time.
     pub(crate) fn version(&self) -> Version {
         self.client.version_at(self.options.env.clock.wall_ns().saturating_add_signed(self.skew))
