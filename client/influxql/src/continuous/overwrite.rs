@@ -16,6 +16,9 @@ use tokio::time::Instant;
 use super::{Computer, Executor, Outcome, Purpose, Query, Relations, Times, signed};
 use crate::{Engine, Limits, error::Error};
 
+/// Tells the versions of imported values from others.
+type IsImported = fn(Version) -> bool;
+
 /// Some windows of a continuous query, to be computed in this process.
 pub struct Overwrite {
     client: Client,
@@ -50,7 +53,7 @@ impl Overwrite {
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
-        (history, is_imported): (History, fn(Version) -> bool),
+        (history, is_imported): (History, IsImported),
     ) -> Result<Self, Error> {
         Self::of(client, known, query, times, (history, Some(is_imported))).await
     }
@@ -60,7 +63,7 @@ impl Overwrite {
         known: &Definitions,
         query: &ContinuousQuery,
         times: Range<i64>,
-        (history, import): (History, Option<fn(Version) -> bool>),
+        (history, import): (History, Option<IsImported>),
     ) -> Result<Self, Error> {
         let (own, now, began) = (Query::parse(&query.text)?, signed(known.now_ns), Instant::now());
         let trusted = client.admin().trusted_time(client.options().timeout).await;
