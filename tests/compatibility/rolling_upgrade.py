@@ -238,7 +238,8 @@ class Trial:
         for sender in self.senders:
             self.send(sender)
         wait_until("a hint", lambda: self.status()["hints"]["pending"])
-        if self.minor >= DELETIONS:
+        # Once all nodes are upgraded, a deletion bars the way back.
+        if self.minor >= DELETIONS and self.old in cluster.releases.values():
             self.delete(before)
         assert cluster.start_node(name, release), f"{name} did not start with {release}"
         cluster.settle(release)
@@ -335,8 +336,7 @@ class Trial:
             self.check_metadata()
         self.check_replicas()
         self.check_query()
-        if self.minor < POLICY_DROPS:
-            self.check_no_way_back()
+        self.check_no_way_back()
         self.check_replicas()
         print(f"passed: all {len(self.acknowledged)} writes of the load were acknowledged, and are on every node")
 

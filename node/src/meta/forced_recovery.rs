@@ -28,9 +28,9 @@ use super::{
     former::last_entry,
     inspect,
     log::{PURGED, VOTE},
-    machine::{APPLIED, LEVEL, MEMBERSHIP, Machine},
+    machine::{APPLIED, MEMBERSHIP, Machine},
     rows, state,
-    store::{Tables, unseal},
+    store::{LEVEL, Tables, unseal},
     version_gate::Gate,
 };
 
@@ -181,9 +181,7 @@ fn go_on(
     rows::replace(store, txn, &map)?;
     store.log.clear(txn)?;
     store.put(txn, GAPS, &gaps)?;
-    if level > 0 {
-        store.put(txn, LEVEL, &level)?;
-    }
+    store.put_level(txn, level)?;
     store.put(txn, APPLIED, &Some(at))?;
     store.put(txn, MEMBERSHIP, &Membership::new(Some(at), members))?;
     store.put(txn, PURGED, &at)?;

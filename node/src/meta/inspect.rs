@@ -14,10 +14,10 @@ use super::{
     forced_recovery::GAPS,
     inherited_drains::INHERITED,
     log::{PURGED, VOTE},
-    machine::{APPLIED, LEVEL, MEMBERSHIP},
+    machine::{APPLIED, MEMBERSHIP},
     rows,
     start::{FORGOT, IDENTITY, Identity},
-    store::{FORMAT, FORMAT_KEY, TABLES, unseal},
+    store::{FORMAT_KEY, LEVEL, TABLES, check_readable, unseal},
     version_gate::SPOKEN,
 };
 use crate::lmdb::{Audit, EnvError, is_uninitialized};
@@ -113,9 +113,7 @@ impl Records {
     }
 
     fn judge(self) -> Result<Stored, StoreError> {
-        if let Some(found) = self.get::<u16>(FORMAT_KEY)?.filter(|found| *found != FORMAT) {
-            return Err(StoreError::Format { found, expected: FORMAT });
-        }
+        self.get(FORMAT_KEY)?.map_or(Ok(()), check_readable)?;
         let misspelt = self.state.keys().any(|key| is_misspelt(key)).then_some("name of a record");
         if let Some(what) = self.doubt.or(misspelt) {
             return Err(StoreError::Corrupt { what });

@@ -25,13 +25,12 @@ use super::{
     inherited_drains::{self, INHERITED, Inherited},
     map_history::MapHistory,
     rows, state,
-    store::{Store, seal, unseal_part},
+    store::{LEVEL, Store, seal, unseal_part},
     version_gate::Gate,
 };
 
 pub(super) const APPLIED: &str = "applied";
 pub(super) const MEMBERSHIP: &str = "membership";
-pub(super) const LEVEL: &str = "level";
 
 /// The state after the applied entries.
 #[derive(Clone)]
@@ -219,10 +218,7 @@ impl Machine {
             if inherited_differs {
                 store.put(txn, INHERITED, &new.inherited)?;
             }
-            if new.level > 0 {
-                store.put(txn, LEVEL, &new.level)?;
-            }
-            Ok(())
+            store.put_level(txn, new.level)
         });
         written.await?;
         self.gate.set_level(next.level);

@@ -27,7 +27,12 @@ use crate::{
 };
 
 /// Version of the layout above.
-pub(super) const FORMAT: u16 = 2;
+const FORMAT: u16 = 2;
+/// The same layout after a command of [`MARKED_LEVEL`]. Earlier releases could decode its records of deletions, and would misread them.
+const MARKED_FORMAT: u16 = 3;
+const MARKED_LEVEL: u16 = 6;
+/// The record that holds the highest minor version of any applied command.
+pub(super) const LEVEL: &str = "level";
 /// The record of the `state` database that holds the format version.
 pub(super) const FORMAT_KEY: &str = "format";
 /// The names of the databases.
@@ -78,6 +83,22 @@ impl Tables {
     ) -> Result<(), StoreError> {
         Ok(self.state.put(txn, key, &seal(key, value)?)?)
     }
+
+    /// Stores the level of the applied commands, with the format that it calls for.
+    pub(super) fn put_level(&self, txn: &mut RwTxn<'_>, level: u16) -> Result<(), StoreError> {
+        if level >= MARKED_LEVEL {
+            self.put(txn, FORMAT_KEY, &MARKED_FORMAT)?;
+        }
+        if level > 0 { self.put(txn, LEVEL, &level) } else { Ok(()) }
+    }
+}
+
+/// Refuses a format that this version does not read.
+pub(super) const fn check_readable(found: u16) -> Result<(), StoreError> {
+    match found {
+        FORMAT | MARKED_FORMAT => Ok(()),
+        _ => Err(StoreError::Format { found, expected: MARKED_FORMAT }),
+    }
 }
 
 impl Store {
@@ -111,11 +132,7 @@ impl Store {
 
     fn check_format(&self) -> Result<(), StoreError> {
         match self.get::<u16>(FORMAT_KEY)? {
-            Some(FORMAT) => {
-                self.take_reserve();
-                Ok(())
-            }
-            Some(found) => Err(StoreError::Format { found, expected: FORMAT }),
+            Some(found) => check_readable(found).map(|()| self.take_reserve()),
             None => self.write(|store, txn| store.put(txn, FORMAT_KEY, &FORMAT)),
         }
     }
