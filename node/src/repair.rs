@@ -11,7 +11,7 @@
 //! - [`narrow`] finds where two copies differ, [`reconcile`] asks for the digests, and [`fetch`] pulls the rows.
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
-//! - [`rebuild`] refills shards, beginning with [`bulk`].
+//! - [`rebuild`] refills shards, beginning with [`bulk`], and [`accepted_loss`] records those that it cannot.
 //! - [`hint_limit`] keeps repairs from overtaking hints that have a rate limit.
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`before_leaving`] copies the rows of a node before it leaves.
@@ -20,6 +20,7 @@
 //! - [`verify_remaining`] reads the copies that stay, before any copy goes.
 //! - [`ingest`] takes in those rows, and the rows of a restore.
 
+mod accepted_loss;
 mod before_leaving;
 mod bulk;
 pub(crate) mod compressed;

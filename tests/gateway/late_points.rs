@@ -9,7 +9,7 @@ use quorate_node::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{id::NodeId, message::RepairMode};
 use quorate_tests::harness::{
     cluster::host,
     limit::simulated,
@@ -122,6 +122,38 @@ fn late_points_are_found_after_disks_were_replaced_and_a_correction_stays() {
         scene.stays(RESULTS, "11 20").await;
         scene.put("default", &format!("m,h=a v=100i {}", start + 2)).await;
         scene.becomes(RESULTS, "111 20").await;
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_result_outlives_the_only_copy_of_its_source() {
+    simulated(async {
+        let plan = plan(1).configured(|_, config| {
+            (config.journal.idle_trim_ms, config.shard.fold_age_ms) = (1_000, 100);
+        });
+        let (mut scene, node) = (Scene::of(plan, 6226).await, NodeId(1));
+        let start = first_result(&scene).await;
+        pass(30).await;
+        let map = scene.client.map();
+        let shard = map.shards().find(|it| it.policy.name == "default").unwrap().shard.id;
+        scene.cluster.stop(node).await;
+        std::fs::remove_dir_all(scene.cluster.data(node).join(format!("shards/{shard}"))).unwrap();
+        scene.cluster.restart(node).await;
+        scene.cluster.wait_up(&scene.client, &[node]).await;
+        scene.put("default", &format!("m,h=a v=7i {}", start + 1)).await;
+        let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+        scene.client.repair(shard, node, range, |_| {}).await.unwrap();
+        scene.becomes("SELECT v FROM m", "7").await;
+        scene.stays(RESULTS, "1").await;
+        assert_ne!(scene.state("c").await["left_alone"], 0);
+
+        // Later windows of the same shard still count their late points.
+        let later = scene.next_window(10).await;
+        for (at, expected) in [(later, "1 2"), (later + 1, "1 4")] {
+            scene.put("default", &format!("m,h=a v=2i {at}")).await;
+            scene.becomes(RESULTS, expected).await;
+        }
         scene.finish().await;
     });
 }

@@ -186,6 +186,13 @@ pub(crate) async fn accept(
     let Some(place) = map.shards().find(|place| place.shard.id == shard) else {
         return Err(repairs.cx.failure(Code::ShardGone, format!("shard {shard}")));
     };
+    let may_have_lost = match place.shard.owners[..] {
+        [_] if repairs.shards.lacks(shard) || repairs.own_damage(shard).is_some() => true,
+        _ => map.not_whole_of(shard).is_some(),
+    };
+    if may_have_lost {
+        super::accepted_loss::record(&repairs.cx, &place).await?;
+    }
     if place.shard.owners.len() == 1 {
         super::marks::accept_own_loss(repairs, shard).await?;
     }

@@ -107,7 +107,9 @@ impl<'a> Losses<'a> {
         (first, last): (i64, i64),
     ) -> SeriesLosses<'a> {
         let touching = self.of_source.iter().filter(|(origin, deletion, matcher)| {
-            self.query.lineage.is_touched(origin, (deletion.predicate(), matcher), name)
+            // A record with the version 0 stands for a lost shard, which may have had any series.
+            deletion.version == Version(0)
+                || self.query.lineage.is_touched(origin, (deletion.predicate(), matcher), name)
         });
         let reach = Reach::of(&(first..=last), Version(0));
         let cover = self

@@ -21,7 +21,8 @@ use crate::{
 
 const HELP: &str = "\
 The cluster keeps a deletion so that late copies of its points stay deleted. It forgets the deletion when
-its shard groups are gone, or when a later deletion includes it.
+its shard groups are gone, or when a later deletion includes it. An entry with the tag _lost_shard deletes
+nothing. It tells continuous queries that the loss of that shard was accepted.
 
 --json: one object per deletion: id, at_ns, version, drops, policy, measurement, field, tags, from_ns,
 to_ns. What the deletion does not restrict is null.";
