@@ -76,6 +76,13 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         }
         assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
 
+        // Equal values that somebody else has written become the query's own, so that late points reach them.
+        ql("SELECT v INTO means FROM means GROUP BY *").await;
+        for count in [3, 0] {
+            let (_, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
+            assert!(said.contains(&format!("replace {count} results and add 0")), "{said}");
+        }
+
         // Refused results do not count as added, and the advised drop mends them at once.
         ql(OTHER_TYPE).await;
         let (code, said) = backfill(&RANGE, &[]).await;

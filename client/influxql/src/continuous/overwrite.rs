@@ -6,6 +6,7 @@
 
 use std::{ops::Range, sync::Arc};
 
+use futures_util::StreamExt;
 use quorate_client::{Client, admin::Definitions};
 use quorate_protocol::{
     definition::{ContinuousQuery, History},
@@ -40,7 +41,10 @@ impl Overwrite {
         query: &ContinuousQuery,
         times: Range<i64>,
     ) -> Result<Self, Error> {
-        Self::of(client, known, query, times, (History::default(), None)).await
+        // The history shows which results are those of an earlier query with the same text.
+        let stored = client.admin().checkpoints(client.options().timeout).next().await;
+        let history = stored.and_then(|(_, all)| Some(all.of(query.id)?.history.clone()));
+        Self::of(client, known, query, times, (history.unwrap_or_default(), None)).await
     }
 
     /// The same windows, computed as after a late point. A result that the gateway writes meanwhile stays, and

@@ -198,12 +198,13 @@ impl Comparison<'_> {
         self.query.has_marked(version) && version >= self.history.created()
     }
 
-    /// Whether an import takes this value over for the query, from InfluxDB or from an earlier query.
+    /// Whether this value is taken over for the query. An import does that with the results of InfluxDB and of earlier queries.
     fn adopts(&self, version: Version) -> bool {
         let is_result = |is_imported: fn(Version) -> bool| {
             is_imported(version) || self.query.has_marked(version)
         };
-        self.import.is_some_and(is_result) && !self.is_own(version)
+        (self.purpose == Purpose::Overwrite || self.import.is_some_and(is_result))
+            && !self.is_own(version)
     }
 
     fn stored(&self, time: i64, version: Version, is_same: bool) -> Stored {
