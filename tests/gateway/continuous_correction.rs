@@ -50,6 +50,13 @@ fn a_query_that_was_created_under_a_fast_clock_runs_after_the_correction() {
         goes_on(&scene).await;
         scene.cluster.set_all_clocks(0);
         goes_on(&scene).await;
+        // The next gateway must know where the query now begins, to make up for a missed run.
+        scene.kill_gateway(0).await;
+        let start = scene.next_window(10).await;
+        scene.put("default", &format!("m v=7i {start}")).await;
+        pass(40).await;
+        scene.add_gateway(0).await;
+        scene.becomes(&format!("SELECT v FROM long.sums WHERE time = {start}s"), "7").await;
         scene.finish().await;
     });
 }

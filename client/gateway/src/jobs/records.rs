@@ -99,9 +99,11 @@ impl Records {
     pub(super) fn are_due(&self, changes: &Changes) -> bool {
         let is_urgent = |new: &QueryState| {
             self.queries.get(&new.id).is_none_or(|old| {
+                let is_corrected = old.corrected_from != new.corrected_from;
                 let (old, new) = (&old.history, &new.history);
-                (&old.policies, old.newest_node, &old.rolled_back)
-                    != (&new.policies, new.newest_node, &new.rolled_back)
+                is_corrected
+                    || (&old.policies, old.newest_node, &old.rolled_back)
+                        != (&new.policies, new.newest_node, &new.rolled_back)
             })
         };
         let has_backfilled = |new: &Progress| {
