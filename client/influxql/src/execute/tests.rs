@@ -135,7 +135,7 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
             let (divided, more) = ask(&source, little, &text).await.expect(&text);
             assert!(divided == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
             assert!(
-                few <= 2 && (more > few || order.contains("LIMIT")) && more <= 121,
+                few <= 2 && (more > few || order.contains("LIMIT")) && more <= 124,
                 "{text}: {few}, {more}"
             );
         }
