@@ -4,7 +4,7 @@
 
 use quorate_tests::harness::limit::simulated;
 
-use super::downsampling::{SUMS, Scene, pass, plan};
+use super::downsampling::{RESULTS, SUMS, Scene, pass, plan};
 
 const HOURS: i64 = 7_200_000;
 
@@ -57,6 +57,42 @@ fn a_query_that_was_created_under_a_fast_clock_runs_after_the_correction() {
         pass(40).await;
         scene.add_gateway(0).await;
         scene.becomes(&format!("SELECT v FROM long.sums WHERE time = {start}s"), "7").await;
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_query_from_a_fast_clock_counts_the_points_from_before_its_next_turn() {
+    simulated(async {
+        let mut scene = Scene::start(7334).await;
+        scene.cluster.set_all_clocks(HOURS);
+        pass(15).await;
+        scene.create("c", SUMS).await;
+        scene.kill_gateway(0).await;
+        scene.cluster.set_all_clocks(0);
+        scene.put("default", &format!("m v=7i {}", scene.now())).await;
+        pass(25).await;
+        scene.add_gateway(0).await;
+        scene.becomes(RESULTS, "7").await;
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_correction_stays_when_the_clock_passes_its_window_again_in_a_later_turn() {
+    simulated(async {
+        let mut scene = Scene::start(7335).await;
+        scene.create("c", SUMS).await;
+        let start = scene.next_window(10).await;
+        scene.put("default", &format!("m v=1i {start}")).await;
+        scene.becomes(RESULTS, "1").await;
+        scene.put("long", &format!("sums v=77i {start}")).await;
+        for behind in [HOURS, 70_000] {
+            scene.cluster.set_all_clocks(-behind);
+            pass(30).await;
+        }
+        scene.stays(RESULTS, "77").await;
+        goes_on(&scene).await;
         scene.finish().await;
     });
 }

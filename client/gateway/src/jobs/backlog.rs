@@ -25,6 +25,8 @@ use super::{brief, lock, query::Done, signed};
 
 /// The most measurements whose failed windows are kept apart.
 const NAMED: usize = 16;
+/// How long a gateway may need to get the turn, in ns.
+const TAKEOVER: i64 = 60_000_000_000;
 /// The start of 2020, in ns. A clock that falls behind it has lost its setting.
 const CREDIBLE: i64 = 1_577_836_800_000_000_000;
 
@@ -81,7 +83,9 @@ impl Job {
         let created = signed(definition.at_ns).min(now);
         let is_ahead = definition.due
             > query.schedule.next_due(created.saturating_add(signed(MAX_CLOCK_SKEW_NS)));
-        let corrected = is_ahead.then(|| query.schedule.times(created).start);
+        // If the cluster's clock was ahead too, it was corrected up to a minute before this gateway got the turn.
+        let first = if created < now { created } else { now.saturating_sub(TAKEOVER) };
+        let corrected = is_ahead.then(|| query.schedule.times(first).start);
         let stored_from = state.and_then(|it| it.corrected_from);
         let corrected = stored_from.into_iter().chain(corrected).min();
         let first_due = corrected.map_or(definition.due, |from| query.schedule.next_due(from));

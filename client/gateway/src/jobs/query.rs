@@ -83,6 +83,13 @@ async fn within<T>(slot: impl Sized, work: impl Future<Output = T>) -> T {
     work.await
 }
 
+/// Until when runs may have been executed before the clock was set back. The floor of versions still shows that after an
+/// earlier turn has taken the progress back.
+pub(super) fn may_have_run_until(client: &Client, now: i64) -> Option<i64> {
+    let floor = super::signed(client.version_at(now.unsigned_abs()).0);
+    (floor > now.saturating_add(AHEAD)).then(|| floor.min(now.saturating_add(RESUMED)))
+}
+
 /// Runs a query until the task is dropped. `upstream` are the older queries that feed it.
 pub(super) async fn run(
     job: Arc<Job>,

@@ -142,7 +142,9 @@ impl Runner {
                 }
             };
             let stored = (runs.of(id), checkpoint.of(id));
-            let times = (self.previous_end, self.began, self.clock.now());
+            let now = self.clock.now();
+            let ran_ahead = stored.0.and_then(|_| query::may_have_run_until(&self.client, now));
+            let times = (self.previous_end.max(ran_ahead.unwrap_or(i64::MIN)), self.began, now);
             let has_cursors =
                 before.is_none() && stored.1.is_some_and(|it| !it.history.policies.is_empty());
             new.push((Job::new(&self.computer, (query, definition), stored, times), has_cursors));
