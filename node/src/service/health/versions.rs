@@ -32,7 +32,7 @@ impl Core {
             let (until, name) = (date(disputed.0), self.cx.name_of(self.cx.node));
             let detail = format!(
                 "some values were written under a wrong clock that no majority confirms, so they cannot be overwritten, \
-                 deleted or copied before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \
+                 deleted or repaired before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \
                  accept-versions {name}'"
             );
             notice("versions_disputed", false, detail)
