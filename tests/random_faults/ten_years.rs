@@ -187,7 +187,9 @@ impl Life {
     async fn costs(&self, metrics: &Gauges) -> [(&'static str, u64); 6] {
         let counters = ["quorate_client_queries_total", "quorate_client_query_pages_total"];
         let before = counters.map(|name| metrics.count(name));
-        let sums = ql(&self.client, "SELECT sum(*) FROM /.*/ WHERE time > now() - 12h").await;
+        // A long run passes midnight, after which a range up to `now()` would span two groups.
+        let range = format!("time > {}s AND time < {}s", self.today() - 12 * HOUR, self.today());
+        let sums = ql(&self.client, &format!("SELECT sum(*) FROM /.*/ WHERE {range}")).await;
         assert_eq!(sums.lines().count(), 3, "{sums}");
         let [reads, pages] = [0, 1].map(|at| metrics.count(counters[at]) - before[at]);
         assert!(reads + pages > 0);
