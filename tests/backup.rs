@@ -2,6 +2,7 @@
 
 mod access;
 mod file_systems;
+mod formats;
 mod images;
 mod losses;
 mod many;

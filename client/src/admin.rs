@@ -24,6 +24,7 @@ mod databases;
 mod definitions;
 mod deletions;
 mod export;
+mod formats;
 mod grants;
 mod hints;
 mod image;
@@ -51,7 +52,7 @@ pub use quorate_protocol::{
     grant::{Access, ClientGrants, GrantScope},
     id::{DatabaseId, NodeId, ShardId},
     map::{ClusterMap, Database, Draining, MoveReason, MoveStep, Policy, Wish},
-    message::{Deleted, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
+    message::{Conversion, Deleted, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
     restore::Metadata,
     token::{Token, TokenHash},
 };

@@ -5,6 +5,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod author;
+pub(crate) mod formats;
 mod group_end;
 mod many_names;
 pub(crate) mod peer_health;

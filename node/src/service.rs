@@ -4,6 +4,7 @@
 //! node. So a client that gives up leaves nothing half done.
 
 mod change;
+mod convert;
 mod current;
 pub(crate) mod definitions;
 mod delete;

@@ -23,7 +23,10 @@ use crate::{
     marks::Marks,
     meta::Gap,
     replica::Replicas,
-    shard::retention::{self, LiveShards},
+    shard::{
+        FORMAT, ShardStore,
+        retention::{self, LiveShards},
+    },
     tasks::cardinality::SeriesWatch,
 };
 
@@ -46,6 +49,24 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
             biased;
             changed = watch.changed() => if changed.is_err() { return },
             () = sleep(LINGER), if lingering => {}
+        }
+    }
+}
+
+/// Tells the store which format it may begin to write: before this function returns, and then whenever the members or
+/// their versions change.
+pub(crate) fn follow_format(cx: Arc<Context>, shards: ShardStore) -> impl Future<Output = ()> {
+    let (mut maps, mut spoken) = (cx.meta.watch(), cx.meta.watch_spoken());
+    let allow = move || shards.allow_format(cx.check_format(FORMAT).map_or(1, |()| FORMAT));
+    allow();
+    async move {
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = maps.changed() => allow(),
+                Ok(()) = spoken.changed() => allow(),
+                else => return,
+            }
         }
     }
 }

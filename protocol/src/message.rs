@@ -21,6 +21,7 @@ mod delete;
 mod fence;
 mod fields;
 mod follow;
+mod format;
 mod gather;
 mod grants;
 mod hints;
@@ -57,6 +58,7 @@ pub use self::{
     },
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
+    format::{CheckFormat, Conversion, ConvertShard, FormatChecked, ShardConverted},
     gather::{Gather, Gathered, Question},
     grants::{GrantList, Grants},
     hints::{
@@ -230,6 +232,8 @@ ops! {
     0x0074 WriteImage => ImageWritten: Repair, Counted, Queried, Admins, None;
     0x0075 InstallImage => ImageInstalled: Repair, Unused, Queried, Admins, None;
     0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
+    0x0077 ConvertShard => ShardConverted: Repair, Unused, Queried, Admins, None;
+    0x0078 CheckFormat => FormatChecked: Control, Unused, Once, Admins, None;
     0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;
     0x0081 ReadCheckpoint => CheckpointRead: Control, Unused, Once, Admins, None;
     0x0082 ListArrivedTimes => ArrivedTimesList: Control, Unused, Once, Admins, None;

@@ -48,6 +48,7 @@ messages! {
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
+    ConvertShard ShardConverted CheckFormat FormatChecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure

@@ -1,8 +1,10 @@
-//! Backups of clusters that have lost data.
+//! Backups of clusters that have lost data, or cannot read some of it.
 
 use std::{fs, num::NonZeroUsize, time::Duration};
 
-use quorate_backup::{BackupOptions, Error, RestoreOptions, Snapshot, backup, list, prune, verify};
+use quorate_backup::{
+    BackupOptions, Error, RestoreOptions, Snapshot, Transfer, backup, list, prune, verify,
+};
 use quorate_client::{Client, RepairRange, admin::DeleteQuery};
 use quorate_protocol::{
     id::{NodeId, ShardId},
@@ -17,7 +19,7 @@ use quorate_tests::harness::{
     observe::{compared, create_database, wait_until},
 };
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{DAY, back_up, lines, named, plan, put, restore, wait_finished};
 
@@ -145,6 +147,51 @@ fn one_lost_copy_of_three_is_no_loss_but_two_are() {
             accept(&client, shard).await.unwrap();
         }
         assert_eq!(back_up(&client, &dir).await.values, 40);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn shards_that_cannot_be_read_cost_a_bounded_wait_and_the_others_are_saved() {
+    simulated(async {
+        let (mut cluster, dir) =
+            (Cluster::simulated_with(plan(3), 23).await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        for week in 0..20 {
+            put(&client, EPOCH - week * 7 * DAY, 0..2, 0).await;
+        }
+        let first = back_up(&client, &dir).await;
+        let (map, down) = (client.map(), NodeId(3));
+        let of_down = map.shards().map(|it| it.shard).filter(|it| it.owners == [down]);
+        let mut unreadable = Vec::from_iter(of_down.map(|it| it.id));
+        unreadable.sort_unstable();
+        assert!(unreadable.len() > 16, "{unreadable:?}");
+        client.admin().delete(&DeleteQuery::all(DATABASE).tag("host", "a")).await.unwrap();
+        let all = lines(&client, DATABASE).await;
+
+        cluster.stop(down).await;
+        let began = Instant::now();
+        let error = backup(&client, dir.path(), &BackupOptions::default()).await.unwrap_err();
+        assert!(began.elapsed() < 2 * Transfer::default().patience, "{:?}", began.elapsed());
+        let text = error.to_string();
+        assert!(text.contains("could not be read") && text.contains("n3"), "{text}");
+        let Error::Incomplete(second) = error else { panic!("{text}") };
+        let mut lacking = lost(&second);
+        lacking.sort_unstable();
+        assert!(lacking == unreadable && second.values < first.values, "{second:?}");
+        assert_eq!(lost(list(dir.path()).unwrap()[&2].as_ref().unwrap()), lost(&second));
+        let pruned = prune(dir.path(), NonZeroUsize::MIN, false).unwrap();
+        assert_eq!((pruned.kept, pruned.last_complete), (vec![1, 2], vec![1]));
+
+        // The unreadable shards have their files of the first run.
+        cluster.restart(down).await;
+        let ids = cluster.ids();
+        cluster.wait_healthy(&client, &ids).await;
+        assert_eq!(back_up(&client, &dir).await.number, 3);
+        let options = RestoreOptions { snapshot: Some(2), ..named("copy") };
+        restore(&client, dir.path(), options).await.unwrap();
+        assert!(lines(&client, "copy").await == all);
         cluster.finish().await;
     });
 }

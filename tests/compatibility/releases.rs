@@ -137,8 +137,7 @@ fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
 }
 
 /// Checks an archive that also has users, a continuous query and a subscription.
-async fn check_with_definitions(release: &str) {
-    let cluster = reopen(release).await;
+async fn check_with_definitions(cluster: Processes) {
     let read = |name| std::fs::read_to_string(cluster.root().join(name)).unwrap();
     let listed = cluster.quorate(&["ql", "--format", "csv", &read("definitions.iql")]).await;
     assert_eq!(listed.stdout, read("definitions.csv"), "{}", listed.stderr);
@@ -157,12 +156,40 @@ async fn check_with_definitions(release: &str) {
 
 #[test]
 fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
-    real(check_with_definitions("ad405003"));
+    real(async { check_with_definitions(reopen("ad405003").await).await });
+}
+
+/// Converts the finished shards, and checks that every replica exports what it did before.
+async fn check_conversion(cluster: &Processes) {
+    let before = cluster.quorate(&["export", "metrics"]).await.stdout;
+    std::fs::write(cluster.root().join("before.lp"), before).unwrap();
+    let ended = cluster.quorate(&["shard", "convert", "--json"]).await;
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    let copies = ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap());
+    let mut converted: Vec<serde_json::Value> = copies.collect();
+    converted.retain(|copy| copy["outcome"] == "converted");
+    assert!(!converted.is_empty(), "{ended:?}");
+    for copy in converted {
+        let marker =
+            format!("data-{}/shards/{}/format", copy["node"].as_str().unwrap(), copy["shard"]);
+        assert_eq!(std::fs::read(cluster.root().join(marker)).unwrap()[8], 2, "{copy}");
+    }
+    for node in ["n1", "n2", "n3"] {
+        check_export(cluster, &["metrics", "--node", node], "before.lp").await;
+        check_export(cluster, &["events", "--node", node], "events.lp").await;
+    }
+    check_export(cluster, &["metrics", "--rp", "weekly"], "weekly.lp").await;
+    let again = cluster.quorate(&["shard", "convert"]).await;
+    assert!(again.code == Some(0) && again.stdout.starts_with("converted 0 copies"), "{again:?}");
 }
 
 #[test]
-fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types() {
-    real(check_with_definitions("2d010386"));
+fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_converted() {
+    real(async {
+        let cluster = reopen("2d010386").await;
+        check_conversion(&cluster).await;
+        check_with_definitions(cluster).await;
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
     tests/compatibility/rolling_upgrade.py OLD NEW
 
-The cluster goes up and back twice, once completely and once up to its last node. Then it goes up for good. The commands and
+The cluster goes up and back before its last node. Then it goes up for good, and converts its shards. The commands and
 gateways of both releases write at quorum all the while. OLD is 0.1.1 or later. If a check fails, the logs are kept.
 
 Invariant: no write fails, and every read at quorum has all values that were acknowledged before it, and none that were deleted.
@@ -30,9 +30,12 @@ from pathlib import Path
 from typing import Any
 
 NODES = ["n1", "n2", "n3"]
-# The protocol's minor versions that brought InfluxQL with deletions, users with continuous queries, and drops in one policy.
-DELETIONS, USERS, POLICY_DROPS = 3, 4, 5
+# The protocol's minor versions that brought InfluxQL with deletions, users with continuous queries, drops in one policy, and
+# format 2 of shards.
+DELETIONS, USERS, POLICY_DROPS, SHARD_FORMAT = 3, 4, 5, 6
 HOSTS, ROWS = 20, 20
+# The points of a shard that is finished before the last node is upgraded, and that nothing changes afterwards.
+ARCHIVE = "\n".join(f"old v={row}i {1_600_000_000 + row}000000000" for row in range(ROWS))
 # The longest wait for anything, in seconds.
 PATIENCE = 180
 ENV = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE")}
@@ -186,7 +189,7 @@ class Trial:
         return json.loads(self.cluster.run(self.new, "status", "--json"))
 
     def found(self) -> None:
-        """Sets up a cluster of the old release, with nothing that bars the way back to it."""
+        """Sets up a cluster of the old release."""
         cluster, run = self.cluster, partial(self.cluster.run, self.old)
         run("certs", "ca", "--dir", "pki")
         run("certs", "client", "--dir", "pki", "--name", "admin", "--role", "admin")
@@ -199,6 +202,8 @@ class Trial:
         self.write(self.old, "metrics", "\n".join(self.stored))
         self.write(self.old, "metrics", "spare a=1i,b=1i 1")
         self.stored.add("spare a=1i,b=1i 1")
+        run("db", "create", "archive", "--replication", "3")
+        self.write(self.old, "archive", ARCHIVE)
         cluster.token = run("token", "create", "sender", "--database", "metrics", "--role", "read", "--role", "write").strip()
         if self.minor >= USERS:
             self.create_users(self.old)
@@ -269,9 +274,11 @@ class Trial:
             self.write(writer, database, "m v=1i 1")
             assert self.cluster.run(creator, "export", database) == "m v=1i 1\n"
             self.cluster.run(self.new, "db", "drop", database, "--yes")
-        if self.old not in self.cluster.releases.values() or self.minor >= POLICY_DROPS:
+        if self.old not in self.cluster.releases.values():
             return
-        changes = [["drop-field", "metrics", "spare", "b", "--rp", "autogen", "--yes"]]
+        changes = [["shard", "convert"]] if self.minor < SHARD_FORMAT else []
+        if self.minor < POLICY_DROPS:
+            changes.append(["drop-field", "metrics", "spare", "b", "--rp", "autogen", "--yes"])
         if self.minor < USERS:
             changes.append(["ql", "CREATE USER early WITH PASSWORD 'third' WITH ALL PRIVILEGES"])
         if self.minor < DELETIONS:
@@ -290,6 +297,34 @@ class Trial:
 
         for name in NODES:
             wait_until(f"all values on {name}", partial(is_whole, name))
+
+    def wait_for_archive(self) -> None:
+        """Waits until a backup gets the shard of the archive as a file, which shows that it is finished."""
+
+        def is_finished() -> bool:
+            shutil.rmtree(self.cluster.work / "early", ignore_errors=True)
+            self.cluster.run(self.new, "backup", "early", "--database", "archive")
+            return any((self.cluster.work / "early/data").glob("*.image"))
+
+        wait_until("a finished shard", is_finished)
+
+    def check_conversion(self) -> None:
+        """Converts the archive. The backups of both releases restore it, and the old one refuses that of the new one."""
+        cluster, run = self.cluster, partial(self.cluster.run, self.new)
+        assert '"converted"' in run("shard", "convert", "archive", "--json"), "the upgrade has converted the archive"
+
+        def is_converted() -> bool:
+            return all(json.loads(line)["outcome"] == "not_needed" for line in run("shard", "convert", "archive", "--json").splitlines())
+
+        wait_until("all copies", is_converted)
+        for age, release in [("old", self.old), ("new", self.new)]:
+            cluster.run(release, "backup", age, "--database", "archive")
+            assert any((cluster.work / age / "data").glob("*.image")) == (age == "new"), f"the {age} backup has the wrong kind of files"
+            cluster.run(release, "restore", age, "--database", "archive", "--as", age)
+            assert cluster.run(self.old, "export", age) == ARCHIVE + "\n", f"the {age} backup differs"
+        for words in [["restore", "new"], ["backup", "new", "--database", "archive"]]:
+            refusal = cluster.attempt(self.old, *words)
+            assert refusal.returncode == 1 and "later version" in refusal.stderr, f"{words}: {refusal.stdout}{refusal.stderr}"
 
     def use_new_features(self) -> None:
         """Makes the changes that were refused while versions were mixed."""
@@ -320,17 +355,19 @@ class Trial:
         """The whole trial."""
         self.found()
         with self.load():
-            print("up, and back from a finished upgrade")
-            self.roll(self.new)
-            self.roll(self.old)
-            print("up, and back before the last node, with what bars the way back after it")
+            print("up, and back before the last node")
             self.cluster.run(self.old, "rp", "create", "metrics", "coarse")
             if self.minor >= USERS:
                 self.create_query(self.old)
             self.roll(self.new, 2)
             self.roll(self.old, 2)
             print("up for good")
+            converts = DELETIONS <= self.minor < SHARD_FORMAT
+            if converts:
+                self.wait_for_archive()
             self.roll(self.new)
+            if converts:
+                self.check_conversion()
             self.use_new_features()
             self.check_reads()
             self.check_metadata()

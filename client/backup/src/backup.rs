@@ -47,10 +47,11 @@ pub struct BackupOptions {
 /// acknowledged at quorum before this call. Only data that the directory does not have yet is copied.
 ///
 /// # Errors
-/// The directory has other files, is in use, or cannot be written. Or a shard has lacked a quorum of its owners for longer
-/// than [`Transfer::patience`]. The next call reuses what this one has copied.
+/// The directory has other files, is in use, or cannot be written. Or the cluster has been unavailable for longer
+/// than [`Transfer::patience`], so that no shard could be read. The next call reuses what this one has copied.
 ///
-/// [`Error::Incomplete`] if the cluster knows that it has lost values. The snapshot exists then, and has all other shards.
+/// [`Error::Incomplete`] if the cluster knows that it has lost values, or if only some shards could not be read. The
+/// snapshot exists then, and has all other shards.
 pub async fn backup(
     client: &Client,
     dir: &Path,
@@ -78,11 +79,21 @@ pub async fn backup(
             due = deleted_from(earlier.index, &metadata);
         }
     }
+    // An outage leaves no snapshot, which would only displace a better one in a prune.
+    if copies.values().all(|copy| copy.unread.is_some())
+        && let Some(error) = copies.values_mut().find_map(|copy| copy.unread.take())
+    {
+        return Err(error.into());
+    }
     let manifest = manifest(metadata, &copies, &due);
     let only = options.database.clone();
     let manifest = Manifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
     let number = target.number;
-    let snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
+    let mut snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
+    for lost in &mut snapshot.lost {
+        let unread = copies.get(&lost.shard).and_then(|copy| copy.unread.as_ref());
+        lost.unread = unread.map(ToString::to_string);
+    }
     target.directory.run(move |directory| directory.write_manifest(number, &manifest)).await?;
     if snapshot.lost.is_empty() { Ok(snapshot) } else { Err(Error::Incomplete(snapshot.into())) }
 }
@@ -173,6 +184,7 @@ fn manifest(
         let is_exact = inexact.binary_search(&copy.entry.shard).is_err();
         manifest.shards.push(ShardEntry { is_exact, ..copy.entry });
         manifest.lost.extend(copy.is_lost.then_some(copy.entry.shard));
+        manifest.has_later_images |= copy.shard_format > 1;
         manifest.values += copy.values;
         manifest.bytes += copy.bytes;
     }

@@ -27,7 +27,7 @@ pub(crate) use self::draft::Draft;
 use self::lock::Lock;
 use crate::{
     error::Error,
-    format::{FileName, Index, MISMATCH, Manifest, unseal},
+    format::{FileName, Index, MISMATCH, Manifest},
 };
 
 const SNAPSHOTS: &str = "snapshots";
@@ -148,7 +148,7 @@ impl Directory {
         let path = self.path(name);
         let file = fs::read(&path).map_err(Error::reading(&path))?;
         self.confirm(name, xxh3_128(&file))?;
-        unseal(&file, &path)
+        Index::unseal(&file, &path)
     }
 
     /// Checks that the files of an index exist and have their lengths, without reading them.

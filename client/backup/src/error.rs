@@ -42,6 +42,17 @@ pub enum Error {
     /// A later version has written the file.
     #[error("{} was written by a later version of Quorate; upgrade this program", .0.display())]
     Newer(PathBuf),
+    /// A member of the cluster cannot read the files of shards that the snapshot has. Nothing was changed.
+    #[error(
+        "the snapshot has shards of format {format}, which the cluster cannot read ({cause}); nothing was changed; \
+         restore again once all nodes are upgraded"
+    )]
+    NeedsUpgrade {
+        /// The format of those files.
+        format: u32,
+        /// The refusal, which names the nodes to upgrade.
+        cause: Box<quorate_client::Error>,
+    },
     /// The directory is no backup, and is not empty.
     #[error("{} has other files and is no backup; name a new or empty directory", .0.display())]
     Foreign(PathBuf),
@@ -107,12 +118,8 @@ pub enum Error {
         /// The number of values on the node.
         found: u64,
     },
-    /// The backup has written this snapshot, but the cluster has lost values of [some shards](Snapshot::lost).
-    #[error(
-        "snapshot {} is incomplete, because the cluster has lost points; see 'quorate status', and restore them from an \
-         earlier snapshot; backups are complete again after 'quorate repair SHARD --accept-loss'",
-        .0.number
-    )]
+    /// The backup has written this snapshot, but [some shards](Snapshot::lost) have lost values or could not be read.
+    #[error("snapshot {} is incomplete, because {}", .0.number, why_incomplete(.0))]
     Incomplete(Box<Snapshot>),
     /// This file stands in for a lock, and a running or killed process has created it.
     #[error(
@@ -136,6 +143,18 @@ pub enum Error {
     /// The async runtime is stopping.
     #[error("the runtime is stopping")]
     Stopped,
+}
+
+fn why_incomplete(snapshot: &Snapshot) -> String {
+    match snapshot.lost.iter().find_map(|it| Some((it.shard, it.unread.as_ref()?))) {
+        Some((shard, why)) => format!(
+            "shard {shard} could not be read ({why}); the other shards are saved; see 'quorate status', and run the \
+             backup again"
+        ),
+        None => "the cluster has lost points; see 'quorate status', and restore them from an earlier snapshot; backups \
+                 are complete again after 'quorate repair SHARD --accept-loss'"
+            .to_owned(),
+    }
 }
 
 fn advice(error: &io::Error) -> &'static str {

@@ -28,8 +28,9 @@ const EXTENDED: u32 = 2;
 /// The format of a manifest with states of continuous queries, which earlier versions would lose, or with a drop in one policy,
 /// whose retired id an earlier cluster would give to that policy again.
 const WITH_STATES: u32 = 3;
-/// The same layout, with a bound of retired ids, which an earlier cluster would take for a list.
-const WITH_BOUNDS: u32 = 4;
+/// The same layout, with a bound of retired ids, which an earlier cluster would take for a list, or with an image that such a
+/// cluster cannot read. The index of that image has this format too, so that no earlier version builds a snapshot on it.
+const NEWEST: u32 = 4;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
 
@@ -48,10 +49,13 @@ pub(crate) struct Manifest {
     /// One entry for each shard in the metadata, ascending.
     pub(crate) shards: Vec<ShardEntry>,
     pub(crate) metadata: Metadata,
-    /// The shards that were known to have lost values, ascending. Only the file of an incomplete snapshot has this list,
-    /// behind the other fields.
+    /// The shards that were known to have lost values or could not be read, ascending. Only the file of an incomplete
+    /// snapshot has this list, behind the other fields.
     #[serde(skip)]
     pub(crate) lost: Vec<ShardId>,
+    /// Whether an image is of a later format than 1. This only chooses the format of the file, and is not read back.
+    #[serde(skip)]
+    pub(crate) has_later_images: bool,
 }
 
 impl Manifest {
@@ -62,8 +66,8 @@ impl Manifest {
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
-        if deletions.iter().any(|it| it.retired_bound().is_some()) {
-            return seal_as(WITH_BOUNDS, &(self, &self.lost, schemas, definitions, query_states));
+        if self.has_later_images || deletions.iter().any(|it| it.retired_bound().is_some()) {
+            return seal_as(NEWEST, &(self, &self.lost, schemas, definitions, query_states));
         }
         if !query_states.is_empty() || deletions.iter().any(|it| it.request.dropped_in().is_some())
         {
@@ -78,7 +82,7 @@ impl Manifest {
     /// Reads the file of a complete or an incomplete snapshot.
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
         let opened = open(file, path)?;
-        if let (WITH_STATES | WITH_BOUNDS, record) = opened {
+        if let (WITH_STATES | NEWEST, record) = opened {
             let (manifest, lost, schemas, definitions, query_states): (Self, _, _, _, _) =
                 decode(record, path)?;
             let metadata = Metadata { schemas, definitions, query_states, ..manifest.metadata };
@@ -119,9 +123,19 @@ impl ShardEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Index {
     /// A node's file of the finished shard.
-    Image { file: Content, sum: Sum },
+    Image {
+        file: Content,
+        sum: Sum,
+        /// The format of the shard. Only the index of a later format than 1 has it, behind the other fields.
+        #[serde(skip, default = "first_format")]
+        format: u32,
+    },
     /// Rows files, whose buckets do not overlap.
     Rows(Vec<Piece>),
+}
+
+const fn first_format() -> u32 {
+    1
 }
 
 /// Identifies the bytes of a file.
@@ -156,6 +170,30 @@ impl Piece {
 }
 
 impl Index {
+    /// Its file, in the earliest format that holds everything.
+    pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
+        match self.shard_format() {
+            ..=1 => seal(self),
+            later => seal_as(NEWEST, &(self, later)),
+        }
+    }
+
+    pub(crate) fn unseal(file: &[u8], path: &Path) -> Result<Self, Error> {
+        let (NEWEST, record) = open(file, path)? else { return unseal(file, path) };
+        match decode(record, path)? {
+            (Self::Image { file, sum, .. }, format) => Ok(Self::Image { file, sum, format }),
+            (Self::Rows(_), _) => Err(Error::damaged(path, "is malformed: it names no image")),
+        }
+    }
+
+    /// The format of shards that a cluster must know to restore the files.
+    pub(crate) const fn shard_format(&self) -> u32 {
+        match self {
+            Self::Image { format, .. } => *format,
+            Self::Rows(_) => first_format(),
+        }
+    }
+
     /// The digest of the shard.
     pub(crate) fn sum(&self) -> Sum {
         match self {

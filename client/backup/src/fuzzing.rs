@@ -8,7 +8,6 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate_protocol::id::ShardId;
-use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
@@ -16,14 +15,14 @@ use crate::{
     format::{self, FileName, Index, Manifest, rows::read_entries},
 };
 
-fn record<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
-    format::unseal(&[body, &xxh3_128(body).to_le_bytes()].concat(), Path::new("file")).ok()
+fn sealed(body: &[u8]) -> Vec<u8> {
+    [body, &xxh3_128(body).to_le_bytes()].concat()
 }
 
 /// Reads the manifest of a complete or an incomplete snapshot.
 #[must_use]
 pub fn manifest(body: &[u8]) -> Option<Snapshot> {
-    let file = [body, &xxh3_128(body).to_le_bytes()].concat();
+    let file = sealed(body);
     let read = |is_complete| Manifest::unseal(&file, Path::new("file"), is_complete).ok();
     let manifest = read(false).or_else(|| read(true))?;
     drop(format::shards(&manifest.metadata, |_, _, _| true));
@@ -33,7 +32,7 @@ pub fn manifest(body: &[u8]) -> Option<Snapshot> {
 /// Reads an index, and then `rows` as each of the rows files that it names. Returns their keys and blocks.
 #[must_use]
 pub fn index(body: &[u8], rows: &[u8]) -> Option<Vec<(Bytes, Bytes)>> {
-    let index: Index = record(body)?;
+    let index = Index::unseal(&sealed(body), Path::new("file")).ok()?;
     drop((index.sum(), index.files(ShardId(1))));
     let mut entries = Vec::new();
     if let Index::Rows(pieces) = index {

@@ -14,7 +14,7 @@ mod replicas;
 use std::{path::Path, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use quorate_client::{Client, admin};
+use quorate_client::{Client, admin, error::Code};
 use quorate_protocol::{
     map::{ClusterMap, Database, Group, Policy},
     restore::{Metadata, Unfinished, is_new},
@@ -107,7 +107,8 @@ impl Restore {
     /// Chooses the snapshot, and checks that its files are there and that the names of its databases are free.
     ///
     /// # Errors
-    /// There is no such snapshot, a file of it is missing or damaged, or a name is taken.
+    /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the snapshot has files of
+    /// shards that a member of the cluster is too old to read.
     pub async fn prepare(
         client: &Client,
         dir: &Path,
@@ -117,6 +118,13 @@ impl Restore {
         let (root, number, database) = (dir.to_owned(), options.snapshot, options.database.clone());
         let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
         let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
+        let format = chosen.shards.values().map(|it| it.index.shard_format()).max().unwrap_or(1);
+        match run.retry(|| client.admin().check_shard_format(format, None)).await {
+            Err(Error::Cluster(cause)) if cause.code() == Code::Unsupported => {
+                return Err(Error::NeedsUpgrade { format, cause: cause.into() });
+            }
+            checked => checked?,
+        }
         // Only the nodes know whether all dropped databases were unfinished restores. After a drop, the command changes nothing.
         let may_be_new = map.databases.iter().all(|it| Unfinished::of(it).is_some());
         let is_new_cluster =

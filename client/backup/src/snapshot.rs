@@ -35,7 +35,8 @@ pub struct Snapshot {
     pub bytes: u64,
     /// The bytes that the run which completed it has copied.
     pub copied_bytes: u64,
-    /// The shards of which the cluster had lost values. If there are any, the snapshot is incomplete.
+    /// The shards of which the cluster had lost values, or which could not be read. If there are any, the snapshot is
+    /// incomplete.
     pub lost: Vec<LostShard>,
     /// The databases that are left out because they were dropped during the run. Only [`backup`](crate::backup) knows
     /// them; they are not stored.
@@ -54,6 +55,9 @@ pub struct LostShard {
     pub policy: String,
     /// Its times, in ns since the Unix epoch.
     pub times: Range<i64>,
+    /// Why it could not be read, unless the cluster is known to have lost values of it. Only [`backup`](crate::backup) knows
+    /// this; it is not stored.
+    pub unread: Option<String>,
 }
 
 impl Snapshot {
@@ -85,6 +89,7 @@ fn lost_shards(manifest: &Manifest) -> Vec<LostShard> {
                     database: database.name.clone(),
                     policy: policy.name.clone(),
                     times: group.start..group.end,
+                    unread: None,
                 }));
             }
         }

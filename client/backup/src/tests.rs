@@ -93,11 +93,16 @@ fn the_files_are_those_of_the_specification() {
     let (file, piece) = encode(&rows(&[1, 2, 20], Values::Integer(vec![5, 6, 7])));
     let rows_name = piece.file.name(SHARD, Kind::Rows);
     let of_rows = seal(&Index::Rows(vec![piece])).unwrap();
-    let image = Index::Image {
+    let image = |format| Index::Image {
         file: Content { bytes: 4096, checksum: 1 },
         sum: Sum { values: 2, digest: 3 },
+        format,
     };
-    let of_image = seal(&image).unwrap();
+    let [of_image, of_later_image] = [1, 2].map(|format| {
+        let file = image(format).seal().unwrap();
+        assert_eq!(Index::unseal(&file, Path::new("f")).unwrap(), image(format));
+        file
+    });
     let entry = |file: &[u8]| ShardEntry {
         shard: SHARD,
         number: 2,
@@ -118,7 +123,7 @@ fn the_files_are_those_of_the_specification() {
             next_field: FieldId(2),
             ..Metadata::default()
         },
-        lost: Vec::new(),
+        ..Manifest::default()
     };
     let path = |name: FileName| format!("data/{name}");
     let expected = [
@@ -126,6 +131,7 @@ fn the_files_are_those_of_the_specification() {
         (path(entry(&of_rows).index()), of_rows),
         (path(entry(&of_image).index()), of_image),
         ("snapshots/000003.manifest".to_owned(), seal(&manifest).unwrap()),
+        (path(entry(&of_later_image).index()), of_later_image),
     ];
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let vectors = spec::vectors("backup");

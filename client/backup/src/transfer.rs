@@ -105,12 +105,15 @@ struct State {
     progress: Progress,
     /// When the bytes so far are within the rate.
     due: Instant,
+    /// How long a backup waits for the next shard that it cannot read.
+    shard_patience: Duration,
 }
 
 impl Run {
     pub(crate) fn new(client: &Client, transfer: &Transfer) -> Self {
         let progress = Progress { phase: Phase::Copying, done: 0, total: 0, bytes: 0 };
-        let state = Mutex::new(State { progress, due: Instant::now() });
+        let state =
+            Mutex::new(State { progress, due: Instant::now(), shard_patience: transfer.patience });
         Self { client: client.clone(), transfer: transfer.clone(), state }
     }
 
@@ -151,7 +154,7 @@ impl Run {
         E: Into<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let mut retries = self.retries();
+        let mut retries = retries_within(self.transfer.patience);
         loop {
             let error = match step().await {
                 Ok(done) => return Ok(done),
@@ -161,10 +164,14 @@ impl Run {
         }
     }
 
-    /// The state of [`Self::retry`], for a step that needs a mutable borrow.
-    pub(crate) fn retries(&self) -> Retries {
-        let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-        Retries::new(backoff, self.transfer.patience)
+    /// The retries for the backup of one shard, without which the run can go on.
+    pub(crate) fn retries_of_shard(&self) -> Retries {
+        retries_within(self.state().shard_patience)
+    }
+
+    /// Halves the wait for later shards after one was given up, so that a run ends soon even if thousands cannot be read.
+    pub(crate) fn lose_patience(&self) {
+        self.state().shard_patience /= 2;
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
@@ -192,4 +199,8 @@ impl Run {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn retries_within(patience: Duration) -> Retries {
+    Retries::new(Backoff::new(Duration::from_millis(100), Duration::from_secs(2)), patience)
 }

@@ -28,7 +28,7 @@ pub struct Verified {
     pub intact: Vec<u64>,
     /// The snapshots that need a damaged or missing file.
     pub broken: Vec<u64>,
-    /// The snapshots, intact or broken, that were taken while the cluster had [lost](crate::Snapshot::lost) values.
+    /// The snapshots, intact or broken, that [may lack values](crate::Snapshot::lost) of some shards.
     pub incomplete: Vec<u64>,
 }
 

@@ -38,6 +38,12 @@ impl ImageDownload {
         self.download.image()
     }
 
+    /// The format of the file. Before you upload it, pass this to [`Admin::check_shard_format`].
+    #[must_use]
+    pub const fn format(&self) -> u32 {
+        self.download.format()
+    }
+
     /// Returns the next piece of the file, or `None` after the last. The last piece comes only if the whole file matches
     /// its checksum.
     ///
@@ -94,7 +100,7 @@ impl Admin<'_> {
     }
 
     /// Begins to upload a file of `bytes` into one node's copy of a shard. Returns `None` if that copy has stored rows,
-    /// for example from an earlier upload.
+    /// for example from an earlier upload. The node must [take the file's format](Self::check_shard_format).
     ///
     /// # Errors
     /// As [`Self::shard_digest`], and [`Code::DiskFull`] if the node has no room for the file.

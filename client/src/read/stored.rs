@@ -52,7 +52,8 @@ impl StoredRows {
     }
 
     /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose
-    /// rows have very different fields, and over a million cells, comes in several pieces that follow each other in time.
+    /// rows have very different fields comes in several pieces. Their times may overlap, but each value is in one of them.
+    /// Do not merge them, because that may take far more memory than the pieces do.
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.

@@ -39,8 +39,8 @@ Examples:
 ///
 /// Each run adds a snapshot, which has every write that was acknowledged at quorum before the run began. It also has
 /// policies, field types, deletions, grants and the hashes of tokens. Only data that the directory does not have yet is
-/// copied, so an interrupted run continues when it is started again. If the cluster has lost points, the run saves
-/// what is left, marks the snapshot as incomplete, and exits with 1. It needs the role admin.
+/// copied, so an interrupted run continues when it is started again. If a shard has lost points or cannot be read,
+/// the run saves the rest, marks the snapshot as incomplete, and exits with 1. It needs the role admin.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Backup {
@@ -116,11 +116,12 @@ fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
 /// Names the first shards of which a snapshot may lack points.
 pub(crate) fn warn_of_lost<'a>(number: u64, lost: impl IntoIterator<Item = &'a LostShard>) {
     let mut lost = lost.into_iter();
-    for LostShard { shard, database, policy, times, .. } in lost.by_ref().take(LOST_SHOWN) {
+    for LostShard { shard, database, policy, times, unread, .. } in lost.by_ref().take(LOST_SHOWN) {
         let (from, to) = (format_time(times.start), format_time(times.end));
+        let why = unread.as_deref().unwrap_or("they were lost, or could not be read");
         tell(&format!(
-            "warning: snapshot {number} is incomplete: the cluster had lost points of shard {shard} \
-             ({database}.{policy}, {from} to {to})"
+            "warning: snapshot {number} is incomplete: it may lack points of shard {shard} \
+             ({database}.{policy}, {from} to {to}): {why}"
         ));
     }
     if let more @ 1.. = lost.count() {

@@ -3,7 +3,7 @@
 //! Invariants: a change of a later minor version is proposed only after every member has announced that version,
 //! because a node must stop at a command that it does not know. A member's announcement is kept across restarts and
 //! while the member is down. Once such a command is in the log, no node of an earlier version may join. Used by
-//! [`Meta::propose`](super::Meta::propose) and by the handler of joins.
+//! [`Meta::propose`](super::Meta::propose), by the handler of joins, and for the format of shards.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,10 @@ use quorate_protocol::{
     map::{ClusterMap, Node},
     restore::RestoreStep,
 };
+use tokio::sync::watch;
 
 use super::{
+    Meta,
     error::{MetaError, StoreError},
     store::Store,
 };
@@ -35,6 +37,8 @@ pub(super) struct Gate {
     /// Held while the record is written, so that concurrent writers do not lose each other's entries.
     writing: tokio::sync::Mutex<()>,
     level: AtomicU16,
+    /// Tells that a node has said another version, or that the level has changed.
+    changes: watch::Sender<()>,
 }
 
 impl Gate {
@@ -50,7 +54,7 @@ impl Gate {
     }
 
     pub(super) fn set_level(&self, level: u16) {
-        self.level.store(level, Ordering::Relaxed);
+        self.changes.send_if_modified(|()| self.level.swap(level, Ordering::Relaxed) != level);
     }
 
     /// Whether this version differs from the one recorded for the node.
@@ -78,6 +82,7 @@ impl Gate {
             store.run(move |store| store.write(|store, txn| store.put(txn, SPOKEN, &spoken)));
         written.await?;
         self.lock().insert(node, minor);
+        self.changes.send_replace(());
         Ok(())
     }
 
@@ -136,6 +141,21 @@ impl Gate {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, u16>> {
         self.spoken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Meta {
+    /// Fails unless every member has said that it speaks this minor version. `me` is this node.
+    pub(crate) fn check_spoken(&self, me: NodeId, minor: u16) -> Result<(), MetaError> {
+        let map = self.map();
+        // A node that joins replays old maps, which lack the later members.
+        map.node(me).ok_or(MetaError::NotStarted)?;
+        self.gate.check_minor(&map, minor, None)
+    }
+
+    /// Tells when [`Self::check_spoken`] may have another result for the same map.
+    pub(crate) fn watch_spoken(&self) -> watch::Receiver<()> {
+        self.gate.changes.subscribe()
     }
 }
 

@@ -91,7 +91,8 @@ impl Source<'_> {
             let coming = async { Ok(self.page(&stretch, &mut next).await) };
             let (end, left_out) = tokio::try_join!(coming, self.take_in(page, &mut run))?;
             early += left_out;
-            outcome = end.and_then(|end| stretch.rest(end, &next)).map(|rest| open.extend(rest));
+            outcome =
+                end.and_then(|end| stretch.rest(end, &mut next)).map(|rest| open.extend(rest));
             page = next;
         }
         early += self.take_in(page, &mut run).await?;
@@ -131,7 +132,10 @@ impl Source<'_> {
             frames.extend(Some(payload).filter(|payload| !payload.is_empty()));
             if complete {
                 end = End::Complete;
-            } else if bytes > 2 * self.page_bytes as usize {
+            } else if bytes > 2 * self.page_bytes as usize
+                // Otherwise the next page would be this one again.
+                && last_piece(frames)?.is_some_and(|last| last.from > from)
+            {
                 end = End::Within;
                 break;
             }
@@ -184,19 +188,21 @@ impl Repairs {
 }
 
 impl Stretch {
-    /// The stretches that remain after a page.
-    fn rest(self, end: End, page: &Page) -> Result<Vec<Self>, AgreeError> {
+    /// The stretches that remain after a page. A page that ends within a series loses its last piece, which comes again.
+    fn rest(self, end: End, page: &mut Page) -> Result<Vec<Self>, AgreeError> {
         if matches!(end, End::Complete) {
             return Ok(Vec::new());
         }
-        let (key, time) = last_row(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
+        let LastPiece { key, from, offset } =
+            last_piece(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
         let (hash, region) = (series_hash(&key), self.region);
         let mut rest = vec![Self { region, after: Some(key) }];
-        // A page never splits the rows of one time.
-        let from = time.saturating_add(1);
-        if matches!(end, End::Within) && from < region.to {
+        if matches!(end, End::Within) {
+            // The pieces of a series may overlap, but they ascend by their first times. So no earlier row is still to come.
             let region = Region { from, to: region.to, slice: Slice { first: hash, last: hash } };
             rest.push(Self { region, after: None });
+            let frame = page.pop_back().filter(|_| offset > 0);
+            page.extend(frame.map(|frame| frame.slice(..offset)));
         }
         Ok(rest)
     }
@@ -244,13 +250,24 @@ impl Run {
     }
 }
 
-/// The series and the time with which a page ends.
-fn last_row(page: &Page) -> Result<Option<(Bytes, i64)>, AgreeError> {
-    let Some(mut frame) = page.back().cloned() else { return Ok(None) };
+/// The entry with which a page ends.
+struct LastPiece {
+    key: Bytes,
+    /// The time of its first row.
+    from: i64,
+    /// Its position in the last frame.
+    offset: usize,
+}
+
+fn last_piece(page: &Page) -> Result<Option<LastPiece>, AgreeError> {
+    let Some(frame) = page.back() else { return Ok(None) };
+    let mut rest = frame.clone();
     loop {
-        let (key, block) = entry(&mut frame)?;
-        if frame.is_empty() {
-            return Ok(Rows::decode(&block)?.time_range().map(|(_, time)| (key, time)));
+        let offset = frame.len() - rest.len();
+        let (key, block) = entry(&mut rest)?;
+        if rest.is_empty() {
+            let times = Rows::decode(&block)?.time_range();
+            return Ok(times.map(|(from, _)| LastPiece { key, from, offset }));
         }
     }
 }

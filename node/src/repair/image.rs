@@ -54,16 +54,16 @@ pub(super) async fn fill(
     Ok(matches!(stored[..], [Some(_)]) && are_equal(first, sources).await?)
 }
 
-/// Returns false if the source has no file, or this node has stored rows.
+/// Returns false if the source has no file in a format that all members know, or this node has stored rows.
 async fn copy(source: &Source<'_>) -> Result<bool, AgreeError> {
     let Source { repairs, shard, .. } = *source;
     if repairs.shards.has_runs(shard) {
         return Ok(false);
     }
     let (connection, index) = (Arc::clone(&source.connection), repairs.cx.routing.index());
-    let Some(mut download) = Download::begin(connection, shard, index).await? else {
-        return Ok(false);
-    };
+    let download = Download::begin(connection, shard, index).await?;
+    let is_allowed = |download: &Download| repairs.cx.check_format(download.format()).is_ok();
+    let Some(mut download) = download.filter(is_allowed) else { return Ok(false) };
     let (image, replicas) = (*download.image(), &repairs.replicas);
     let incoming = replicas.receive_image(shard, image.bytes).await.map_err(AgreeError::Here)?;
     let Some(incoming) = incoming else { return Ok(false) };

@@ -12,16 +12,16 @@ use quorate_protocol::{
     frame::{Frame, Message},
     id::{ClusterId, NodeId},
     message::{
-        AcceptVersions, Arrivals, BeginUpload, CheckPassword, ClockRead, ConfirmTime, Contact,
-        Delete, Deliver, DescribeImage, DialBack, Failure, Fence, Grants, HandOn, HintFate,
-        HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn,
-        ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, ListNewDeletions,
-        LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync,
-        OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended, RaftInstalled,
-        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion, Recheck, Recover, RecoverStep,
-        Relay, Relayed, Request, SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed,
-        Tokens, Verify, VersionRead, Write, WriteImage,
+        AcceptVersions, Arrivals, BeginUpload, CheckFormat, CheckPassword, ClockRead, ConfirmTime,
+        Contact, ConvertShard, Delete, Deliver, DescribeImage, DialBack, Failure, Fence,
+        FormatChecked, Grants, HandOn, HintFate, HintsDo, HintsVerified, HintsVerify, Ingest,
+        InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops,
+        ListMoves, ListNewDeletions, LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport,
+        MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend,
+        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
+        RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion,
+        Recheck, Recover, RecoverStep, Relay, Relayed, Request, SearchFields, ShardList, Shards,
+        Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -237,12 +237,16 @@ pub(super) async fn dispatch(
         }
         MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body, peer.minor)),
         DescribeImage::OP => answer!(DescribeImage, |body| {
-            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body))
+            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body, peer.minor))
         }),
         BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
         InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),
         Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
+        ConvertShard::OP => answer!(ConvertShard, |body| Box::pin(work.convert(body)).map_ok(bare)),
+        CheckFormat::OP => answer!(CheckFormat, |body| async move {
+            work.cx.check_format(body.format).map(|()| bare(FormatChecked {}))
+        }),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
             let action = "recover from the loss of a majority, as a new cluster".to_owned();

@@ -1,7 +1,8 @@
 //! Answers the ops of backups and restores: images of shards, rows with their versions, and the export of the metadata.
 //!
 //! Invariants: a node has at most [`MAX_UPLOADS`] unfinished uploads, one for each shard, and deletes those that get no
-//! more pieces. While clients write, pieces keep to [`crate::replica::pace`].
+//! more pieces. While clients write, pieces keep to [`crate::replica::pace`]. A peer is offered no image of a format
+//! that it does not know.
 
 use std::{
     collections::BTreeMap,
@@ -27,6 +28,7 @@ use tokio::{
 
 use super::Core;
 use crate::{
+    context::formats::known_to,
     meta::{SCHEMAS_MINOR, unfinished_restore},
     notice::notice,
     session::ReplySink,
@@ -86,15 +88,29 @@ impl Transfers {
 type Answer<R> = Result<(R, Bytes), Failure>;
 
 impl Core {
-    pub(super) async fn describe_image(&self, request: DescribeImage) -> Answer<ImageDescribed> {
+    pub(super) async fn describe_image(
+        &self,
+        request: DescribeImage,
+        minor: u16,
+    ) -> Answer<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
+        let format = || Some(self.shards.format(request.shard)).filter(|it| *it <= known_to(minor));
+        let none = Ok((ImageDescribed { image: None }, Bytes::new()));
+        // This spares the verification. Only the second look counts, because the format may rise meanwhile.
+        if format().is_none() {
+            return none;
+        }
         let until = Instant::now() + PURGE_WAIT;
         while self.shards.unpurged(request.shard).is_some() && Instant::now() < until {
             sleep(PURGE_WAIT / 100).await;
         }
         let image = self.shards.describe_image(request.shard).await;
         let image = image.map_err(|error| self.replicas.scan_failure(&error))?;
-        Ok((ImageDescribed { image }, Bytes::new()))
+        match image.and(format()) {
+            None => none,
+            Some(1) => Ok((ImageDescribed { image }, Bytes::new())),
+            Some(later) => Ok((ImageDescribed { image }, later.to_le_bytes().to_vec().into())),
+        }
     }
 
     pub(super) async fn read_image(&self, request: ReadImage, mut reply: ReplySink) {

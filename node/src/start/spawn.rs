@@ -19,6 +19,7 @@ use crate::{
 pub(super) fn spawn_tasks(core: &Arc<Core>) {
     let Core { cx, shards, handoff, marks, replicas, membership, repairs, .. } = &**core;
     cx.spawn(tasks::follow_map(Arc::clone(cx)));
+    cx.spawn(tasks::follow_format(Arc::clone(cx), shards.clone()));
     cx.spawn(ask_members(Arc::clone(core)));
     cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
     cx.spawn(tasks::follow_space(Arc::clone(&core.data)));

@@ -1,4 +1,4 @@
-//! The messages of backups and restores.
+//! The messages of backups, restores and conversions.
 
 use quorate_protocol::{
     id::{MetaIndex, ShardId, Version},
@@ -7,14 +7,16 @@ use quorate_protocol::{
 
 use super::{Case, case};
 
-pub(super) fn cases() -> [Case; 14] {
+pub(super) fn cases() -> [Case; 19] {
     let (shard, meta_index, stamp) = (ShardId(7), MetaIndex(12), [1, 2, 3, 4, 5, 6, 7, 8]);
     let (bytes, checksum, upload) = (8192, 300, 5);
     let image =
         Image { stamp, bytes, checksum, values: 2, digest: 9, highest_version: Version(100) };
+    let outcome = Conversion::Done { before: bytes, after: 4096 };
     [
         case("describe-image", 50, DescribeImage { shard, meta_index }, b""),
         case("image-described", 50, ImageDescribed { image: Some(image) }, b""),
+        case("image-described-format-2", 50, ImageDescribed { image: Some(image) }, b"\x02\0\0\0"),
         case("read-image", 51, ReadImage { shard, stamp, offset: 4096, length: 4 }, b""),
         case("image-read", 51, ImageRead {}, b"page"),
         case("begin-upload", 52, BeginUpload { shard, meta_index, bytes }, b""),
@@ -27,5 +29,9 @@ pub(super) fn cases() -> [Case; 14] {
         case("ingested", 55, Ingested {}, b""),
         case("meta-export", 56, MetaExport { meta_index }, b""),
         case("meta-exported", 56, MetaExported {}, b"<metadata>"),
+        case("convert-shard", 57, ConvertShard { shard, meta_index }, b""),
+        case("shard-converted", 57, ShardConverted { outcome }, b""),
+        case("check-format", 58, CheckFormat { format: 2 }, b""),
+        case("format-checked", 58, FormatChecked {}, b""),
     ]
 }

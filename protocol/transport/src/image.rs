@@ -88,6 +88,7 @@ pub struct Download {
     connection: Arc<Connection>,
     shard: ShardId,
     image: Image,
+    format: u32,
     /// The bytes that were asked for, and those that were handed to the caller.
     asked: u64,
     received: u64,
@@ -110,11 +111,20 @@ impl Download {
             return Ok(None);
         }
         let request = DescribeImage { shard, meta_index };
-        let (answer, _) =
+        let (answer, payload) =
             exchange_patiently(&connection, &request, Bytes::new(), VERIFY_TIMEOUT).await?;
+        let format = payload.first_chunk().copied().map_or(1, u32::from_le_bytes);
         let (window, hasher) = (Window::default(), Box::new(Xxh3Default::new()));
-        let begin =
-            |image| Self { connection, shard, image, asked: 0, received: 0, window, hasher };
+        let begin = |image| Self {
+            connection,
+            shard,
+            image,
+            format,
+            asked: 0,
+            received: 0,
+            window,
+            hasher,
+        };
         Ok(answer.image.map(begin))
     }
 
@@ -122,6 +132,12 @@ impl Download {
     #[must_use]
     pub const fn image(&self) -> &Image {
         &self.image
+    }
+
+    /// The format of the file. A node must know that format to install it.
+    #[must_use]
+    pub const fn format(&self) -> u32 {
+        self.format
     }
 
     /// Returns the next piece of the file, or `None` after the last. This method is cancel safe.

@@ -134,6 +134,7 @@ messages! {
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
+    ConvertShard ShardConverted CheckFormat FormatChecked
     Cancel Failure
 }
 

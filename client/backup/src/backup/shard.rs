@@ -4,7 +4,7 @@
 //! rows that are read at quorum. An index is written after each file, so that the next attempt or run can build on it.
 //!
 //! Invariant: earlier files are used again only for the values that a quorum of the owners has confirmed in this run.
-//! The exception is a shard that is known to be lost, and of which nothing can be read: it keeps its earlier files.
+//! The exception is a shard that is known to be lost or cannot be read: it may keep its earlier files.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -52,13 +52,17 @@ impl Target {
     }
 }
 
-/// A shard whose copy is up to date.
+/// A shard whose copy is as up to date as this run can make it.
 pub(super) struct Copied {
     pub(super) entry: ShardEntry,
     pub(super) values: u64,
     pub(super) bytes: u64,
-    /// Whether the cluster has lost values of the shard, so that the copy may lack them.
+    /// See [`Index::shard_format`].
+    pub(super) shard_format: u32,
+    /// Whether the copy may lack values, because the cluster has lost them or the shard could not be read.
     pub(super) is_lost: bool,
+    /// The last failure, if the run has given up reading the shard.
+    pub(super) unread: Option<quorate_client::Error>,
 }
 
 /// Copies what has changed in a shard. `earlier` is the result of an earlier pass. Returns `None` if the shard is gone.
@@ -70,21 +74,31 @@ pub(super) async fn copy(
 ) -> Result<Option<Copied>, Error> {
     let entry = earlier.map(|it| it.entry).or_else(|| target.newest.get(&shard).copied());
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
-    let (mut copy, mut retries) = (ShardCopy { run, target, shard, saved, index }, run.retries());
+    let (before, mut retries) = (index.clone(), run.retries_of_shard());
+    let mut copy = ShardCopy { run, target, shard, saved, index };
     while let Some(owners) = Owners::of(&run.client, shard) {
-        let is_lost = match copy.attempt(&owners).await {
-            Ok(is_lost) => is_lost,
+        let (is_lost, unread) = match copy.attempt(&owners).await {
+            Ok(is_lost) => (is_lost, None),
             Err(Error::Cluster(_)) if Owners::of(&run.client, shard).is_none() => break,
             // Waiting would not help, and the other shards must still be saved.
-            Err(Error::Cluster(_)) if owners.are_too_few_sound().await => true,
-            Err(error) => {
-                run.wait(&mut retries, error).await?;
-                continue;
-            }
+            Err(Error::Cluster(_)) if owners.are_too_few_sound().await => (true, None),
+            Err(error) => match run.wait(&mut retries, error).await {
+                Ok(()) => continue,
+                Err(Error::Cluster(error)) => (true, Some(error)),
+                Err(other) => return Err(other),
+            },
         };
+        if unread.is_some() {
+            run.lose_patience();
+            // An attempt gives up the files of changed times before it has their replacements.
+            if copy.index.sum().values < before.sum().values {
+                copy.index = before;
+            }
+        }
         let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
         let (entry, values) = (copy.save().await?, copy.index.sum().values);
-        return Ok(Some(Copied { entry, values, bytes, is_lost }));
+        let shard_format = copy.index.shard_format();
+        return Ok(Some(Copied { entry, values, bytes, shard_format, is_lost, unread }));
     }
     Ok(None)
 }
@@ -156,8 +170,8 @@ impl ShardCopy<'_> {
                 downloaded = self.download(node, sum) => downloaded,
             };
             match downloaded {
-                Ok(Some(file)) => {
-                    self.index = Index::Image { file, sum };
+                Ok(Some(image)) => {
+                    self.index = image;
                     return Ok(true);
                 }
                 // If the failure lasts, the read of rows reports it.
@@ -168,7 +182,7 @@ impl ShardCopy<'_> {
         Ok(false)
     }
 
-    async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<Content>, Error> {
+    async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<Index>, Error> {
         let shard = self.shard;
         let download = self.run.client.admin().download_image(shard, node).await?;
         let has_sum = |it: &ImageDownload| {
@@ -181,7 +195,8 @@ impl ShardCopy<'_> {
             draft = blocking(move || draft.write(&chunk).map(|()| draft)).await?;
             self.run.moved(bytes).await;
         }
-        blocking(move || draft.publish(shard, Kind::Image)).await.map(Some)
+        let file = blocking(move || draft.publish(shard, Kind::Image)).await?;
+        Ok(Some(Index::Image { file, sum, format: download.format() }))
     }
 
     async fn copy_rows(&mut self, owners: &Owners<'_>) -> Result<(), Error> {

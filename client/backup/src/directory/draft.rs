@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    format::{Content, Index, Kind, Manifest, seal},
+    format::{Content, Index, Kind, Manifest},
 };
 
 /// A draft is synced after this many bytes, so that no long burst of writes delays a node on the same disk.
@@ -88,7 +88,7 @@ impl Directory {
         number: u64,
         index: &Index,
     ) -> Result<u128, Error> {
-        Ok(self.draft_of(seal(index))?.publish(shard, Kind::Index(number))?.checksum)
+        Ok(self.draft_of(index.seal())?.publish(shard, Kind::Index(number))?.checksum)
     }
 
     /// Completes a snapshot.

@@ -36,7 +36,8 @@ impl Encoder {
         Self { grid, hasher: Hasher::default(), buckets: BTreeMap::new() }
     }
 
-    /// Appends the entries for merged rows of a series to `out`.
+    /// Appends the entries for merged rows of a series to `out`. The pieces of a sparse series are added one by one, and
+    /// their times may overlap, because a digest is a sum over values.
     pub(crate) fn add(&mut self, key: &[u8], rows: &Rows, out: &mut Vec<u8>) {
         let Rows { times, versions, columns } = rows;
         let cells =

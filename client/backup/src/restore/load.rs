@@ -27,7 +27,9 @@ pub(super) async fn load(
     index: &Index,
 ) -> Result<ShardId, Error> {
     match index {
-        Index::Image { file, .. } => run.retry(|| upload(run, directory, shard, *file)).await?,
+        Index::Image { file, format, .. } => {
+            run.retry(|| upload(run, directory, shard, *file, *format)).await?;
+        }
         Index::Rows(pieces) => {
             for piece in pieces {
                 ingest(run, directory, shard, piece).await?;
@@ -42,7 +44,10 @@ async fn upload(
     directory: &Arc<Directory>,
     shard: RestoredShard,
     content: Content,
+    format: u32,
 ) -> Result<(), Error> {
+    // A node of an earlier version may have joined since the restore was prepared.
+    run.client.admin().check_shard_format(format, Some(shard.owner)).await?;
     let name = content.name(shard.source, Kind::Image);
     let upload = run.client.admin().upload_image(shard.id, shard.owner, content.bytes).await?;
     let Some(mut upload) = upload else { return Ok(()) };

@@ -117,8 +117,8 @@ fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
     }
     match verified.intact.last().filter(|newest| verified.incomplete.contains(newest)) {
         Some(newest) => Err(Fail::failed(format!(
-            "snapshot {newest}, the newest, is incomplete, because the cluster had lost points; see 'quorate backup ls' \
-             and 'quorate status'"
+            "snapshot {newest}, the newest, is incomplete, because shards had lost points or could not be read; see \
+             'quorate backup ls' and 'quorate status'"
         ))),
         None => printed,
     }

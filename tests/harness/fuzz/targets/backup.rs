@@ -64,7 +64,7 @@ fn indexes() -> Vec<Vec<u8>> {
     };
     let small = vectors(&["backup"]);
     let real = files(".index").zip(files(".rows")).map(|(index, rows)| pair(index, rows));
-    real.chain([pair(&small[1], &small[0])]).collect()
+    real.chain([pair(&small[1], &small[0]), pair(&small[4], &[])]).collect()
 }
 
 /// The input has the length of an index, the index, and a rows file.

@@ -1,0 +1,62 @@
+//! Asks which format of shards a cluster takes, and has nodes convert their finished shards to the newest one.
+//!
+//! Invariant: the nodes decide. They refuse a format for as long as a member cannot read it.
+
+use std::time::Duration;
+
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId},
+    message::{CheckFormat, Conversion, ConvertShard},
+};
+use tokio::time::Instant;
+
+use super::Admin;
+use crate::error::Error;
+
+impl Admin<'_> {
+    /// Checks that the cluster takes files of shards in this format, such as that of an
+    /// [image](super::ImageDownload::format). It asks `node`, or else any member.
+    ///
+    /// # Errors
+    /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the version of one is not known.
+    pub async fn check_shard_format(self, format: u32, node: Option<NodeId>) -> Result<(), Error> {
+        let (request, timeout) = (CheckFormat { format }, self.core.config.meta_timeout);
+        match node {
+            // Every version takes the first format, and the earlier ones cannot be asked.
+            _ if format <= 1 => Ok(()),
+            Some(node) => {
+                self.check_knows_formats(node).await?;
+                self.request(node, &request, timeout).await.map(drop)
+            }
+            None => self.core.ask_any(CheckFormat::MINOR, |_| request, timeout).await.map(drop),
+        }
+    }
+
+    /// Has one owner rewrite its copy of a finished shard in the newest format, while it goes on serving it. The node
+    /// compares the new file with the old one before it deletes that. A large shard takes many minutes.
+    ///
+    /// # Errors
+    /// As [`Self::shard_digest`] and [`Self::check_shard_format`].
+    pub async fn convert_shard(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Conversion, Error> {
+        self.check_knows_formats(node).await?;
+        let request = ConvertShard { shard, meta_index: self.core.topology.map().index };
+        self.exchange(node, &request, timeout).await.map(|(converted, _)| converted.outcome)
+    }
+
+    async fn check_knows_formats(self, node: NodeId) -> Result<(), Error> {
+        let deadline = Instant::now() + self.core.config.connect_timeout;
+        let connection = self.core.dialled_connection(node, deadline).await?;
+        if connection.welcome().minor < CheckFormat::MINOR {
+            let node = self.core.name_of(node);
+            let detail = format!("node {node} knows only format 1 of shards; upgrade it");
+            return Err(Error::refused(Code::Unsupported, detail));
+        }
+        Ok(())
+    }
+}

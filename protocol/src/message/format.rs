@@ -1,0 +1,58 @@
+//! The formats of the files of shards: which one a cluster writes, and the conversion of finished shards. These ops are
+//! of minor 6.
+//!
+//! Invariant: a node begins to use a format only while every member speaks a minor version that knows it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{MetaIndex, ShardId};
+
+/// Asks an owner to rewrite its copy of a finished shard in the newest format. Op `0x0077`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConvertShard {
+    /// The shard.
+    pub shard: ShardId,
+    /// The metadata index of the requester's map.
+    pub meta_index: MetaIndex,
+}
+
+/// The answer to [`ConvertShard`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardConverted {
+    /// What has become of the copy.
+    pub outcome: Conversion,
+}
+
+/// The outcome of a [`ConvertShard`]. The copy has the same values after each of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Conversion {
+    /// The new file has replaced the old one.
+    Done {
+        /// The bytes of the old file.
+        before: u64,
+        /// The bytes of the new file.
+        after: u64,
+    },
+    /// The copy has the newest format already, or has no file.
+    NotNeeded,
+    /// The copy has had no dense pass yet. That pass will convert it.
+    Unfinished,
+    /// Rows have arrived meanwhile, or the copy is busy or damaged. The request can be repeated.
+    Postponed,
+}
+
+/// Asks a node whether it takes images of a format. It fails if it does not. Op `0x0078`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckFormat {
+    /// The format of a shard's file.
+    pub format: u32,
+}
+
+impl CheckFormat {
+    /// The minor version that this op, [`ConvertShard`] and format 2 of shards came with.
+    pub const MINOR: u16 = 6;
+}
+
+/// As far as the node knows, every member can read the format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormatChecked {}

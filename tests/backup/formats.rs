@@ -1,0 +1,236 @@
+//! Shards of both formats in one cluster: when format 2 begins, and how copies, backups and restores cross between them.
+//!
+//! Invariant: a node that announces minor 5 stands for one of 0.1.4, so it must never have a file of format 2.
+
+use std::{fs, time::Duration};
+
+use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
+use quorate_backup::Error;
+use quorate_client::{Client, Level, Point, WriteOptions, admin::Conversion, error::Code};
+use quorate_protocol::{
+    hash::Slice,
+    hello::MINOR,
+    id::{NodeId, ShardId},
+    map::Wish,
+    message::Pull,
+    rows::Rows,
+};
+use quorate_segment::disk::Keep;
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    gauges::Gauges,
+    limit::{simulated, soak_or},
+    load::{EPOCH, batch_of},
+    loaded::DATABASE,
+    observe::{TIME_LIMIT, compared, create_database, equal, export, wait_until},
+    raw::Raw,
+};
+use quorate_transport::image::Download;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use super::{DAY, back_up, count, files, lines, named, plan, put, restore, wait_finished};
+
+const OLD: i64 = EPOCH - 30 * DAY;
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+/// The format number of a marker, a manifest or an index.
+fn format_of(file: &[u8]) -> u8 {
+    file[8]
+}
+
+/// The formats of a shard on the three nodes.
+fn formats(cluster: &Cluster, shard: ShardId) -> [u8; 3] {
+    let marker = |node| cluster.data(node).join(format!("shards/{shard}/format"));
+    NODES.map(|node| format_of(&fs::read(marker(node)).unwrap()))
+}
+
+fn newest_shard(client: &Client) -> ShardId {
+    client.map().shards().map(|place| place.shard.id).max().unwrap()
+}
+
+/// Restarts the third node with another version, and waits until all nodes have heard of that.
+async fn restart_as(cluster: &mut Cluster, client: &Client, minor: u16) {
+    cluster.stop(NODES[2]).await;
+    cluster.set_minor(NODES[2], minor);
+    cluster.restart(NODES[2]).await;
+    cluster.wait_healthy(client, &NODES).await;
+    for node in NODES {
+        let takes = async || client.admin().check_shard_format(2, Some(node)).await.is_ok();
+        wait_until("the news", async || takes().await == (minor == MINOR)).await;
+    }
+}
+
+#[test]
+fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_conversion() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(3), 7501).await;
+        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        let convert =
+            async |shard, node| client.admin().convert_shard(shard, node, TIME_LIMIT).await;
+        restart_as(&mut cluster, &client, 5).await;
+        create_database(&client, DATABASE, 3).await;
+        put(&client, OLD, 0..200, 0).await;
+        let finished = newest_shard(&client);
+        put(&client, EPOCH, 0..200, 0).await;
+        let open = newest_shard(&client);
+        wait_finished(&client).await;
+        for node in NODES {
+            let refusal = convert(finished, node).await.unwrap_err();
+            let text = refusal.to_string();
+            assert!(text.contains("n3") && text.contains("upgrade"), "{text}");
+            assert_eq!(refusal.code(), Code::Unsupported);
+        }
+        back_up(&client, &dir).await;
+        assert!(files(dir.path()).iter().all(|(path, file)| {
+            path.extension().is_some_and(|it| it == "image" || it == "rows") || format_of(file) < 4
+        }));
+
+        restart_as(&mut cluster, &client, MINOR).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!((formats(&cluster, finished), formats(&cluster, open)), ([1; 3], [1; 3]));
+        assert_eq!(convert(open, NODES[0]).await.unwrap(), Conversion::Unfinished);
+        put(&client, EPOCH, 200..210, 0).await;
+        wait_until("folds", async || formats(&cluster, open) == [2; 3]).await;
+
+        let all = lines(&client, DATABASE).await;
+        assert!(matches!(convert(finished, NODES[0]).await, Ok(Conversion::Done { .. })));
+        assert_eq!(convert(finished, NODES[0]).await.unwrap(), Conversion::NotNeeded);
+        assert_eq!(formats(&cluster, finished), [2, 1, 1]);
+        equal(&client).await.unwrap();
+        assert!(export(&client, DATABASE, Some(NODES[0])).await.unwrap() == all);
+
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        for (minor, node, offered) in [(5, 0, None), (5, 1, Some(1)), (MINOR, 0, Some(2))] {
+            raw.set_minor(minor);
+            let (map, node) = (client.map(), NODES[node]);
+            let download = Download::begin(raw.connect(&map, node).await, finished, map.index);
+            assert_eq!(download.await.unwrap().map(|it| it.format()), offered);
+        }
+
+        // The image of format 1 has the same digest, so it stays in use.
+        back_up(&client, &dir).await;
+        assert_eq!(count(&dir, "image"), 1);
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        assert!(lines(&client, "copy").await == all);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits() {
+    simulated(async {
+        let gauges = Gauges::install();
+        let mut cluster = Cluster::simulated_with(plan(1), 7502).await;
+        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        create_database(&client, DATABASE, 1).await;
+        put(&client, OLD, 0..200, 0).await;
+        wait_finished(&client).await;
+        let (shard, all) = (newest_shard(&client), lines(&client, DATABASE).await);
+        back_up(&client, &dir).await;
+        let mut records = files(dir.path());
+        records.retain(|path, _| path.extension().is_some_and(|it| it != "image"));
+        assert_eq!(Vec::from_iter(records.values().map(|it| format_of(it))), [4, 4]);
+
+        // The second node would know the format, but the cluster is mixed.
+        cluster.set_minor(NODES[2], 5);
+        for _ in 0..2 {
+            cluster.join().await;
+        }
+        cluster.wait_healthy(&client, &NODES).await;
+        let policy = client.map().shards().next().unwrap().policy.id;
+        client.admin().wish(Wish::Copies { policy, copies: 3 }).await.unwrap();
+        for node in NODES {
+            let own = async || export(&client, DATABASE, Some(node)).await;
+            wait_until("a copy", async || own().await.is_ok_and(|own| own == all)).await;
+        }
+        assert_eq!(formats(&cluster, shard), [2, 1, 1]);
+        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 0);
+        equal(&client).await.unwrap();
+
+        let refusal = restore(&client, dir.path(), named("copy")).await.unwrap_err();
+        assert!(matches!(refusal, Error::NeedsUpgrade { format: 2, .. }), "{refusal:?}");
+        assert!(refusal.to_string().contains("n3"), "{refusal}");
+        assert_eq!(client.map().databases.len(), 1);
+
+        restart_as(&mut cluster, &client, MINOR).await;
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 1);
+        assert!(lines(&client, "copy").await == all);
+        cluster.finish().await;
+    });
+}
+
+/// Each write has its own version, so the point has as many rows as fields. In one block, they would be a square.
+#[test]
+fn a_point_of_thousands_of_writes_is_repaired_exported_backed_up_and_restored() {
+    simulated(async {
+        let fields = Vec::from_iter(0..soak_or(2_000_i64, 16_384));
+        let mut cluster = Cluster::simulated_with(Plan::of(3), 7503).await;
+        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        create_database(&client, DATABASE, 3).await;
+        let write = async |fields: &[i64], time| {
+            let point =
+                fields.iter().fold(Point::builder("m"), |it, n| it.field(format!("f{n}"), *n));
+            let batch = batch_of(&[point.at(time).unwrap()]);
+            client.write(DATABASE, &batch, &WriteOptions::at(Level::All)).await.unwrap();
+        };
+        // This registers all fields at once.
+        write(&fields, EPOCH + 1).await;
+        for some in fields.chunks(200) {
+            join_all(some.chunks(1).map(|one| write(one, EPOCH))).await;
+        }
+        let all = lines(&client, DATABASE).await;
+        assert_eq!((all.lines().count(), all.matches('=').count()), (2, 2 * fields.len()));
+
+        cluster.crash(NODES[2], Keep::Synced);
+        let new = cluster.replace(NODES[2]).await;
+        let own = async || export(&client, DATABASE, Some(new)).await;
+        wait_until("a refill", async || own().await.is_ok_and(|own| own == all)).await;
+        wait_until("comparisons", async || compared(&client).await.is_ok()).await;
+
+        let mut stored = client.stored_rows(newest_shard(&client), i64::MIN..i64::MAX).unwrap();
+        while let Some((_, rows)) = stored.next().await.unwrap() {
+            assert!(rows.len() * rows.columns.len() < 2 << 20);
+        }
+        let snapshot = back_up(&client, &dir).await;
+        assert_eq!((snapshot.values, count(&dir, "rows")), (2 * fields.len() as u64, 1));
+        assert_eq!(back_up(&client, &dir).await.copied_bytes, 0, "the digests are the owners'");
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        assert!(lines(&client, "copy").await == all);
+        cluster.finish().await;
+    });
+}
+
+/// A repair that cuts the answer short goes on from the first time of its last block, and would miss any earlier one.
+#[test]
+fn the_pulled_blocks_of_a_sparse_series_ascend_by_their_first_times() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 7504).await;
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        // The order of the fields is the opposite of that of the times.
+        let point = |n: i64| Point::builder("m").field(format!("f{n:03}"), n).at(EPOCH + 100 - n);
+        let points = Vec::from_iter((0..100).map(|n| point(n).unwrap()));
+        client.write(DATABASE, &batch_of(&points), client.options()).await.unwrap();
+        cluster.node(NODES[0]).fold().await;
+
+        let raw = Raw::new(cluster.client_env(), cluster.node_credentials("other"));
+        let (map, shard) = (client.map(), newest_shard(&client));
+        let (from, to, slice) = (i64::MIN, i64::MAX, Slice::ALL);
+        let pull = Pull { shard, meta_index: map.index, from, to, slice, after: None, limit: 0 };
+        let connection = raw.connect(&map, NODES[0]).await;
+        let pulled = connection.exchange(&pull, Bytes::new(), Instant::now() + TIME_LIMIT, 1 << 20);
+        let (mut payload, mut firsts) = (pulled.await.unwrap().1, Vec::new());
+        while !payload.is_empty() {
+            let [_key, block] = [(); 2].map(|()| {
+                let length = payload.get_u32_le() as usize;
+                payload.split_to(length)
+            });
+            firsts.push(Rows::decode(&block).unwrap().times[0]);
+        }
+        assert!(firsts.len() > 1 && firsts.is_sorted(), "{firsts:?}");
+        cluster.finish().await;
+    });
+}
