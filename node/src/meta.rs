@@ -495,6 +495,11 @@ impl Meta {
         })
     }
 
+    /// The part of `map_size` that the file has taken. LMDB never gives any of it back.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.store().map_or(0, |store| store.resident.get().file_bytes)
+    }
+
     /// The node as which this one takes part.
     fn node(&self) -> Option<NodeId> {
         self.raft.get().map(|(node, _)| *node)

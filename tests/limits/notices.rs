@@ -3,7 +3,13 @@
 //! Invariant: each test sees both sides of its threshold. The unit tests of the state machine have the limits that take
 //! thousands of commands.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use quorate_client::{Client, admin::DeleteQuery};
 use quorate_protocol::{
@@ -123,6 +129,35 @@ fn field_ids_are_reported_and_a_deletion_by_time_takes_none() {
         }
         expect_notice(&client, "limit_field_ids", &["1717986918 of", "condition on time"]).await;
         assert_eq!(client.admin().deletions("metrics").await.unwrap().len(), 1);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_file_of_the_metadata_is_reported_until_it_may_grow() {
+    simulated(async {
+        let size = Arc::new(AtomicU64::new(8 << 20));
+        let setting = Arc::clone(&size);
+        let plan = Plan::of(1).configured(move |_, config| {
+            (config.meta.map_size, config.meta.command_bytes) = (setting.load(Relaxed), 64 << 10);
+        });
+        let mut cluster = Cluster::simulated_with(plan, 7344).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+        let long = Condition::tag("host", "x".repeat(60_000));
+        let mut times = 0..120;
+        while notices(&client, "limit_metadata_file").await.is_empty() {
+            let time = times.next().expect("the file is larger than its limit");
+            let query = DeleteQuery::all("metrics").condition(long.clone()).range(time..time + 1);
+            client.admin().delete(&query).await.unwrap();
+            sleep(Duration::from_secs(3)).await;
+        }
+        expect_notice(&client, "limit_metadata_file", &["of 8388608", "raise map_size"]).await;
+
+        cluster.stop(NodeId(1)).await;
+        size.store(16 << 20, Relaxed);
+        cluster.restart(NodeId(1)).await;
+        expect_notice(&client, "limit_metadata_file", &[]).await;
         cluster.finish().await;
     });
 }

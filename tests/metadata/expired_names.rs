@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, connection::Connection};
+use quorate_client::{Client, Spool, connection::Connection};
+use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::{
     batch::EncodedBatch,
     change::{Change, Outcome},
@@ -297,6 +298,26 @@ fn a_client_with_an_old_map_loses_only_the_row_whose_type_has_changed() {
             put(&late, "p", &format!("part v=2i {NOW}\nretyped v=2i {NOW}")).await.unwrap_err();
         assert!(refusal.contains("boolean"), "{refusal}");
         scene.assert_stored(&["part"]).await;
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_spooled_point_brings_its_forgotten_name_back() {
+    simulated(async {
+        let mut scene = Scene::start((1, 1), 1, &["spooled"], 7309).await;
+        let device = scene.cluster.client().await;
+        let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
+        let writer = device.spooled_writer("metrics", spool).unwrap();
+        scene.cluster.net().partition(host(NodeId(1)), scene.cluster.last_client_host());
+        let point = Point::builder("spooled").field("v", 2_i64).at(EPOCH).unwrap();
+        writer.write(&point).await.unwrap();
+        scene.expire().await;
+        scene.wait_names("live").await;
+
+        scene.cluster.net().heal_all();
+        wait_until("an empty spool", async || writer.spool().points == 0).await;
+        scene.assert_stored(&["spooled"]).await;
         scene.cluster.finish().await;
     });
 }

@@ -22,6 +22,8 @@ pub(super) struct Records {
     pub(super) inherited: Vec<Inherited>,
     /// The id of the log's last entry, if it has had one. The outer value is `None` while the log cannot be read.
     pub(super) last: Option<Option<LogId>>,
+    /// The part of `map_size` that the file has taken.
+    pub(super) file_bytes: u64,
 }
 
 /// See the module.
@@ -47,6 +49,7 @@ impl Resident {
                 .get(INHERITED)
                 .map_or_else(|_| old.inherited.clone(), Option::unwrap_or_default),
             last: Log::new(store.clone(), 0).last().ok().map(|state| state.last_log_id),
+            file_bytes: store.used_bytes().unwrap_or(old.file_bytes),
         }));
     }
 }

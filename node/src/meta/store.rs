@@ -146,6 +146,10 @@ impl Store {
         }
     }
 
+    pub(super) fn used_bytes(&self) -> Result<u64, EnvError> {
+        self.env.used_bytes()
+    }
+
     /// Closes the environment once all other handles are gone, and tells when it is closed.
     pub(super) fn close(self) -> impl Fn() -> bool {
         let env = Arc::downgrade(&self.env);

@@ -1,4 +1,4 @@
-//! Reports the limits that are nearly full: those of the metadata, and that of this node's series.
+//! Reports the limits that are nearly full: those of the cluster's metadata, and this node's own.
 //!
 //! Invariant: the node measures at most once in [`PAUSE`] however often it is asked, and goes through the names only if the map
 //! or the members' versions have changed.
@@ -25,7 +25,7 @@ struct Measured {
     /// The index of the map, and the highest minor version that all its members spoke.
     basis: (MetaIndex, Option<u16>),
     metadata: NearlyFull,
-    series: NearlyFull,
+    own: NearlyFull,
 }
 
 impl Core {
@@ -39,16 +39,24 @@ impl Core {
                 known.basis = (map.index, spoken);
                 known.metadata = NearlyFull::of(&map, |minor| Some(minor) <= spoken);
             }
-            known.series = self.nearly_full_groups(&map);
+            known.own = self.nearly_full_groups(&map);
+            self.check_metadata_file(&mut known.own);
             known.at = Some(Instant::now());
         }
-        let all = known.metadata.0.iter().chain(&known.series.0);
+        let all = known.metadata.0.iter().chain(&known.own.0);
         all.map(|(kind, _, text)| notice(kind, false, text)).collect()
+    }
+
+    fn check_metadata_file(&self, found: &mut NearlyFull) {
+        let way_out = "raise map_size in [meta], and restart the node";
+        let limit = (size(self.cx.config.meta.map_size), way_out);
+        found.check("limit_metadata_file", size(self.cx.meta.file_bytes()), limit, || {
+            "bytes of the metadata's file".to_owned()
+        });
     }
 
     /// Counts the series of the groups that have not ended. The others have stopped filling.
     fn nearly_full_groups(&self, map: &ClusterMap) -> NearlyFull {
-        let size = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
         let way_out = "look for a tag with too many values and remove them with DROP SERIES, or raise \
                        max_series_per_database in [shard]";
         let limit = (size(self.cx.config.shard.max_series_per_database), way_out);
@@ -67,4 +75,8 @@ impl Core {
         }
         found
     }
+}
+
+fn size(count: u64) -> usize {
+    usize::try_from(count).unwrap_or(usize::MAX)
 }

@@ -121,3 +121,21 @@ fn at_the_limit_only_a_deletion_that_replaces_others_is_taken() {
     let elsewhere = Predicate { policy: Some(PolicyId(9)), ..host("a") };
     assert_eq!(cluster.refused(delete(22, elsewhere, false)), Code::PolicyNotFound);
 }
+
+#[test]
+fn the_last_round_of_emptying_leaves_what_the_first_did() {
+    let mut cluster = Cluster::new();
+    let rounds = if std::env::var_os("QUORATE_SOAK").is_some() { 1_000_000 } else { 1_000 };
+    let mut first = None;
+    for nonce in 1..=rounds {
+        let fields = ["a", "b", "c"].map(|name| field("m", name, FieldType::Float)).into();
+        cluster.apply(Change::RegisterFields { database: DB, fields });
+        let request =
+            DeletionRequest { nonce, database: DB, predicate: names("m", None), drops: true };
+        let emptying = Change::DeleteShared { request, version: Version(nonce as u64) };
+        assert_eq!(cluster.apply(emptying), Outcome::Done);
+        assert_eq!(nonces(&cluster), [nonce]);
+        let weight = newest(&cluster).weight();
+        assert_eq!(weight, *first.get_or_insert(weight));
+    }
+}
