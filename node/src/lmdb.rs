@@ -29,7 +29,7 @@ use heed::{
 pub use self::error::EnvError;
 pub(crate) use self::{
     audit::{Audit, last_commits},
-    files::{allocate, is_uninitialized, read_through},
+    files::{allocate, is_uninitialized, read_through, remove_lock},
 };
 use crate::disk::is_full;
 
@@ -287,6 +287,11 @@ impl<const N: usize> Environment<N> {
     /// The size of the map, in bytes. This never waits.
     pub(crate) fn map_bytes(&self) -> usize {
         self.mapped.load(Ordering::Relaxed)
+    }
+
+    /// The end of the last page that was ever used, in bytes.
+    pub(crate) fn used_bytes(&self) -> Result<u64, EnvError> {
+        self.with(|opened| Ok(opened.used_bytes()))
     }
 
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is closed.

@@ -244,7 +244,8 @@ impl Service for NodeService {
                     return match request.message_with_more::<Pull, bool>() {
                         Ok((body, compress)) => {
                             let shard = body.shard;
-                            let answer = core.pull(body, compress == Some(true), reply);
+                            let answer =
+                                core.pull(body, (compress == Some(true), peer.minor), reply);
                             core.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
                         Err(error) => reply.fail(malformed(&core, &error)).await,

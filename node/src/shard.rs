@@ -45,7 +45,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -77,6 +77,10 @@ mod strays;
 mod verify;
 mod write;
 
+pub(crate) use self::{
+    compact::convert::Conversion,
+    read::scan::{BUNDLES_MINOR, SeriesParts},
+};
 use self::{
     compact::scheduler,
     counters::Counters,
@@ -162,6 +166,8 @@ struct Inner {
     /// The last journal record that was offered to a shard.
     accepted: AtomicU64,
     highest_version: AtomicU64,
+    /// The format that new runs get.
+    format: AtomicU32,
     /// The last journal record that any shard had folded when the store was opened.
     found_applied: Sequence,
     released: watch::Sender<Sequence>,

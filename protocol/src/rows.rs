@@ -15,6 +15,8 @@ pub use crate::{
 mod block;
 pub mod digest;
 mod merge;
+#[doc(hidden)]
+pub mod sparse;
 
 /// Rows of one series.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

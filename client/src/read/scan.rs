@@ -12,9 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
+    batch::DecodeError,
     message::{self, Scan, TagMatch},
     point::key::SeriesName,
-    rows::{BlockError, Rows},
+    rows::{BlockError, Rows, sparse},
     select::{Condition, Content, Evaluator},
 };
 
@@ -107,12 +108,44 @@ pub(super) struct Blocks {
 
 /// Merges the owners' rows of a series into one row for each time.
 pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
-    merge_in_steps(copies).map(|steps| Rows::merge(steps).collapse())
+    collapsed(copies).map(Rows::merge)
 }
 
-/// Merges the owners' rows of a series, and keeps the version of each value. There are several steps only if the rows have
-/// very different fields.
-fn merge_in_steps(copies: &[Option<&Blocks>]) -> Result<Vec<Rows>, (usize, BlockError)> {
+/// The pieces of a series, or the position of an owner whose rows cannot be used.
+type Pieces = Result<Vec<Rows>, (usize, BlockError)>;
+
+/// One row for each time.
+fn collapsed(copies: &[Option<&Blocks>]) -> Pieces {
+    decode(copies).and_then(|parts| in_steps(parts, false))
+}
+
+/// One row for each time and version.
+fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
+    decode(copies).and_then(|parts| in_steps(parts, true))
+}
+
+/// Like [`versioned`], but sparse rows come as bundles.
+fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
+    let parts = decode(copies)?;
+    if sparse::are_sparse(&parts) { Ok(sparse::bundles(parts)) } else { in_steps(parts, true) }
+}
+
+/// Merges the parts of a series. There are several steps only if the rows have very different fields.
+fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
+    if sparse::are_sparse(&parts) {
+        let steps: Option<_> = sparse::join(sparse::bundles(parts), keeps_versions).collect();
+        let why = "the fields of a point came in too many writes to be read with their versions";
+        return steps.ok_or((0, DecodeError::TooLarge(why).into()));
+    }
+    let step = |rows: Rows| if keeps_versions { rows } else { rows.collapse() };
+    let mut steps = Vec::from_iter(Rows::merge_in_steps(parts).map(step));
+    if steps.len() > 1 {
+        steps.retain(|rows| !rows.is_empty());
+    }
+    Ok(steps)
+}
+
+fn decode(copies: &[Option<&Blocks>]) -> Pieces {
     let (mut parts, mut distinct) = (Vec::new(), 0);
     for (source, copy) in copies.iter().enumerate() {
         // Identical blocks hold identical rows, so they are decoded only once.
@@ -125,11 +158,7 @@ fn merge_in_steps(copies: &[Option<&Blocks>]) -> Result<Vec<Rows>, (usize, Block
     if distinct > 1 {
         keep_newest_ids(&mut parts);
     }
-    let mut steps = Vec::from_iter(Rows::merge_in_steps(parts));
-    if steps.len() > 1 {
-        steps.retain(|rows| !rows.is_empty());
-    }
-    Ok(steps)
+    Ok(parts)
 }
 
 /// Merges decoded copies of a series.
@@ -194,8 +223,7 @@ impl Paged for Scan {
 /// The merged rows of a scan, series by series.
 pub(super) struct Scanned {
     pub(super) owners: Owners<Scan>,
-    /// Whether values keep their own versions, so that one time may have several rows.
-    keeps_versions: bool,
+    merge: fn(&[Option<&Blocks>]) -> Pieces,
     /// The current series, and those of its steps that were not delivered yet.
     key: Bytes,
     steps: std::vec::IntoIter<Rows>,
@@ -203,21 +231,25 @@ pub(super) struct Scanned {
 
 impl Scanned {
     pub(super) fn collapsed(owners: Owners<Scan>) -> Self {
-        Self { owners, keeps_versions: false, key: Bytes::new(), steps: Vec::new().into_iter() }
+        Self { owners, merge: collapsed, key: Bytes::new(), steps: Vec::new().into_iter() }
     }
 
     pub(super) fn versioned(owners: Owners<Scan>) -> Self {
-        Self { keeps_versions: true, ..Self::collapsed(owners) }
+        Self { merge: versioned, ..Self::collapsed(owners) }
+    }
+
+    /// For a copy of the rows, whose pieces need no order.
+    pub(super) fn bundled(owners: Owners<Scan>) -> Self {
+        Self { merge: bundled, ..Self::collapsed(owners) }
     }
 
     /// The next series, or the next piece of the same series.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
         loop {
             if let Some(rows) = self.steps.next() {
-                let rows = if self.keeps_versions { rows } else { rows.collapse() };
                 return Ok(Some((self.key.clone(), rows)));
             }
-            let Some((key, steps)) = self.owners.next(merge_in_steps).await? else {
+            let Some((key, steps)) = self.owners.next(self.merge).await? else {
                 return Ok(None);
             };
             (self.key, self.steps) = (key, steps.into_iter());

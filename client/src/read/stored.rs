@@ -48,7 +48,7 @@ impl StoredRows {
             has_equal_copies: false,
         };
         let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
-        Ok(Self(Scanned::versioned(of_query(shard, &query))))
+        Ok(Self(Scanned::bundled(of_query(shard, &query))))
     }
 
     /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose

@@ -75,6 +75,11 @@ pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
     }
 }
 
+/// Removes the lock file of an environment that nobody has open. If that fails, the file only takes some room.
+pub(crate) fn remove_lock(path: &Path) {
+    let _ = fs::remove_file(path.join(LOCK));
+}
+
 /// Allocates disk space for a range of a file, also after its end, without changing its length or content. It does
 /// nothing on file systems that do not support this.
 pub(crate) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {

@@ -267,7 +267,8 @@ async fn write(
     former: &ClusterMap,
     place: &ShardPlace<'_>,
 ) -> Result<(), WriterError> {
-    let mut scan = membership.shards.scan_begin(place.shard.id, ScanFilter::default()).await?;
+    let filter = ScanFilter { takes_bundles: true, ..ScanFilter::default() };
+    let mut scan = membership.shards.scan_begin(place.shard.id, filter).await?;
     loop {
         let (rest, page) = membership.shards.scan_page(scan).await?;
         scan = rest;

@@ -22,7 +22,7 @@ use super::{
     narrow::{Grid, Region},
     reconcile::{AgreeError, ask, digests},
 };
-use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
+use crate::shard::{BUNDLES_MINOR, ScanError, ScanFilter, ScanItem, SeriesRows};
 
 /// How long an owner may take for a frame of rows, including its wait for a permit.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -103,7 +103,8 @@ pub(super) async fn push_missing(
 async fn send(target: &Source<'_>, Region { from, to, slice }: Region) -> Result<(), AgreeError> {
     let Source { repairs, shard, .. } = *target;
     let failed = |error: ScanError| AgreeError::Here(repairs.replicas.scan_failure(&error));
-    let filter = ScanFilter { from, to, slice, ..ScanFilter::default() };
+    let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
+    let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
     let (mut scan, mut frame) = (scan.map_err(|error| failed(error.into()))?, BytesMut::new());
     loop {

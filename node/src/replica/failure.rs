@@ -28,7 +28,7 @@ const fn code(error: &ShardError) -> Code {
     match error {
         ShardError::Gone(_) => Code::ShardGone,
         ShardError::Closed => Code::ShuttingDown,
-        ShardError::TooManyBuckets { .. } => Code::LimitExceeded,
+        ShardError::TooManyBuckets { .. } | ShardError::PointOfManyWrites(_) => Code::LimitExceeded,
         ShardError::TooManyRows { .. } => Code::TooLarge,
         ShardError::TooManyRuns(_) | ShardError::Env(EnvError::ReadersFull { .. }) => Code::Busy,
         ShardError::Env(EnvError::Full { .. }) => Code::DiskFull,

@@ -4,11 +4,15 @@
 //!
 //! Rows come from a [`source`]. [`assemble`] cuts them into row groups, which [`splice`] copies together. The
 //! [`writer`] encodes these as blocks, and commits them through [`work`]. Much of this runs on several
-//! [`threads`].
+//! [`threads`]. The rows of a [`sparse`] series are collected by field instead. [`versions`] finds those of the new run, and
+//! [`append`] fills the tables.
 
+pub(super) mod append;
 pub(super) mod assemble;
 pub(super) mod source;
+mod sparse;
 pub(super) mod splice;
 pub(super) mod threads;
+mod versions;
 pub(super) mod work;
 pub(super) mod writer;

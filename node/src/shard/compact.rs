@@ -6,8 +6,9 @@
 //! dense passes read each run through a [`cursor`], and [`interleave`] the rows by time. Rows that were written again
 //! are [`replaced`], and [`prune`] removes them from large runs. Several threads share a merge by [`ranges`] of series.
 //! A [`purge`] removes deleted values. It writes a new file, as a dense pass does, which begins as a [`draft`].
-//! The [`watchdog`] reports jobs that hang.
+//! A dense pass can also [`convert`] a shard to the newest format. The [`watchdog`] reports jobs that hang.
 
+pub(super) mod convert;
 pub(super) mod cursor;
 pub(super) mod dense;
 pub(super) mod draft;

@@ -81,6 +81,12 @@ pub enum ShardError {
         /// The maximum number of buckets.
         limit: usize,
     },
+    /// A reader wants the rows of a point with their versions in one block, and they have too many cells for that.
+    #[error(
+        "the fields of a point in shard {0} came in too many writes for this kind of read; \
+         upgrade the reader, or ask for fewer fields"
+    )]
+    PointOfManyWrites(ShardId),
     /// The file of a shard has changed while it was being sent.
     #[error("the file of shard {0} has changed during its transfer; begin again")]
     ImageChanged(ShardId),

@@ -4,13 +4,16 @@
 //!
 //! - Files: [`directory`], [`summary`], and the [`markers`] outside the directory.
 //! - Tables: [`state`] lists the live runs, [`run`] and [`block`] hold the rows, [`series`] and [`index`] name and find
-//!   the series, and [`checksum`] covers the entries that have no checksum of their own.
+//!   the series, and [`checksum`] covers the entries that have no checksum of their own. A dense pass leaves the tables of
+//!   series [`packed`]. Their pages, and the text in blocks, are [`compressed`].
 
 pub(super) mod block;
 pub(super) mod checksum;
+mod compressed;
 pub(super) mod directory;
 pub(super) mod index;
 pub(super) mod markers;
+pub(super) mod packed;
 pub(super) mod run;
 pub(super) mod series;
 pub(super) mod state;

@@ -5,14 +5,19 @@
 
 use quorate_protocol::id::Version;
 
-use super::format::block::{VersionTable, View};
+use super::format::{
+    block::{VersionTable, View, version_page},
+    packed::{PREFIX, Page},
+};
 
-/// Decodes some bytes as a version table and as a block. Returns the number of the block's rows.
+/// Decodes some bytes as a version table, as both kinds of pages and as a block. Returns the number of the block's rows.
 #[must_use]
 pub fn block(bytes: &[u8]) -> Option<usize> {
     drop(VersionTable::decode(bytes));
+    drop(Page::decode_content(&PREFIX, bytes.get(4..).unwrap_or_default()));
+    let _ = version_page::Page::decode(bytes).map(|page| page.find(Version(5)));
     let view = View::parse(bytes).ok()?;
     drop((view.presence(), view.end_row(view.time_range().0, &|_| true)));
     let table = VersionTable::new([5, 6, 9].map(Version).into());
-    view.decode(Some(&table), &|_| true).ok().map(|group| group.times.len())
+    view.groups(Some(&table).into()).ok().map(|_| view.rows())
 }

@@ -11,6 +11,7 @@ mod dense;
 mod drops;
 mod faults;
 mod forget;
+mod formats;
 mod fresh;
 mod idle;
 mod images;

@@ -96,7 +96,7 @@ async fn write(
     (map, place): (&ClusterMap, &ShardPlace<'_>),
     client: &mut Option<Box<dyn Writer>>,
 ) -> Result<(), WriterError> {
-    let filter = ScanFilter { from: place.group.end, ..ScanFilter::default() };
+    let filter = ScanFilter { from: place.group.end, takes_bundles: true, ..ScanFilter::default() };
     let mut scan = replicas.shards.scan_begin(place.shard.id, filter).await?;
     loop {
         let page;

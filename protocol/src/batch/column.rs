@@ -46,6 +46,12 @@ impl Column {
         self.values.push_empty();
     }
 
+    /// Adds rows without a value, until there are `rows`.
+    pub(crate) fn pad(&mut self, rows: usize) {
+        self.present.extend_with(false, rows - self.present.len());
+        self.values.pad(rows);
+    }
+
     /// Adds rows of another column of the same field.
     #[inline]
     pub fn extend(&mut self, other: &Self, range: std::ops::Range<usize>) {

@@ -94,6 +94,11 @@ impl Values {
         each!(self, slots => slots.push(Default::default()));
     }
 
+    /// Adds slots that mean nothing, until there are `len`.
+    pub(crate) fn pad(&mut self, len: usize) {
+        each!(self, slots => slots.resize_with(len, Default::default));
+    }
+
     /// Adds a value. Returns false, and adds nothing, if the value has another type.
     #[must_use]
     pub fn push(&mut self, value: Value) -> bool {

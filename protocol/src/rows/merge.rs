@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The cells of one step of a merge, unless the rows of a single time have more.
-const STEP_CELLS: usize = 1 << 20;
+pub(super) const STEP_CELLS: usize = 1 << 20;
 /// A merge takes several steps only if its result would have this many times the cells of its parts.
 const GROWTH: usize = 4;
 

@@ -47,7 +47,7 @@ impl Service for Forgetful {
                     let nothing = Pulled { entries: 0, complete: true };
                     reply.send(&nothing, Bytes::new()).await;
                 }
-                Pull::OP => core.pull(request.message().unwrap(), false, reply).await,
+                Pull::OP => core.pull(request.message().unwrap(), (false, 6), reply).await,
                 _ => core.compare(request.message().unwrap(), reply).await,
             }
         })

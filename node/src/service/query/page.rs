@@ -147,17 +147,22 @@ impl Page {
             self.rows -= entry.cut(self.rows);
             self.last_time = entry.last_time();
             entry.put(self);
-            self.entries += 1;
-            if self.payload.len() >= FRAME_BYTES {
-                let frame = self.seal();
-                self.full.push(frame);
-            }
+            self.end_entry();
         }
         // The last entry may have been cut.
         if self.rows == 0 {
             return Ok(Some(false));
         }
         Ok((is_over || E::IS_JOINED && self.left == 0).then_some(is_over))
+    }
+
+    /// Counts what was put as one entry of the answer, after which a frame may end.
+    pub(super) fn end_entry(&mut self) {
+        self.entries += 1;
+        if self.payload.len() >= FRAME_BYTES {
+            let frame = self.seal();
+            self.full.push(frame);
+        }
     }
 
     /// Removes what the page has already from an entry of a read that has begun again. Returns whether anything is left.
@@ -236,13 +241,16 @@ mod tests {
     use quorate_protocol::{id::Version, rows::Rows};
 
     use super::*;
-    use crate::shard::SeriesRows;
+    use crate::shard::SeriesParts;
 
     #[test]
     fn a_scan_that_begins_again_repeats_no_row() {
         let rows = |key: &'static str, times: &[i64]| {
             let (times, versions) = (times.to_vec(), vec![Version(1); times.len()]);
-            Ok(SeriesRows { key: key.into(), rows: Rows { times, versions, columns: Vec::new() } })
+            Ok(SeriesParts {
+                key: key.into(),
+                parts: vec![Rows { times, versions, columns: Vec::new() }],
+            })
         };
         let mut whole = Page::new(None, 0, 0);
         let all = vec![rows("a", &[1]), rows("c", &[1, 2]), rows("c", &[3]), rows("d", &[1])];
@@ -250,11 +258,11 @@ mod tests {
 
         let mut page = Page::new(None, 0, 0);
         assert_eq!(page.add(vec![rows("a", &[1]), rows("c", &[1, 2])], false).unwrap(), None);
-        page.rewind::<SeriesRows>();
+        page.rewind::<SeriesParts>();
         assert_eq!(page.after(), Some("a".into()));
         // "b" was written meanwhile, and the blocks of "c" were merged.
         let again = vec![rows("b", &[1]), rows("c", &[1]), rows("c", &[2, 3]), rows("d", &[1])];
         assert_eq!(page.add(again, true).unwrap(), Some(true));
-        assert_eq!(page.last::<SeriesRows>(true), whole.last::<SeriesRows>(true));
+        assert_eq!(page.last::<SeriesParts>(true), whole.last::<SeriesParts>(true));
     }
 }

@@ -10,7 +10,7 @@ use super::page::{Page, PageEntry};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{RepairScan, ScanFilter, SeriesRows},
+    shard::{BUNDLES_MINOR, RepairScan, ScanFilter, SeriesRows},
 };
 
 /// Some rows of a series, encoded.
@@ -46,9 +46,14 @@ impl PageEntry for Piece {
 
 impl Core {
     /// Streams the answer to a pull. A repair waits for no seat.
-    pub(crate) async fn pull(&self, request: Pull, compresses: bool, mut reply: ReplySink) {
+    pub(crate) async fn pull(
+        &self,
+        request: Pull,
+        (compresses, minor): (bool, u16),
+        mut reply: ReplySink,
+    ) {
         let mut page = Page::new(None, request.limit, 0).compressed(compresses);
-        let mut scan = match self.begin_pull(request).await {
+        let mut scan = match self.begin_pull(request, minor >= BUNDLES_MINOR).await {
             Ok(scan) => scan,
             Err(failure) => return reply.fail(failure).await,
         };
@@ -75,10 +80,10 @@ impl Core {
         reply.send(&last, payload).await;
     }
 
-    async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
+    async fn begin_pull(&self, request: Pull, takes_bundles: bool) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
         self.cx.held(shard, meta_index).await?;
-        let filter = ScanFilter { from, to, slice, after, ..ScanFilter::default() };
+        let filter = ScanFilter { from, to, slice, after, takes_bundles, ..ScanFilter::default() };
         let scan = self.shards.repair_scan(shard, filter).await;
         scan.map_err(|error| self.replicas.shard_failure(&error))
     }

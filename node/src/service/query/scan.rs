@@ -15,10 +15,21 @@ use super::{
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{self, ScanFilter, ScanItem, SeriesRows, TimeSlice},
+    shard::{self, BUNDLES_MINOR, ScanError, ScanFilter, SeriesParts, TimeSlice},
 };
 
-impl PageEntry for SeriesRows {
+impl SeriesParts {
+    /// Keeps the rows with `from <= time < to`.
+    fn narrow(&mut self, from: i64, to: i64) {
+        let is_beyond = |(first, last)| first < from || last >= to;
+        for part in self.parts.iter_mut().filter(|part| part.time_range().is_some_and(is_beyond)) {
+            *part = part.slice(from, to);
+        }
+        self.parts.retain(|part| !part.is_empty());
+    }
+}
+
+impl PageEntry for SeriesParts {
     type Answer = Rows;
 
     fn key(&self) -> &Bytes {
@@ -26,33 +37,32 @@ impl PageEntry for SeriesRows {
     }
 
     fn last_time(&self) -> Option<i64> {
-        self.rows.times.last().copied()
+        self.parts.iter().filter_map(|part| part.times.last()).max().copied()
     }
 
     fn skip(&mut self, through: i64) -> bool {
-        let first = self.rows.times.partition_point(|time| *time <= through);
-        if first > 0 {
-            self.rows = self.rows.range(first..self.rows.len());
-        }
-        !self.rows.is_empty()
+        self.narrow(through.saturating_add(1), i64::MAX);
+        !self.parts.is_empty()
     }
 
     fn put(&self, page: &mut Page) {
-        page.piece(&self.key);
-        page.encoded(|block| self.rows.encode(block));
+        for (at, part) in self.parts.iter().enumerate() {
+            if at > 0 {
+                page.end_entry();
+            }
+            page.piece(&self.key);
+            page.encoded(|block| part.encode(block));
+        }
     }
 
     fn cut(&mut self, most: usize) -> usize {
-        let mut times = 0;
-        let first = |row: &usize| *row == 0 || self.rows.times[*row] != self.rows.times[row - 1];
-        let end = (0..self.rows.len()).find(|row| {
-            times += usize::from(first(row));
-            times > most
-        });
-        if let Some(end) = end {
-            self.rows = self.rows.range(0..end);
+        let mut times = Vec::from_iter(self.parts.iter().flat_map(|it| it.times.iter().copied()));
+        times.sort_unstable();
+        times.dedup();
+        if let Some(end) = times.get(most) {
+            self.narrow(i64::MIN, *end);
         }
-        times.min(most)
+        times.len().min(most)
     }
 
     fn answer(entries: u32, complete: bool) -> Rows {
@@ -61,9 +71,9 @@ impl PageEntry for SeriesRows {
 }
 
 impl Reading for shard::Scan {
-    type Entry = SeriesRows;
+    type Entry = SeriesParts;
 
-    fn next(&mut self, time_slice: TimeSlice) -> Vec<ScanItem> {
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<SeriesParts, ScanError>> {
         self.page(time_slice)
     }
 
@@ -91,8 +101,16 @@ impl Core {
         };
         let (condition, page_bytes) = (Encoded::of_tags(&tags), at_a_time(limit, rows));
         let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, condition.compiled_bytes);
-        let filter =
-            ScanFilter { measurement, fields, from, to, page_bytes, ..ScanFilter::default() };
+        let takes_bundles = minor >= BUNDLES_MINOR;
+        let filter = ScanFilter {
+            measurement,
+            fields,
+            from,
+            to,
+            page_bytes,
+            takes_bundles,
+            ..ScanFilter::default()
+        };
         let begin = move |after| {
             let filter = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
             Ok(shard::Scan::begin(access.clone(), filter, condition.bytes.clone()))

@@ -3,14 +3,18 @@
 //! Invariants: the caller passes series in ascending order, and the rows of a series in ascending order of time, so
 //! this module compares nothing. Rows with the same time are never split over two row groups. A series either lies
 //! within one *packed* group, which it shares with others, or has *solo* groups of its own. At most one packed group
-//! and two solo groups wait in memory.
+//! and two solo groups wait in memory. A solo series whose rows turn out to be sparse continues in bundles, if the sink takes them.
 
 use std::ops::Range;
 
-use quorate_protocol::rows::Rows;
+use quorate_protocol::rows::{
+    Rows,
+    sparse::{FEW_FIELDS, are_sparse, is_sparse},
+};
 
 use super::{
     source::{Source, Sources},
+    sparse::SparseSeries,
     splice::{self, Head, count, missing},
 };
 use crate::shard::{
@@ -34,6 +38,12 @@ const PACKED_COLUMNS: usize = 256;
 pub(crate) trait Sink {
     /// Takes the next row group.
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError>;
+
+    /// Whether [`Self::put_bundles`] may get more than one.
+    fn takes_bundles(&self) -> bool;
+
+    /// Takes the bundles of the next block of a sparse series.
+    fn put_bundles(&mut self, bundles: Vec<RowGroup>) -> Result<(), ShardError>;
 
     /// Takes the next row group in encoded form.
     fn put_encoded(&mut self, block: EncodedGroup) -> Result<(), ShardError>;
@@ -100,6 +110,8 @@ pub(crate) struct Assembler<S> {
     current_bytes: usize,
     /// Whether the current series has row groups of its own.
     solo: bool,
+    /// The waiting rows, once the current series has turned out to be sparse. `current` is empty then.
+    sparse: Option<SparseSeries>,
 }
 
 impl<S: Sink> Assembler<S> {
@@ -117,6 +129,7 @@ impl<S: Sink> Assembler<S> {
             current_rows: 0,
             current_bytes: 0,
             solo: false,
+            sparse: None,
         }
     }
 
@@ -141,6 +154,10 @@ impl<S: Sink> Assembler<S> {
         if rows.is_empty() {
             return Ok(());
         }
+        if let Some(sparse) = &mut self.sparse {
+            sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
+            return self.put_sparse(false);
+        }
         // A block of many measurements has the columns of all of them. If they counted for each of its series, every series
         // with rows in two such blocks would get a group of its own.
         if !self.solo && sources.get(source).is_sparse(&rows) {
@@ -159,10 +176,70 @@ impl<S: Sink> Assembler<S> {
             self.flush(sources)?;
             self.solo = true;
         }
-        while self.solo && self.current_rows >= 2 * self.step() {
+        while self.solo && self.current_rows >= 2 * self.step() && !self.turns_sparse(sources) {
             self.put_solo(sources, self.step())?;
         }
         Ok(())
+    }
+
+    /// Merges parts that overlap in time, and appends the result to the current series.
+    pub(crate) fn add_merged(
+        &mut self,
+        sources: &mut Sources,
+        parts: Vec<Rows>,
+    ) -> Result<(), ShardError> {
+        // Few rows are better off in a packed block, which has the head of a field only once for all its series.
+        let rows: usize = parts.iter().map(Rows::len).sum();
+        let is_long = self.solo || self.current_rows + rows >= SOLO_ROWS;
+        if self.sparse.is_none() && is_long && self.sink.takes_bundles() && are_sparse(&parts) {
+            self.flush(sources)?;
+            self.begin_sparse(sources);
+        }
+        if let Some(sparse) = &mut self.sparse {
+            parts.into_iter().for_each(|part| sparse.add(part.borrowed(), 0..part.len()));
+            return self.put_sparse(false);
+        }
+        for merged in Rows::merge_in_steps(parts) {
+            // Merging never adds rows, and the rows that were read are counted in u32.
+            let len = merged.len() as u32;
+            let source = sources.add(Source::of_rows(merged));
+            self.add(sources, source, 0..len)?;
+            sources.retire(source);
+        }
+        Ok(())
+    }
+
+    /// Continues in bundles if the waiting rows of a solo series are sparse, and returns whether they were.
+    fn turns_sparse(&mut self, sources: &mut Sources) -> bool {
+        let (mut heads, mut last) = (Vec::new(), None);
+        for source in self.current.iter().map(|piece| sources.get(piece.source)) {
+            if last.replace(source.layout) != Some(source.layout) {
+                count(&mut heads, source);
+            }
+        }
+        let values = || self.current.iter().map(|it| sources.get(it.source).values(&it.rows)).sum();
+        let turns = heads.len() > FEW_FIELDS
+            && self.sink.takes_bundles()
+            && is_sparse(self.current_rows, heads.len(), values());
+        if turns {
+            self.begin_sparse(sources);
+        }
+        turns
+    }
+
+    fn begin_sparse(&mut self, sources: &mut Sources) {
+        let sparse = self.sparse.insert(SparseSeries::default());
+        for Piece { source, rows, .. } in self.current.drain(..) {
+            sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
+            sources.release(source);
+        }
+        (self.solo, self.current_rows, self.current_bytes) = (true, 0, 0);
+    }
+
+    /// Passes the waiting rows of a sparse series to the sink, if they are enough or the last.
+    fn put_sparse(&mut self, are_last: bool) -> Result<(), ShardError> {
+        let sparse = self.sparse.as_mut().filter(|it| are_last || it.is_full(self.limits));
+        sparse.map_or(Ok(()), |sparse| sparse.flush(self.series, self.limits, &mut self.sink))
     }
 
     /// Whether an encoded row group can be added without forcing the waiting rows into a very small group.
@@ -198,11 +275,13 @@ impl<S: Sink> Assembler<S> {
     }
 
     fn put_rest(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
-        while self.current_rows > 0 {
+        while self.current_rows > 0 && !self.turns_sparse(sources) {
             // Two groups of half the size are better than a full group and a tiny one.
             let parts = self.current_rows.div_ceil(self.step()).max(1);
             self.put_solo(sources, self.current_rows.div_ceil(parts))?;
         }
+        self.put_sparse(true)?;
+        self.sparse = None;
         Ok(())
     }
 

@@ -8,14 +8,11 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::{Column, Values},
     id::Version,
-    rows::Rows,
+    rows::{Rows, RowsRef, sparse::FEW_FIELDS},
 };
 
 use super::splice::{Head, Splice, count, is_layout};
 use crate::shard::format::block::RowGroup;
-
-/// Up to this many columns, it is not worth looking which of them some rows use.
-const FEW_COLUMNS: usize = 32;
 
 /// Rows of one or more series, column by column: joined measurements of batches, a decoded block,
 /// or merged rows.
@@ -31,10 +28,10 @@ pub(crate) struct Source {
     pub(crate) layout: u32,
 }
 
-/// The memory of a column beyond 8 bytes for each row.
-pub(super) fn string_bytes(column: &Column) -> usize {
+/// The memory of some rows of a column beyond 8 bytes for each.
+pub(super) fn string_bytes(column: &Column, rows: Range<usize>) -> usize {
     match &column.values {
-        Values::String(slots) => slots.iter().map(|slot| slot.len() + 24).sum(),
+        Values::String(slots) => slots[rows].iter().map(|slot| slot.len() + 24).sum(),
         _ => 0,
     }
 }
@@ -45,7 +42,7 @@ impl Source {
         if !columns.is_sorted_by_key(order) {
             columns.sort_by_key(order);
         }
-        let strings: usize = columns.iter().map(string_bytes).sum();
+        let strings: usize = columns.iter().map(|it| string_bytes(it, 0..times.len())).sum();
         let row_bytes = 16 + 8 * columns.len() + strings.div_ceil(times.len().max(1));
         Self { times, versions, columns, row_bytes, layout: 0 }
     }
@@ -95,6 +92,16 @@ impl Source {
             + self.times.len() * self.row_bytes
     }
 
+    pub(crate) fn borrowed(&self) -> RowsRef<'_> {
+        RowsRef { times: &self.times, versions: &self.versions, columns: &self.columns }
+    }
+
+    /// The number of values in a range of rows.
+    pub(super) fn values(&self, range: &Range<u32>) -> usize {
+        let range = range.start as usize..range.end as usize;
+        self.used(&range).map(|column| column.present.slice(range.clone()).count()).sum()
+    }
+
     /// Copies a range of rows of one series.
     pub(crate) fn rows(&self, range: Range<u32>) -> Rows {
         let range = range.start as usize..range.end as usize;
@@ -113,7 +120,7 @@ impl Source {
     /// Whether the source has many columns, and a range of its rows uses few of them.
     pub(crate) fn is_sparse(&self, range: &Range<u32>) -> bool {
         let range = range.start as usize..range.end as usize;
-        self.columns.len() > FEW_COLUMNS && self.used(&range).nth(self.columns.len() / 8).is_none()
+        self.columns.len() > FEW_FIELDS && self.used(&range).nth(self.columns.len() / 8).is_none()
     }
 
     /// The number of rows before `time` in a range of one series.

@@ -3,7 +3,12 @@
 //! Invariant: a failed sync of a shard's file poisons the shard. A failed sync of a draft only fails the dense pass,
 //! because no reader sees a draft.
 
-use std::{fmt::Display, sync::LazyLock, thread, time::Duration};
+use std::{
+    fmt::Display,
+    sync::{LazyLock, atomic::Ordering},
+    thread,
+    time::Duration,
+};
 
 use heed::RwTxn;
 use tokio::time::Instant;
@@ -17,7 +22,7 @@ use crate::{
         compact::merge::{self, merges_are_behind},
         error::ShardError,
         fault::{Fault, Step},
-        format::state::Run,
+        format::{block::Density, state::Run},
         store::{
             handle::{OpenShard, Tables},
             slot::Slot,
@@ -137,10 +142,26 @@ impl<'a> Work<'a> {
     }
 
     fn may_yield(&self) -> bool {
-        let Inner { config, budget, cancel, .. } = self.store;
-        let waited_for = self.urgent || self.slot.is_waited_for() || cancel.is_cancelled();
-        let behind = budget.used() >= share(budget.limit(), config.slow_fresh_percent) / 2;
-        !waited_for && !behind && !self.draft && !merges_are_behind(config, self.slot)
+        let waited_for =
+            self.urgent || self.slot.is_waited_for() || self.store.cancel.is_cancelled();
+        !waited_for && !self.draft && !self.is_behind()
+    }
+
+    /// Whether writes would soon have to wait for folds, or folds for merges.
+    fn is_behind(&self) -> bool {
+        let Inner { config, budget, .. } = self.store;
+        budget.used() >= share(budget.limit(), config.slow_fresh_percent) / 2
+            || merges_are_behind(config, self.slot)
+    }
+
+    /// The encodings for a run that is not dense.
+    pub(crate) fn density(&self) -> Density {
+        if self.is_behind() { Density::Cheap } else { Density::Balanced }
+    }
+
+    /// Gives the shard the newest format that the cluster allows, before a run is written. Returns whether that is format 2.
+    pub(crate) fn raise_format(&self) -> Result<bool, ShardError> {
+        Ok(self.shard.raise_format(self.store.format.load(Ordering::Relaxed))? >= 2)
     }
 
     /// Reports a step to the probe.

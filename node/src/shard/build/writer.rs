@@ -1,36 +1,43 @@
 //! Encodes row groups as blocks, and commits them as a new run.
 //!
-//! Invariants: blocks come in the order of their keys, after the version table. A transaction stays below the
+//! Invariants: blocks come in the order of their keys, after the versions of the run. A transaction stays below the
 //! configured size unless it has a single block. The unfinished run is protected from garbage collection until
 //! [`FinishedRun`] is dropped. The last blocks are not committed here, but in the transaction that makes the run live.
 
 use std::sync::Arc;
 
-use heed::{PutFlags, RwTxn};
+use heed::RwTxn;
 use quorate_protocol::id::Version;
 
 use super::{
+    append::append,
     assemble::{EncodedGroup, SOLO_ROWS, Sink},
     source::string_bytes,
     threads,
+    versions::{AllVersions, PagedPlaces},
     work::Work,
 };
 use crate::shard::{
     error::ShardError,
     fault::Step,
     format::{
-        block::{self, Density, MAX_SHARED_VERSIONS, RowGroup, Scratch, VersionTable},
-        checksum::{Sum, TableId},
-        run::{BlockKey, KEY_LEN},
+        block::{
+            self, Density, Lists, MAX_SHARED_VERSIONS, Options, Places, RowGroup, Scratch,
+            VersionTable, version_page,
+        },
+        checksum::TableId,
+        run::{self, BlockKey, KEY_LEN},
         state::Run,
     },
-    store::handle::{RunGuard, Tables},
+    store::handle::{OpenShard, RunGuard, Tables},
 };
 
 /// A thread is worth starting for this many cells, which take 2 MiB as numbers.
 const THREAD_CELLS: usize = 1 << 18;
 /// The most row groups that wait for each thread.
 const THREAD_GROUPS: usize = 8;
+/// A version table of its own is cheap for a block that has this many cells for each change of the version.
+const CELLS_PER_VERSION: usize = 32;
 
 /// The key and the bytes of a block that is not committed yet.
 pub(crate) type NewBlock = ([u8; KEY_LEN], Vec<u8>);
@@ -52,7 +59,9 @@ pub(crate) struct Writer<'a> {
 pub(crate) struct Encoder<'a> {
     work: Work<'a>,
     density: Density,
-    versions: Option<Arc<VersionTable>>,
+    is_format_2: bool,
+    versions: Option<Arc<dyn Places + Send + Sync + 'a>>,
+    lists: Option<Arc<Lists>>,
     scratch: Scratch,
     /// The blocks that wait for [`Writer::append`], each with the time of its first row.
     blocks: Vec<(i64, EncodedGroup)>,
@@ -61,31 +70,53 @@ pub(crate) struct Encoder<'a> {
 impl Encoder<'_> {
     /// Another encoder for the same run.
     pub(crate) fn fork(&self) -> Self {
-        let (versions, scratch) = (self.versions.clone(), Scratch::default());
-        Self { versions, scratch, blocks: Vec::new(), ..*self }
+        let (versions, lists) = (self.versions.clone(), self.lists.clone());
+        Self { versions, lists, scratch: Scratch::default(), blocks: Vec::new(), ..*self }
     }
 
-    /// Returns the block with the time of its first row, unless the group is empty.
-    fn encode(&mut self, group: &RowGroup) -> Option<(i64, EncodedGroup)> {
-        let (first, start) = (group.spans.first()?, group.times.first()?);
-        // A block of one series gets its own version table, so that merges can copy it without decoding.
-        let moves = self.density == Density::Cheap
-            && group.spans.len() == 1
-            && group.times.len() >= SOLO_ROWS;
-        let versions = if moves { None } else { self.versions.as_deref() };
+    /// Returns the block with the time of its first row, unless the groups are empty.
+    fn encode(&mut self, groups: &[RowGroup]) -> Option<(i64, EncodedGroup)> {
+        let (series, start) = run::start_of(groups)?;
+        let shares = !matches!(groups, [group] if self.stands_alone(group));
+        let options = Options {
+            density: self.density,
+            is_format_2: self.is_format_2,
+            versions: self.versions.as_deref().filter(|_| shares).map(|it| it as &dyn Places),
+            lists: self.lists.as_deref().filter(|_| shares),
+        };
         let mut bytes = Vec::new();
-        block::encode(group, versions, self.density, &mut bytes, &mut self.scratch);
-        let fold = |(least, most): (i64, i64), time: &i64| (least.min(*time), most.max(*time));
-        let times = group.times.iter().fold((i64::MAX, i64::MIN), fold);
-        Some((*start, EncodedGroup { series: first.series, times, rows: group.times.len(), bytes }))
+        block::encode(groups, options, &mut bytes, &mut self.scratch);
+        let rows = groups.iter().map(|group| group.times.len()).sum();
+        Some((start, EncodedGroup { series, times: block::range(groups), rows, bytes }))
+    }
+
+    /// Whether a block shares nothing with its run, so that merges can copy it without decoding.
+    fn stands_alone(&self, group: &RowGroup) -> bool {
+        let cells = group.times.len() * group.columns.len();
+        let changes = || group.versions.chunk_by(|a, b| a == b).count();
+        group.spans.len() == 1
+            && group.times.len() >= SOLO_ROWS
+            && match self.density {
+                Density::Cheap => true,
+                Density::Balanced => changes() * CELLS_PER_VERSION <= cells,
+                Density::Dense => false,
+            }
     }
 }
 
 impl Sink for Encoder<'_> {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
+        self.put_bundles(vec![group])
+    }
+
+    fn takes_bundles(&self) -> bool {
+        self.is_format_2
+    }
+
+    fn put_bundles(&mut self, bundles: Vec<RowGroup>) -> Result<(), ShardError> {
         self.work.check_cancelled()?;
         self.work.yield_cpu();
-        let block = self.encode(&group);
+        let block = self.encode(&bundles);
         self.blocks.extend(block);
         Ok(())
     }
@@ -105,24 +136,55 @@ pub(crate) struct FinishedRun<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Starts a run. `versions` has all versions that its rows may have, in any order, or is `None` if they are
-    /// unknown.
-    pub(crate) fn new(work: Work<'a>, density: Density, versions: Option<Vec<Version>>) -> Self {
+    /// Starts a run for new rows with these versions, in any order.
+    pub(crate) fn for_rows(work: Work<'a>, mut versions: Vec<Version>) -> Result<Self, ShardError> {
+        versions.sort_unstable();
+        versions.dedup();
+        Self::new(work, (work.density(), work.raise_format()?), versions.into_iter().map(Ok))
+    }
+
+    /// Starts a run for the rows of some runs of a shard.
+    pub(crate) fn for_runs(
+        work: Work<'a>,
+        density: Density,
+        runs: (&OpenShard, &[Run]),
+    ) -> Result<Self, ShardError> {
+        let is_format_2 = work.raise_format()?;
+        Self::new(work, (density, is_format_2), AllVersions::of(work, runs, is_format_2)?)
+    }
+
+    /// Starts a run for what remains of a run, in its format and with the same places of its versions.
+    pub(crate) fn for_rest(
+        work: Work<'a>,
+        shard: &OpenShard,
+        run: &Run,
+    ) -> Result<Self, ShardError> {
+        let density = if run.dense { Density::Dense } else { work.density() };
+        let versions = AllVersions::of(work, (shard, &[*run]), run.is_format_2)?;
+        Self::new(work, (density, run.is_format_2), versions)
+    }
+
+    fn new(
+        work: Work<'a>,
+        (density, is_format_2): (Density, bool),
+        versions: impl Iterator<Item = Result<Version, ShardError>>,
+    ) -> Result<Self, ShardError> {
         let building = work.shard.begin_run();
         let run = Run {
             id: building.run(),
             damaged: false,
             dense: density == Density::Dense,
+            is_format_2,
             blocks: 0,
             rows: 0,
             bytes: 0,
             min_time: i64::MAX,
             max_time: i64::MIN,
         };
-        let versions = versions.filter(|all| !all.is_empty()).map(VersionTable::new);
-        let versions = versions.filter(|table| table.versions().len() <= MAX_SHARED_VERSIONS);
-        let (versions, scratch) = (versions.map(Arc::new), Scratch::default());
-        let encoder = Encoder { work, density, versions, scratch, blocks: Vec::new() };
+        let (lists, scratch, blocks) =
+            (is_format_2.then(Arc::default), Scratch::default(), Vec::new());
+        let encoder =
+            Encoder { work, density, is_format_2, versions: None, lists, scratch, blocks };
         let mut writer = Self {
             work,
             building,
@@ -133,13 +195,62 @@ impl<'a> Writer<'a> {
             pending: Vec::new(),
             pending_bytes: 0,
         };
-        if let Some(table) = &writer.encoder.versions {
-            let mut value = Vec::new();
-            table.encode(density, &mut value);
-            writer.pending_bytes += value.len();
-            writer.pending.push((BlockKey::versions(run.id).encode(), value));
+        writer.write_versions(versions)?;
+        Ok(writer)
+    }
+
+    /// Writes ascending versions as one table, or as pages if they are too many for that. Format 1 then has neither.
+    fn write_versions(
+        &mut self,
+        mut versions: impl Iterator<Item = Result<Version, ShardError>>,
+    ) -> Result<(), ShardError> {
+        let first: Vec<_> =
+            versions.by_ref().take(MAX_SHARED_VERSIONS + 1).collect::<Result<_, _>>()?;
+        if (1..=MAX_SHARED_VERSIONS).contains(&first.len()) {
+            let (table, mut value) = (VersionTable::new(first), Vec::new());
+            table.encode(self.encoder.density, &mut value);
+            self.encoder.versions = Some(Arc::new(table));
+            return self.add(BlockKey::versions(self.run.id), value);
         }
-        writer
+        if first.is_empty() || !self.run.is_format_2 {
+            return Ok(());
+        }
+        let (mut versions, mut firsts) = (first.into_iter().map(Ok).chain(versions), Vec::new());
+        loop {
+            let page: Vec<_> =
+                versions.by_ref().take(version_page::VERSIONS).collect::<Result<_, _>>()?;
+            let Some(first) = page.first() else { break };
+            self.add_shared(
+                version_page::slot(firsts.len()),
+                version_page::encode(firsts.len(), &page),
+            )?;
+            firsts.push(*first);
+        }
+        // Encoders read the pages from the file.
+        self.commit()?;
+        let places = PagedPlaces { shard: self.work.shard, run: self.run.id, firsts };
+        self.encoder.versions = Some(Arc::new(places));
+        Ok(())
+    }
+
+    /// Makes no lists, for a caller that copies those of another run with [`Self::add_shared`].
+    pub(crate) fn without_lists(mut self) -> Self {
+        self.encoder.lists = None;
+        self
+    }
+
+    /// Adds an entry that blocks share.
+    pub(crate) fn add_shared(&mut self, slot: i64, value: Vec<u8>) -> Result<(), ShardError> {
+        self.add(BlockKey::shared(self.run.id, slot), value)
+    }
+
+    fn add(&mut self, key: BlockKey, value: Vec<u8>) -> Result<(), ShardError> {
+        if self.pending_bytes + value.len() > self.work.shard.config.txn_bytes {
+            self.commit()?;
+        }
+        self.pending_bytes += value.len();
+        self.pending.push((key.encode(), value));
+        Ok(())
     }
 
     /// An encoder whose blocks [`Self::append`] takes.
@@ -166,7 +277,7 @@ impl<'a> Writer<'a> {
         let (groups, encoder) = (std::mem::take(&mut self.waiting), self.encoder());
         let useful = std::mem::take(&mut self.waiting_cells).div_ceil(THREAD_CELLS);
         let threads = self.work.threads().min(useful.max(groups.len() / THREAD_GROUPS));
-        let encode = |group: RowGroup| encoder.fork().encode(&group);
+        let encode = |group: RowGroup| encoder.fork().encode(&[group]);
         threads::in_order(threads, groups.into_iter(), encode, |block| {
             block.map_or(Ok(()), |(start, block)| self.push(start, block))
         })
@@ -182,12 +293,11 @@ impl<'a> Writer<'a> {
         self.run.bytes += block.len() as u64;
         self.run.min_time = self.run.min_time.min(times.0);
         self.run.max_time = self.run.max_time.max(times.1);
-        if self.pending_bytes + block.len() > self.work.shard.config.txn_bytes {
-            self.commit()?;
+        // The lists of a block were made before the block was finished, so none is left behind.
+        for (slot, list) in self.encoder.lists.as_deref().map(Lists::take_new).unwrap_or_default() {
+            self.add_shared(slot, list)?;
         }
-        self.pending_bytes += block.len();
-        self.pending.push((BlockKey { run: self.run.id, series, start }.encode(), block));
-        Ok(())
+        self.add(BlockKey { run: self.run.id, series, start }, block)
     }
 
     fn commit(&mut self) -> Result<(), ShardError> {
@@ -217,10 +327,10 @@ impl Sink for Writer<'_> {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
         let threads = self.work.threads();
         if threads == 1 {
-            let block = self.encoder.encode(&group);
-            return block.map_or(Ok(()), |(start, block)| self.push(start, block));
+            return self.put_bundles(vec![group]);
         }
-        let strings: usize = group.columns.iter().map(string_bytes).sum();
+        let strings: usize =
+            group.columns.iter().map(|it| string_bytes(it, 0..group.times.len())).sum();
         self.waiting_cells += group.times.len() * group.columns.len() + strings / 8;
         self.waiting.push(group);
         if self.waiting_cells >= threads * THREAD_CELLS
@@ -229,6 +339,16 @@ impl Sink for Writer<'_> {
             self.encode_waiting()?;
         }
         Ok(())
+    }
+
+    fn takes_bundles(&self) -> bool {
+        self.run.is_format_2
+    }
+
+    fn put_bundles(&mut self, bundles: Vec<RowGroup>) -> Result<(), ShardError> {
+        self.encode_waiting()?;
+        let block = self.encoder.encode(&bundles);
+        block.map_or(Ok(()), |(start, block)| self.push(start, block))
     }
 
     fn put_encoded(&mut self, block: EncodedGroup) -> Result<(), ShardError> {
@@ -241,20 +361,9 @@ impl Sink for Writer<'_> {
 pub(crate) fn store(
     work: &Work<'_>,
     txn: &mut RwTxn<'_>,
-    tables @ [runs, ..]: &Tables,
+    tables: &Tables,
     blocks: &[NewBlock],
 ) -> heed::Result<()> {
-    let Some((first, _)) = blocks.first() else {
-        return Ok(());
-    };
-    // Appending is faster, but a fold may have added a later run during a merge.
-    let last = runs.last(txn)?.is_none_or(|(last, _)| last < &first[..]);
-    let flags = if last { PutFlags::APPEND } else { PutFlags::empty() };
-    let mut change = Sum::default();
-    for (key, block) in blocks {
-        work.yield_cpu();
-        runs.put_with_flags(txn, flags, key, block)?;
-        change.add(TableId::Runs, key, block);
-    }
-    change.record(txn, tables)
+    let blocks = blocks.iter().map(|(key, block)| (&key[..], &block[..]));
+    append(txn, tables, TableId::Runs, blocks.inspect(|_| work.yield_cpu()))
 }

@@ -1,10 +1,12 @@
 //! Reads a run block by block, for a merge or a dense pass.
 //!
-//! Invariants: each block is read in its own read transaction, which ends before the block is decoded. A cursor
-//! has one block in memory, and the rows that it has read ahead. A large block of one series stays encoded until its rows
+//! Invariants: each block is read in its own read transaction. A cursor
+//! has one block in memory, and the rows that it has read ahead. A block of one series stays encoded until its rows
 //! are needed. A damaged or misplaced block ends the reading with an error.
 
 use std::ops::Range;
+
+use quorate_protocol::rows::Rows;
 
 use crate::{
     lmdb::EnvError,
@@ -15,7 +17,7 @@ use crate::{
         },
         error::ShardError,
         format::{
-            block::{Span, VersionTable, View},
+            block::{RowGroup, Span, VersionTable, View},
             run::{self, BlockKey, StoredBlock},
             series::SeriesId,
         },
@@ -63,10 +65,21 @@ enum Content {
     Encoded {
         bytes: Vec<u8>,
         times: (i64, i64),
+        kind: Kind,
     },
     Decoded(u32),
+    /// The remaining rows of a sparse block, of which there is at least one.
+    Bundles(Vec<Rows>),
     /// Rows that were read ahead. Their source has further series.
     Ahead(u32),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The block is large and needs nothing from its run, so a merge can copy it.
+    Movable,
+    Sparse,
+    Other,
 }
 
 /// Where a run has the rows of a series.
@@ -119,16 +132,11 @@ impl<'a> Cursor<'a> {
             places: Vec::new(),
             copies: Vec::new(),
             ahead: None,
-            after: BlockKey::versions(run),
+            after: BlockKey::before_blocks(run),
             ended: false,
             end: SeriesId::MAX,
             blocks_read: 0,
         })
-    }
-
-    /// The version table of the run, if it has one.
-    pub(crate) const fn versions(&self) -> Option<&VersionTable> {
-        self.versions.as_ref()
     }
 
     /// Moves a new cursor to the first series in a range. It ends with the last block that begins in the range.
@@ -271,30 +279,77 @@ impl<'a> Cursor<'a> {
     ) -> Result<Block, CursorError> {
         if let Ok(view) = View::parse(&bytes)
             && let [span] = view.spans()
-            && view.rows() >= SOLO_ROWS
-            && view.is_self_contained()
             && (span.series, view.time_range().0) == (key.series, key.start)
         {
+            let kind = match view.rows() >= SOLO_ROWS && view.is_self_contained() {
+                _ if view.is_sparse() => Kind::Sparse,
+                true => Kind::Movable,
+                false => Kind::Other,
+            };
             let (spans, times) = (view.spans().to_vec(), view.time_range());
-            return Ok(Block { key, spans, content: Content::Encoded { bytes, times } });
+            return Ok(Block { key, spans, content: Content::Encoded { bytes, times, kind } });
         }
-        let (spans, source) = self.decode(sources, key, bytes)?;
-        Ok(Block { key, spans, content: Content::Decoded(source) })
+        let mut group = self.decode(key, bytes)?.swap_remove(0);
+        let spans = std::mem::take(&mut group.spans);
+        Ok(Block { key, spans, content: Content::Decoded(sources.add(Source::of_block(group))) })
     }
 
-    fn decode(
-        &self,
+    /// Returns at least one group, and several only for a sparse block.
+    fn decode(&self, key: BlockKey, bytes: Vec<u8>) -> Result<Vec<RowGroup>, CursorError> {
+        let groups = self.shard.decode(key, &bytes, self.versions.as_ref())?;
+        groups.ok_or_else(|| CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })))
+    }
+
+    /// Decodes the current block, unless that was done.
+    fn decode_current(&mut self, sources: &mut Sources) -> Result<(), CursorError> {
+        let Some(Block { key, content: Content::Encoded { bytes, kind, .. }, .. }) =
+            &mut self.block
+        else {
+            return Ok(());
+        };
+        let (key, bytes, kind) = (*key, std::mem::take(bytes), *kind);
+        let mut groups = self.decode(key, bytes)?;
+        let content = match kind {
+            Kind::Sparse => Content::Bundles(groups.into_iter().map(RowGroup::into_rows).collect()),
+            _ => Content::Decoded(sources.add(Source::of_block(groups.swap_remove(0)))),
+        };
+        self.block = self.block.take().map(|block| Block { content, ..block });
+        Ok(())
+    }
+
+    /// Whether the rows of the current block are only to be had from [`Self::take_parts`].
+    pub(crate) const fn is_sparse(&self) -> bool {
+        use Content::{Bundles, Encoded};
+        matches!(
+            self.block,
+            Some(Block { content: Bundles(_) | Encoded { kind: Kind::Sparse, .. }, .. })
+        )
+    }
+
+    /// Takes the current series' rows in the current block up to a time, which is included.
+    pub(crate) fn take_parts(
+        &mut self,
         sources: &mut Sources,
-        key: BlockKey,
-        bytes: Vec<u8>,
-    ) -> Result<(Vec<Span>, u32), CursorError> {
-        match run::decode(key, &bytes, self.versions.as_ref()) {
-            Some(mut group) => {
-                let spans = std::mem::take(&mut group.spans);
-                Ok((spans, sources.add(Source::of_block(group))))
-            }
-            None => Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes }))),
+        last: i64,
+    ) -> Result<Vec<Rows>, CursorError> {
+        let ((source, rows), end) = (self.rows(sources)?, last.saturating_add(1));
+        let Some(Block { content: Content::Bundles(bundles), .. }) = &mut self.block else {
+            let count = sources.get(source).before(rows.clone(), end);
+            let part = sources.get(source).rows(rows.start..rows.start + count);
+            self.consume(sources, count);
+            return Ok(vec![part]);
+        };
+        let mut parts = Vec::new();
+        for bundle in bundles.iter_mut().filter(|bundle| bundle.times[0] < end) {
+            let rest = bundle.slice(end, i64::MAX);
+            let whole = std::mem::replace(bundle, rest);
+            parts.push(if bundle.is_empty() { whole } else { whole.slice(i64::MIN, end) });
         }
+        bundles.retain(|bundle| !bundle.is_empty());
+        if bundles.is_empty() {
+            (self.ahead, self.block) = (None, None);
+        }
+        Ok(parts)
     }
 
     /// The first and the last time of the series' remaining rows in the current block.
@@ -311,6 +366,10 @@ impl<'a> Cursor<'a> {
         };
         Ok(Some(match &block.content {
             Content::Encoded { times, .. } => *times,
+            Content::Bundles(bundles) => {
+                let ranges = bundles.iter().filter_map(Rows::time_range);
+                ranges.fold((i64::MAX, i64::MIN), |all, own| (all.0.min(own.0), all.1.max(own.1)))
+            }
             Content::Decoded(source) | Content::Ahead(source) => {
                 sources.get(*source).time_range(rows)
             }
@@ -319,18 +378,7 @@ impl<'a> Cursor<'a> {
 
     /// The remaining rows of the current series in the current block, as a source and a range.
     pub(crate) fn rows(&mut self, sources: &mut Sources) -> Result<(u32, Range<u32>), CursorError> {
-        let encoded = match &mut self.block {
-            Some(Block { key, content: Content::Encoded { bytes, .. }, .. }) => {
-                Some((*key, std::mem::take(bytes)))
-            }
-            _ => None,
-        };
-        if let Some((key, bytes)) = encoded {
-            let (_, source) = self.decode(sources, key, bytes)?;
-            if let Some(block) = &mut self.block {
-                block.content = Content::Decoded(source);
-            }
-        }
+        self.decode_current(sources)?;
         match (&self.ahead, &self.block) {
             (
                 Some((_, rows)),
@@ -360,16 +408,18 @@ impl<'a> Cursor<'a> {
 
     /// Takes the current block and advances past it, if it can be copied without decoding.
     pub(crate) fn take_encoded(&mut self) -> Option<EncodedGroup> {
-        if !self.moving || !matches!(self.block.as_ref()?.content, Content::Encoded { .. }) {
+        if !self.moving
+            || !matches!(self.block.as_ref()?.content, Content::Encoded { kind: Kind::Movable, .. })
+        {
             return None;
         }
         let (_, rows) = self.ahead.take()?;
         let block = self.block.take()?;
         match block.content {
-            Content::Encoded { bytes, times } => {
+            Content::Encoded { bytes, times, .. } => {
                 Some(EncodedGroup { series: block.key.series, times, rows: rows.len(), bytes })
             }
-            Content::Decoded(_) | Content::Ahead(_) => None,
+            _ => None,
         }
     }
 }

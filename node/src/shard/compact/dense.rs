@@ -7,20 +7,21 @@
 //! neither with the rows nor with the series of the shard.
 
 mod series;
+mod sort;
 
 use std::{
     ops::Bound,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::Ordering},
 };
 
 use quorate_protocol::id::ShardId;
 
 use self::series::DraftSeries;
 use super::{
+    convert,
     cursor::{Cursor, CursorError},
     draft,
     interleave::interleave,
-    merge::all_versions,
 };
 use crate::shard::{
     Inner, ShardStore,
@@ -34,7 +35,7 @@ use crate::shard::{
     fault::Step,
     format::{
         block::Density,
-        series::{InOrder, SeriesId},
+        series::{InOrder, SeriesId, take_ids},
         state::{self, StateRecord},
     },
     read::digest::stored::{self, Digester},
@@ -78,7 +79,7 @@ impl ShardStore {
         self.flush(shard).await?;
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
-        let pass = PassOptions { percent: 0, digests };
+        let pass = PassOptions { percent: 0, digests, converts: false };
         let work = move || inner.densify_by(&slot, pass, slot.begin_merge()?).map(drop);
         self.inner.executor.run(work).await?
     }
@@ -96,13 +97,22 @@ struct PassOptions {
     /// The minimum amount of new data for a pass; see [`is_worth`].
     percent: u64,
     digests: bool,
+    /// Whether a dense run of format 1 is reason enough.
+    converts: bool,
 }
 
 impl Inner {
     /// Runs a dense pass, unless another compaction of the shard is running.
     pub(crate) fn densify(&self, slot: &Slot, percent: u64) -> Result<bool, ShardError> {
-        let (right, pass) = (slot.try_begin_merge()?, PassOptions { percent, digests: true });
+        let (right, pass) =
+            (slot.try_begin_merge()?, PassOptions { percent, digests: true, converts: false });
         right.map_or(Ok(false), |right| self.densify_by(slot, pass, right))
+    }
+
+    /// Runs a dense pass for the sake of format 2. It first waits for a running compaction.
+    pub(super) fn densify_to_convert(&self, slot: &Slot) -> Result<bool, ShardError> {
+        let pass = PassOptions { percent: 0, digests: true, converts: true };
+        self.densify_by(slot, pass, slot.begin_merge()?)
     }
 
     fn densify_by(
@@ -115,6 +125,7 @@ impl Inner {
         if dense {
             self.finished.lock().unwrap_or_else(PoisonError::into_inner).insert(slot.id);
             self.note_changed(slot)?;
+            self.close_unwritten(slot);
         }
         Ok(dense)
     }
@@ -144,7 +155,9 @@ fn densify(
         return Ok(false);
     };
     let state = shard.state()?;
-    if !is_worth(&state, pass.percent) {
+    let converts =
+        pass.converts && convert::is_due(&state) && state.runs.iter().all(|run| !run.damaged);
+    if !converts && !is_worth(&state, pass.percent) {
         return Ok(false);
     }
     store.probe.at(Step::DenseBegins)?;
@@ -177,7 +190,7 @@ fn write(
     state: &StateRecord,
     pass: PassOptions,
 ) -> Result<bool, CursorError> {
-    let draft = draft::create(shard)?;
+    let draft = draft::create(shard, store.format.load(Ordering::Relaxed))?;
     let work = Work { draft: true, long: Some(&[]), ..Work::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
     let mut cursors = Vec::with_capacity(state.runs.len());
@@ -185,12 +198,14 @@ fn write(
         cursors.push(Cursor::new(shard, run.id, false)?);
     }
     let limits = Limits::dense(&store.config);
-    let writer = Writer::new(work, Density::Dense, all_versions(&cursors));
+    let writer = Writer::for_runs(work, Density::Dense, (shard, &state.runs))?;
     let mut assembler =
         Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits);
-    let (mut sources, mut draft_series) = (Sources::default(), DraftSeries::new(work));
-
     let memory = usize::try_from(store.config.dense_bytes()).unwrap_or(usize::MAX);
+    let is_format_2 = work.raise_format()?;
+    let (mut sources, mut draft_series) =
+        (Sources::default(), DraftSeries::new(work, is_format_2, memory / 4));
+
     let (mut after, mut count) = (None::<Vec<u8>>, SERIES_AHEAD / 16);
     loop {
         work.check_cancelled()?;
@@ -228,13 +243,15 @@ fn write(
     }
     let Digester { sink: writer, buckets, .. } = assembler.finish(&mut sources)?;
     let finished = writer.finish()?;
-    let digests = buckets.zip(finished.run).map(|(buckets, run)| buckets.encode(&run));
+    let digests = buckets.as_ref().zip(finished.run).map(|(buckets, run)| buckets.encode(&run));
     drop((cursors, sources));
-    draft_series.finish(memory)?;
+    let (series, last_id) = draft_series.finish()?;
     let mut dense = StateRecord { runs: Vec::new(), ..state.clone() };
     dense.add(finished.run);
     let record = dense.encode();
     work.commit(Step::Commit, |txn, tables @ [.., states]| {
+        series.store_rest(txn, tables)?;
+        take_ids(txn, tables, last_id)?;
         writer::store(&work, txn, tables, &finished.blocks)?;
         if let Some(digests) = &digests {
             states.put(txn, stored::KEY, digests)?;
@@ -242,6 +259,9 @@ fn write(
         states.put(txn, state::KEY, &record)
     })?;
     work.at(Step::Committed)?;
+    if is_format_2 && pass.digests && state.runs.iter().any(|run| !run.is_format_2) {
+        convert::compare(work, (shard, state), buckets)?;
+    }
     Ok(true)
 }
 
@@ -256,9 +276,9 @@ fn page(
     bytes: usize,
 ) -> Result<Page, ShardError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    shard.env.read(|txn, [_, _, _, keys, ..]| {
+    shard.env.read(|txn, tables| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
-        let mut in_order = InOrder::new(txn, keys, from).map_err(wrap)?;
+        let mut in_order = InOrder::new(txn, tables, from).map_err(wrap)?;
         let (mut page, mut taken) = (Page::new(), 0);
         while page.len() < count
             && taken <= bytes

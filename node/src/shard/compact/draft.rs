@@ -40,13 +40,14 @@ pub(crate) fn remove(shard: &Path) -> Result<(), ShardError> {
     if draft.exists() { directory::delete(&draft) } else { Ok(()) }
 }
 
-/// Creates an empty draft of a shard.
-pub(super) fn create(shard: &OpenShard) -> Result<OpenShard, ShardError> {
+/// Creates an empty draft of a shard, whose runs may have this format or that of the shard.
+pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardError> {
+    let format = shard.raise_format(format)?;
     remove(&shard.path)?;
     let path = shard.path.join(DRAFT);
     fs::create_dir(&path).map_err(directory::io_error("create", &path))?;
     let txn_bytes = shard.config.txn_bytes.saturating_mul(DRAFT_TXN);
-    OpenShard::open_draft(path, Config { txn_bytes, ..shard.config }, 0)
+    OpenShard::open_draft(path, Config { txn_bytes, ..shard.config }, format)
 }
 
 /// Removes a draft that could not be written. A damaged block is recorded in the shard, and is no error.

@@ -3,8 +3,6 @@
 //! Invariant: a block that overlaps no other is passed on unchanged, and without decoding if possible. Rows are merged
 //! only where runs have the same time, and exactly the winning values remain.
 
-use quorate_protocol::rows::Rows;
-
 use super::cursor::{Cursor, CursorError};
 use crate::shard::{
     build::{
@@ -12,7 +10,6 @@ use crate::shard::{
         source::Sources,
     },
     format::series::SeriesId,
-    write::sort_by_series::add_merged,
 };
 
 /// Passes all rows of a series to the assembler. Each cursor whose run has the series must be at its first row.
@@ -44,7 +41,7 @@ pub(crate) fn interleave<S: Sink>(
             return Ok(());
         };
         let cursor = &mut cursors[at];
-        if start < others {
+        if start < others && !cursor.is_sparse() {
             if end < others
                 && assembler.takes_encoded()
                 && let Some(block) = cursor.take_encoded()
@@ -61,15 +58,9 @@ pub(crate) fn interleave<S: Sink>(
         let mut parts = Vec::new();
         for cursor in cursors.iter_mut() {
             if cursor.times(sources, series)?.is_some_and(|(start, _)| start <= known) {
-                let (source, rows) = cursor.rows(sources)?;
-                let source = sources.get(source);
-                let count = source.before(rows.clone(), known.saturating_add(1));
-                parts.push(source.rows(rows.start..rows.start + count));
-                cursor.consume(sources, count);
+                parts.append(&mut cursor.take_parts(sources, known)?);
             }
         }
-        for merged in Rows::merge_in_steps(parts) {
-            add_merged(sources, assembler, merged)?;
-        }
+        assembler.add_merged(sources, parts)?;
     }
 }

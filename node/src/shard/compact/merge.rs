@@ -10,13 +10,9 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::id::{ShardId, Version};
+use quorate_protocol::id::ShardId;
 
-use super::{
-    cursor::{Cursor, CursorError},
-    prune, ranges,
-    scheduler::log_failure,
-};
+use super::{cursor::CursorError, prune, ranges, scheduler::log_failure};
 use crate::{
     executor::Executor,
     shard::{
@@ -29,7 +25,6 @@ use crate::{
         error::ShardError,
         fault::Step,
         format::{
-            block::{Density, MAX_SHARED_VERSIONS},
             run::{BlockKey, StoredBlock},
             state::{self, Run},
         },
@@ -225,28 +220,8 @@ fn replace(
 
 /// Writes all rows of some runs as one new run, which is not live yet.
 fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorError> {
-    let mut cursors = Vec::with_capacity(picked.len());
-    for run in picked {
-        cursors.push(Cursor::new(work.shard, run.id, true)?);
-    }
-    let writer = Writer::new(work, Density::Cheap, all_versions(&cursors));
-    drop(cursors);
+    let writer = Writer::for_runs(work, work.density(), (work.shard, picked))?;
     Ok(ranges::merge(work, picked, writer)?.finish()?)
-}
-
-/// All versions that the rows of these runs may have. Returns `None` if a run has no version table, or if they
-/// are too many for one.
-pub(crate) fn all_versions(cursors: &[Cursor<'_>]) -> Option<Vec<Version>> {
-    let mut all = Vec::new();
-    for cursor in cursors {
-        all.extend_from_slice(cursor.versions()?.versions());
-        if all.len() > MAX_SHARED_VERSIONS {
-            all.sort_unstable();
-            all.dedup();
-            (all.len() <= MAX_SHARED_VERSIONS).then_some(())?;
-        }
-    }
-    Some(all)
 }
 
 /// The size of the largest run that is ever merged, and of the largest small run, in bytes.
@@ -297,6 +272,7 @@ mod tests {
             id,
             damaged: false,
             dense: false,
+            is_format_2: false,
             blocks: 1,
             rows: 1,
             bytes,

@@ -26,7 +26,7 @@ use crate::shard::{
     config::Config,
     error::ShardError,
     format::{
-        block::{Density, RowGroup, Span},
+        block::{RowGroup, Span},
         run::{self, BlockKey, StoredBlock},
         series::SeriesId,
         state::Run,
@@ -135,7 +135,7 @@ fn is_covered(run: &Run, runs: &[Run]) -> bool {
     rows > u128::from(run.rows / (2 * REPLACED))
 }
 
-/// Counts the replaced rows in a sample of a run. A damaged block counts as not replaced.
+/// Counts the replaced rows in a sample of a run. A damaged or sparse block counts as not replaced.
 fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
     let shard = work.shard;
     let (versions, mut overlapping) = (shard.versions(run.id)?, Overlapping::new(shard, *run));
@@ -147,12 +147,13 @@ fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
             let bytes = runs.get(txn, &block.encode()).map_err(|error| shard.env.wrap(error))?;
             Ok::<_, ShardError>(bytes.unwrap_or_default().to_vec())
         })?;
-        let Some(rows) = run::decode(block, &bytes, versions.as_ref()) else { continue };
+        let groups = shard.decode(block, &bytes, versions.as_ref())?.unwrap_or_default();
+        let [rows] = &groups[..] else { continue };
         // A block has far fewer rows than fit into u32.
         let row = (offset * rows.times.len() as u64 / bytes.len() as u64) as u32;
         if let Some(span) = rows.spans.iter().find(|span| span.rows.contains(&row)) {
             let one = Span { series: span.series, rows: row..row + 1 };
-            replaced += u64::from(overlapping.replaced(&rows, &[one])?[row as usize]);
+            replaced += u64::from(overlapping.replaced(rows, &[one])?[row as usize]);
         }
     }
     Ok(replaced)
@@ -163,7 +164,7 @@ fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, 
     let step = (run.bytes / SAMPLE).max(1);
     let draw = |part: u64| part * step + xxh3_64_with_seed(&run.id.to_le_bytes(), part) % step;
     let mut drawn = (0..SAMPLE).map(draw).peekable();
-    let first = BlockKey::versions(run.id).encode();
+    let first = BlockKey::before_blocks(run.id).encode();
     shard.env.read(|txn, [runs, ..]| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let (mut blocks, mut start) = (Vec::new(), 0);
@@ -185,23 +186,31 @@ fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, 
 pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, CursorError> {
     let shard = work.shard;
     let (versions, mut overlapping) = (shard.versions(old.id)?, Overlapping::new(shard, *old));
-    let density = if old.dense { Density::Dense } else { Density::Cheap };
-    let writer = Writer::new(work, density, versions.as_ref().map(|it| it.versions().to_vec()));
+    let writer = Writer::for_rest(work, shard, old)?;
     let mut rest = Remainder {
         assembler: Assembler::new(writer, Limits::of(&shard.config)),
         sources: Sources::default(),
         series: 0,
     };
-    let (mut after, mut blocks) = (BlockKey::versions(old.id), 0);
+    let (mut after, mut blocks) = (BlockKey::before_blocks(old.id), 0);
     while let Some((key, bytes)) = shard.env.read(|txn, [runs, ..]| {
         run::block_after(txn, runs, after).map_err(|error| shard.env.wrap(error))
     })? {
         (after, blocks) = (key, blocks + 1);
-        let Some(rows) = run::decode(key, &bytes, versions.as_ref()) else {
+        let Some(groups) = shard.decode(key, &bytes, versions.as_ref())? else {
             return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));
         };
-        let replaced = overlapping.replaced(&rows, &rows.spans)?;
-        rest.add(rows, &replaced)?;
+        match <[RowGroup; 1]>::try_from(groups) {
+            Ok([rows]) => {
+                let replaced = overlapping.replaced(&rows, &rows.spans)?;
+                rest.add(rows, &replaced)?;
+            }
+            Err(bundles) => {
+                rest.enter(key.series)?;
+                let parts = bundles.into_iter().map(RowGroup::into_rows).collect();
+                rest.assembler.add_merged(&mut rest.sources, parts)?;
+            }
+        }
         // The writer does this after each transaction, but replaced rows cause none.
         work.check_cancelled()?;
         work.yield_cpu();
@@ -222,6 +231,13 @@ struct Remainder<'a> {
 }
 
 impl Remainder<'_> {
+    fn enter(&mut self, series: SeriesId) -> Result<(), ShardError> {
+        if std::mem::replace(&mut self.series, series) != series {
+            self.assembler.begin(&mut self.sources, series)?;
+        }
+        Ok(())
+    }
+
     /// Adds the rows of a block that are not replaced. They are copied together first, because the assembler may end a
     /// block between two ranges, and rows of the same time must stay in one block.
     fn add(&mut self, mut block: RowGroup, replaced: &[bool]) -> Result<(), ShardError> {
@@ -239,9 +255,7 @@ impl Remainder<'_> {
         let mut start = 0;
         for span in spans {
             let count = replaced[span.range()].iter().filter(|replaced| !**replaced).count() as u32;
-            if std::mem::replace(&mut self.series, span.series) != span.series {
-                self.assembler.begin(&mut self.sources, span.series)?;
-            }
+            self.enter(span.series)?;
             self.assembler.add(&mut self.sources, source, start..start + count)?;
             start += count;
         }

@@ -156,7 +156,7 @@ fn write<'a>(
 ) -> Result<MutexGuard<'a, ()>, CursorError> {
     // The copy would give damaged tables a valid checksum.
     source.shard.check_again()?;
-    let draft = draft::create(source.shard)?;
+    let draft = draft::create(source.shard, 1)?;
     let work = Work { draft: true, ..Work::new(source.store, slot, &draft) };
     let mut copier = RunCopier::new(source.shard, sieve);
     for _ in 0..ROUNDS {

@@ -74,7 +74,7 @@ fn cut(
 ) -> Result<Vec<(Range<SeriesId>, usize)>, EnvError> {
     let (env, mut by_series) = (&work.shard.env, BTreeMap::<SeriesId, usize>::new());
     for run in runs {
-        let start = BlockKey::versions(run.id).encode();
+        let start = BlockKey::before_blocks(run.id).encode();
         env.read(|txn, [table, ..]| {
             let after = (Bound::Excluded(&start[..]), Bound::Unbounded);
             for entry in table.range(txn, &after).map_err(|error| env.wrap(error))? {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a row counts as replaced only if an intact block of a run that was live has a row of the same series and
 //! time, with a higher version and with all of its fields. Such a row wins no value, so no read can miss it. A block
-//! that is damaged, or was merged away meanwhile, replaces nothing. Each overlapping run has one block in memory,
+//! that is damaged or sparse, or was merged away meanwhile, replaces nothing. Each overlapping run has one block in memory,
 //! which stays decoded as far as the memory of a merge allows.
 
 use std::{cell::OnceCell, ops::Range};
@@ -15,7 +15,7 @@ use crate::{
         error::ShardError,
         format::{
             block::{RowGroup, Span, VersionTable, View},
-            run::{self, BlockKey},
+            run::BlockKey,
             series::SeriesId,
             state::Run,
         },
@@ -118,7 +118,7 @@ impl Other {
             let to = if self.until.0 == series { before(self.until.1) } else { end };
             // Damaged keys may be out of order, so this makes sure that the loop advances.
             let to = to.clamp(from + 1, end);
-            if let Some(new) = self.rows(series, time) {
+            if let Some(new) = self.rows(shard, series, time) {
                 mark_rows((old, from..to), new, replaced);
             }
             from = to;
@@ -140,7 +140,7 @@ impl Other {
         })?;
         self.until = next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
         self.block = found.and_then(|(key, bytes)| {
-            let view = View::parse(&bytes).ok()?;
+            let view = View::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
             let (spans, last_time) = (view.spans().to_vec(), view.time_range().1);
             Some(Block { key, bytes, spans, last_time, rows: OnceCell::new() })
         });
@@ -148,10 +148,15 @@ impl Other {
     }
 
     /// The rows of a series in the current block, unless all of them lie before `from`.
-    fn rows(&self, series: SeriesId, from: i64) -> Option<(&RowGroup, Range<usize>)> {
+    fn rows(
+        &self,
+        shard: &OpenShard,
+        series: SeriesId,
+        from: i64,
+    ) -> Option<(&RowGroup, Range<usize>)> {
         let block = self.block.as_ref().filter(|block| block.last_time >= from)?;
         let span = block.spans.binary_search_by_key(&series, |span| span.series).ok()?;
-        let decode = || run::decode(block.key, &block.bytes, self.versions.as_ref());
+        let decode = || shard.decode(block.key, &block.bytes, self.versions.as_ref()).ok()??.pop();
         Some((block.rows.get_or_init(decode).as_ref()?, block.spans[span].range()))
     }
 }

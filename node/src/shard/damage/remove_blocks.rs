@@ -16,7 +16,7 @@ use crate::{
         error::ShardError,
         fault::Step,
         format::{
-            block::VersionTable,
+            block::{VersionTable, View},
             checksum::{Sum, TableId},
             markers,
             run::{self, BlockKey, KEY_LEN},
@@ -85,14 +85,14 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
         damaged.insert(key.encode());
         report_damage(store, slot.id, &shard.path, key, bytes)
     };
-    let mut after = BlockKey::versions(run.id);
+    let (key, mut after) = (BlockKey::versions(run.id), BlockKey::before_blocks(run.id));
     let table = env.read(|txn, [runs, ..]| {
-        let table = runs.get(txn, &after.encode());
+        let table = runs.get(txn, &key.encode());
         table.map(|table| table.map(<[u8]>::to_vec)).map_err(|error| env.wrap(error))
     })?;
     let versions = table.as_deref().and_then(|table| VersionTable::decode(table).ok());
     if let (Some(table), None) = (&table, &versions) {
-        note(after, table)?;
+        note(key, table)?;
     }
     let (min_time, max_time) = (i64::MAX, i64::MIN);
     let mut rest = Run { damaged: false, blocks: 0, rows: 0, bytes: 0, min_time, max_time, ..run };
@@ -101,15 +101,17 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
     {
         work.check_cancelled()?;
         after = key;
-        let Some(group) = run::decode(key, &bytes, versions.as_ref()) else {
+        let (Some(_), Ok(view)) =
+            (shard.decode(key, &bytes, versions.as_ref())?, View::parse(&bytes))
+        else {
             note(key, &bytes)?;
             continue;
         };
         rest.blocks += 1;
-        rest.rows += group.times.len() as u64;
+        rest.rows += view.rows() as u64;
         rest.bytes += bytes.len() as u64;
-        rest.min_time = group.times.iter().copied().fold(rest.min_time, i64::min);
-        rest.max_time = group.times.iter().copied().fold(rest.max_time, i64::max);
+        rest.min_time = rest.min_time.min(view.time_range().0);
+        rest.max_time = rest.max_time.max(view.time_range().1);
     }
     Ok(Excision { damaged, rest })
 }

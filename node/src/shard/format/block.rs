@@ -1,6 +1,6 @@
 //! The blocks of a run: rows of one or more series, column by column.
 //!
-//! Invariants: a block is self-contained, except for the version table of its run. Its checksum covers all of its
+//! Invariants: a block is self-contained, except for what it shares with others of its run ([`Shared`]). Its checksum covers all of its
 //! bytes. The data that a [`View`] returns follows all rules of `SPEC.md`, section 17. Decoding takes memory in
 //! proportion to the number of rows in the header, which is limited. This module uses no LMDB, clock or file.
 
@@ -11,26 +11,37 @@ mod encode;
 mod excerpt;
 mod group;
 mod integers;
+mod shared;
 mod statistics;
 mod strings;
 mod timestamps;
+pub(crate) mod version_page;
 mod versions;
 mod view;
 
-use quorate_protocol::batch::DecodeError;
+use quorate_protocol::batch::{DecodeError, codec::Reader};
 
 pub(crate) use self::{
-    encode::{Scratch, encode},
+    encode::{Options, Scratch, encode, range},
     excerpt::{End, WantedRows},
     group::{RowGroup, Span},
+    shared::{Entries, Lists, Shared},
     statistics::{Statistics, Sum},
     timestamps::LastTimes,
-    versions::{MAX_SHARED_VERSIONS, VersionTable},
+    versions::{MAX_SHARED_VERSIONS, Places, VersionTable},
     view::{ColumnHead, View},
 };
 
-/// The version of the format.
-const FORMAT: u8 = 1;
+/// The bits of a block's flags. The lowest two say where its versions are, and the others came with format 2.
+const OWN_VERSIONS: u8 = 0;
+const TABLE_VERSIONS: u8 = 1;
+const PAGED_VERSIONS: u8 = 2;
+const VERSIONS_MASK: u8 = 3;
+/// The section has only the number of a list of the run.
+const TIMES_IN_LIST: u8 = 4;
+const VERSIONS_IN_LIST: u8 = 8;
+/// The block consists of bundles, each with flags of its own.
+const BUNDLES: u8 = 16;
 /// The maximum number of rows in a block.
 pub(crate) const MAX_ROWS: usize = 1 << 17;
 /// The maximum number of cells (rows times columns) in a block. It bounds the memory for decoding: 8 bytes for each
@@ -41,8 +52,10 @@ pub(crate) const MAX_CELLS: usize = quorate_protocol::batch::MAX_CELLS;
 /// How much processor time the encoder spends on a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Density {
-    /// Fast encodings that take nanoseconds per value, for blocks that will be merged again.
+    /// Fast encodings that take nanoseconds per value, while compaction is behind.
     Cheap,
+    /// The smallest encodings for those numbers that the fast ones leave large.
+    Balanced,
     /// The smallest encodings, for the blocks of a dense pass.
     Dense,
 }
@@ -69,6 +82,30 @@ pub(crate) enum BlockError {
     /// The block refers to the version table of its run, and the caller passed none.
     #[error("the run's version table is missing")]
     NoVersionTable,
+    /// The block refers to a list or a page of versions of its run that is missing or damaged.
+    #[error("an entry that the block shares with others is missing or damaged")]
+    NoSharedEntry,
+}
+
+/// Appends a value that begins with its checksum and its format.
+fn seal(out: &mut Vec<u8>, format: u8, content: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend_from_slice(&[0, 0, 0, 0, format]);
+    content(out);
+    let checksum = crc32fast::hash(&out[start + 4..]);
+    out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
+}
+
+/// Checks the checksum of such a value, and returns its format and its content.
+fn unseal(bytes: &[u8]) -> Result<(u8, Reader<'_>), BlockError> {
+    let mut reader = Reader::new(bytes);
+    if reader.u32()? != crc32fast::hash(reader.rest()) {
+        return Err(BlockError::BadChecksum);
+    }
+    match reader.u8()? {
+        format @ (1 | 2) => Ok((format, reader)),
+        other => Err(BlockError::UnknownFormat(other)),
+    }
 }
 
 impl From<DecodeError> for BlockError {

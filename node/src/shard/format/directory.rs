@@ -1,7 +1,7 @@
 //! Creates, checks and removes the directory of a shard, with its format marker.
 //!
 //! Invariants: a directory whose marker names a newer format is never changed. The marker is durable before any other
-//! file is in the directory. A directory is renamed before it is removed, so that a half-removed shard is never opened.
+//! file is in the directory, and names a format before any byte of it is written. A directory is renamed before it is removed, so that a half-removed shard is never opened.
 
 use std::{
     fs::{self, File},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The newest format this release reads and writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 const MARKER: &str = "format";
 const MARKER_DRAFT: &str = "format.new";
 const MAGIC: &[u8; 8] = b"QSHARD\r\n";
@@ -65,6 +65,11 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
 
 /// Checks the format marker. Returns false if the directory has no shard yet.
 pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
+    format(path).map(|format| format.is_some())
+}
+
+/// The format that the marker names, or `None` if the directory has no shard yet.
+pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
     let marker = path.join(MARKER);
     let bytes = match fs::read(&marker) {
         Ok(bytes) => bytes,
@@ -73,7 +78,7 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
                 let why = "its format marker is missing";
                 return Err(ShardError::BadDirectory { path: path.to_owned(), why });
             }
-            return Ok(false);
+            return Ok(None);
         }
         Err(error) => return Err(io_error("read", &marker)(error)),
     };
@@ -81,10 +86,11 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
         .strip_prefix(MAGIC)
         .and_then(|rest| rest.first_chunk())
         .map(|format| u32::from_le_bytes(*format));
+    let has_known_note = || (1..=FORMAT).any(|it| bytes[NOTE_AT..].starts_with(&filled_note(it)));
     match format {
-        Some(1..=FORMAT) => Ok(true),
-        // If the checksum of our own format follows, the different number is a flipped bit and not a newer format.
-        Some(found) if found > FORMAT && !bytes[MAGIC.len() + 4..].starts_with(&filled_note()) => {
+        Some(known @ 1..=FORMAT) => Ok(Some(known)),
+        // If the checksum of a known format follows, the different number is a flipped bit and not a newer format.
+        Some(found) if found > FORMAT && !has_known_note() => {
             Err(ShardError::NewerFormat { path: path.to_owned(), found, supported: FORMAT })
         }
         _ => {
@@ -94,34 +100,58 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
     }
 }
 
+/// Makes the marker durably name a format, unless it names a later one. Returns the format that it names.
+///
+/// The marker is changed in place, so this works on a full disk. It lies within one sector, so a crash leaves it old or new.
+pub(crate) fn raise(path: &Path, wanted: u32) -> Result<u32, ShardError> {
+    let found = format(path)?.unwrap_or(1);
+    let (format, marker) = (found.max(wanted), path.join(MARKER));
+    let write = || {
+        let file = File::options().write(true).open(&marker)?;
+        if format > found {
+            let note = if is_filled(path) { filled_note(format) } else { Vec::new() };
+            file.write_all_at(&[&format.to_le_bytes(), &note[..]].concat(), MAGIC.len() as u64)?;
+        }
+        // An earlier process may have ended between its write and its sync.
+        file.sync_data()
+    };
+    if format > 1 {
+        write().map_err(io_error("write", &marker))?;
+    }
+    Ok(format)
+}
+
 /// This byte follows the format number once `data.mdb` has rows.
 const FILLED: u8 = b'+';
+const NOTE_AT: usize = MAGIC.len() + 4;
 
 /// The end of the marker once the shard has rows: [`FILLED`], and the checksum of the bytes before it.
-fn filled_note() -> Vec<u8> {
-    let checksum = crc32fast::hash(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat());
+fn filled_note(format: u32) -> Vec<u8> {
+    let checksum = crc32fast::hash(&[&MAGIC[..], &format.to_le_bytes()].concat());
     [&[FILLED][..], &checksum.to_le_bytes()].concat()
 }
 
 /// Records in the marker that the shard has rows, so that a missing `data.mdb` counts as a loss from then on. Errors
 /// such as a full disk are ignored, because they only make that loss harder to notice.
 pub(crate) fn note_filled(path: &Path) {
-    let (marker, note, at) = (path.join(MARKER), filled_note(), MAGIC.len() + 4);
-    if fs::read(&marker).is_ok_and(|bytes| bytes.get(at..).is_some_and(|found| found != note)) {
+    let Ok(Some(format)) = format(path) else { return };
+    let (marker, note) = (path.join(MARKER), filled_note(format));
+    if fs::read(&marker).is_ok_and(|bytes| bytes.get(NOTE_AT..).is_some_and(|found| found != note))
+    {
         let file = File::options().write(true).open(marker);
-        let _ = file.and_then(|file| file.write_all_at(&note, at as u64));
+        let _ = file.and_then(|file| file.write_all_at(&note, NOTE_AT as u64));
     }
 }
 
 /// Whether the marker says that the shard has ever had rows.
 pub(crate) fn is_filled(path: &Path) -> bool {
-    fs::read(path.join(MARKER)).is_ok_and(|marker| marker.get(MAGIC.len() + 4) == Some(&FILLED))
+    fs::read(path.join(MARKER)).is_ok_and(|marker| marker.get(NOTE_AT) == Some(&FILLED))
 }
 
-/// Creates a directory with its marker, durably.
+/// Creates a directory with the marker of format 1, durably.
 pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     fs::create_dir_all(path).map_err(io_error("create", path))?;
-    let (marker, bytes) = (path.join(MARKER), [&MAGIC[..], &FORMAT.to_le_bytes()].concat());
+    let (marker, bytes) = (path.join(MARKER), [&MAGIC[..], &1_u32.to_le_bytes()].concat());
     disk::replace(&SystemDisk, &marker, &bytes)
         .map_err(io_error("write", &disk::draft_of(&marker)))?;
     sync(root)
@@ -198,14 +228,29 @@ mod tests {
         assert!(!check(&path).unwrap());
         create(root.path(), &path).unwrap();
         assert!(check(&path).unwrap());
-        fs::write(path.join(MARKER), [MAGIC.as_slice(), &2_u32.to_le_bytes()].concat()).unwrap();
-        assert!(matches!(check(&path), Err(ShardError::NewerFormat { found: 2, .. })));
+        fs::write(path.join(MARKER), [MAGIC.as_slice(), &3_u32.to_le_bytes()].concat()).unwrap();
+        assert!(matches!(check(&path), Err(ShardError::NewerFormat { found: 3, .. })));
         for damaged in [&b""[..], b"QSHARD\r\n\x01", b"QSHARD\r\n\0\0\0\0", b"junkjunk\x01\0\0\0"] {
             fs::write(path.join(MARKER), damaged).unwrap();
             assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
         }
         fs::remove_file(path.join(MARKER)).unwrap();
         fs::write(path.join("data.mdb"), "x").unwrap();
+        assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
+    }
+
+    #[test]
+    fn a_raised_marker_keeps_its_note_and_never_falls() {
+        let root = tempfile::tempdir().unwrap();
+        let path = path(root.path(), ShardId(7));
+        create(root.path(), &path).unwrap();
+        note_filled(&path);
+        assert_eq!([1, 2, 1].map(|wanted| raise(&path, wanted).unwrap()), [1, 2, 2]);
+        let mut marker = fs::read(path.join(MARKER)).unwrap();
+        // With the checksum of format 1, earlier releases would take the shard for damaged.
+        assert_eq!(marker, [&MAGIC[..], &[2, 0, 0, 0], &filled_note(2)].concat());
+        marker[MAGIC.len()] ^= 1;
+        fs::write(path.join(MARKER), marker).unwrap();
         assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the key of a block is (run, its first series, time of its first row), so that runs follow each
 //! other in the table `runs`. Blocks of one series in one run share no time. A series that shares a block with
-//! others has no second block in the run. Series 0 is the version table of the run. A run that is not in the
+//! others has no second block in the run. Series 0 has what the blocks of the run share. A run that is not in the
 //! state record is garbage, whatever its blocks say.
 
 use std::ops::{Bound, Range};
@@ -11,7 +11,7 @@ use heed::{RoTxn, RwTxn};
 use quorate_protocol::rows::Rows;
 
 use super::{
-    block::{RowGroup, VersionTable, View},
+    block::{Entries, RowGroup, Shared, View},
     checksum::{Sum, TableId},
     series::SeriesId,
 };
@@ -33,7 +33,17 @@ pub(crate) struct BlockKey {
 impl BlockKey {
     /// The key of a run's version table, which sorts before its blocks.
     pub(crate) const fn versions(run: u32) -> Self {
-        Self { run, series: 0, start: i64::MIN }
+        Self::shared(run, i64::MIN)
+    }
+
+    /// The key of an entry that the blocks of a run share.
+    pub(crate) const fn shared(run: u32, slot: i64) -> Self {
+        Self { run, series: 0, start: slot }
+    }
+
+    /// The key that the first block of a run follows.
+    pub(crate) const fn before_blocks(run: u32) -> Self {
+        Self::shared(run, i64::MAX)
     }
 
     pub(crate) fn encode(self) -> [u8; KEY_LEN] {
@@ -64,15 +74,30 @@ pub(crate) struct StoredBlock {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Decodes all rows of a block. Returns `None` if the block is damaged or does not match its key.
-pub(crate) fn decode(
-    key: BlockKey,
-    bytes: &[u8],
-    versions: Option<&VersionTable>,
-) -> Option<RowGroup> {
-    let group = View::parse(bytes).ok()?.decode(versions, &|_| true).ok()?;
-    let first = group.spans.first()?.series;
-    (first == key.series && group.times.first() == Some(&key.start)).then_some(group)
+/// The shared entries of a run, as a transaction sees them.
+pub(crate) struct RunEntries<'a> {
+    pub(crate) txn: &'a RoTxn<'a>,
+    pub(crate) runs: &'a Table,
+    pub(crate) run: u32,
+}
+
+impl Entries for RunEntries<'_> {
+    fn get(&self, slot: i64) -> Option<&[u8]> {
+        // LMDB fails here only on damaged pages, and then the block that asks counts as damaged.
+        self.runs.get(self.txn, &BlockKey::shared(self.run, slot).encode()).ok()?
+    }
+}
+
+/// Decodes all rows of a block, as one group or as bundles. Returns `None` if the block is damaged or does not match its key.
+pub(crate) fn decode(key: BlockKey, bytes: &[u8], shared: Shared<'_>) -> Option<Vec<RowGroup>> {
+    let groups = View::parse(bytes).ok()?.groups(shared).ok()?;
+    (start_of(&groups)? == (key.series, key.start)).then_some(groups)
+}
+
+/// The series and the time in the key of the block with these groups.
+pub(crate) fn start_of(groups: &[RowGroup]) -> Option<(SeriesId, i64)> {
+    let start = groups.iter().filter_map(|group| group.times.first()).min()?;
+    Some((groups.first()?.spans.first()?.series, *start))
 }
 
 /// The first block of a run that may have rows of a series. That is the first block that begins with the series, or

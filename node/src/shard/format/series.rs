@@ -5,6 +5,9 @@
 //!   has left in `series` matches nothing.
 //! - `keys` is sorted by series key, followed by the id. Keys that are too long for LMDB are truncated there.
 //!
+//! In format 2, a dense pass stores each key once: in the [`packed`] pages of `ids`, which are also in the order of the keys.
+//! `keys` then has one entry for each page.
+//!
 //! Invariants: a key keeps its id until a dense pass rewrites the shard. `ids`, `keys` and the next id change in one
 //! transaction. Each table is written in its own order.
 
@@ -16,9 +19,10 @@ use quorate_protocol::hash::Slice;
 
 use super::{
     checksum::{Sum, TableId},
+    packed::{self, AllEntries, FIRST_PLAIN, PREFIX, PackedEntries, Packer},
     state,
 };
-use crate::{lmdb::Table, shard::store::handle::Tables};
+use crate::shard::store::handle::Tables;
 
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;
@@ -60,7 +64,7 @@ pub(crate) struct NewSeries {
 /// Finds the ids of series. This is fastest if the lookups ascend by hash.
 pub(crate) fn find(
     txn: &RoTxn<'_>,
-    [_, series, ids, ..]: &Tables,
+    tables @ [_, series, ..]: &Tables,
     lookups: &mut [Lookup<'_>],
 ) -> heed::Result<()> {
     // First collect the ids with a matching hash. Then compare their keys in the order of ids, which reads the table in
@@ -75,9 +79,9 @@ pub(crate) fn find(
     }
     candidates.sort_unstable();
     for (id, at) in candidates {
-        let key = ids.get(txn, &id.to_be_bytes())?;
+        let key = key_of(txn, tables, id)?;
         if let (Some(key), Some(lookup)) = (key, lookups.get_mut(at))
-            && key == lookup.key
+            && *key == *lookup.key
         {
             lookup.id = id;
         }
@@ -110,8 +114,32 @@ pub(crate) fn key_of<'txn>(
     txn: &'txn RoTxn<'_>,
     [_, _, ids, ..]: &Tables,
     id: SeriesId,
-) -> heed::Result<Option<&'txn [u8]>> {
-    ids.get(txn, &id.to_be_bytes())
+) -> heed::Result<Option<Cow<'txn, [u8]>>> {
+    match ids.get(txn, &id.to_be_bytes())? {
+        Some(key) => Ok(Some(key.into())),
+        None => Ok(packed::get(txn, ids, &id.to_be_bytes())?.map(Cow::Owned)),
+    }
+}
+
+/// Iterates over the series after an id, in the order of their ids.
+pub(crate) fn after<'txn>(
+    txn: &'txn RoTxn<'txn>,
+    [_, _, ids, ..]: &Tables,
+    id: SeriesId,
+) -> heed::Result<impl Iterator<Item = heed::Result<(SeriesId, Cow<'txn, [u8]>)>> + use<'txn>> {
+    let entries = AllEntries::new(txn, ids, Bound::Excluded(&id.to_be_bytes()))?;
+    Ok(entries.map(|entry| entry.and_then(|(id, key)| Ok((id_in(&id)?, key)))))
+}
+
+fn id_in(bytes: &[u8]) -> heed::Result<SeriesId> {
+    Ok(SeriesId::from_be_bytes(bytes.try_into().map_err(|_| MdbError::Corrupted)?))
+}
+
+/// The number of series.
+pub(crate) fn count(txn: &RoTxn<'_>, [_, _, ids, keys, ..]: &Tables) -> heed::Result<u64> {
+    let last_page = keys.get_lower_than(txn, &FIRST_PLAIN)?;
+    let further = last_page.and_then(|(_, value)| value.try_into().ok()).map(u64::from_le_bytes);
+    Ok(ids.len(txn)?.saturating_add(further.unwrap_or(0)))
 }
 
 /// Confirms entries of `keys`. Series that follow each other by key mostly do so by id too, and then need no search.
@@ -120,48 +148,64 @@ pub(crate) struct Confirmer<'txn> {
     /// The id after the last confirmed one.
     next: SeriesId,
     /// The entries of `ids` from `next` on.
-    following: Option<RoRange<'txn, types::Bytes, types::Bytes>>,
+    following: Option<AllEntries<'txn>>,
 }
 
 impl<'txn> Confirmer<'txn> {
     /// Fails unless `ids` has the same key for the id.
     pub(crate) fn confirm(
         &mut self,
-        txn: &'txn RoTxn<'_>,
+        txn: &'txn RoTxn<'txn>,
         tables @ [_, _, ids, ..]: &Tables,
         key: &[u8],
         id: SeriesId,
     ) -> heed::Result<()> {
         let (following, encoded) = (self.following.take(), id.to_be_bytes());
         let is_same = if std::mem::replace(&mut self.next, id.wrapping_add(1)) == id {
-            let seek = || ids.range(txn, &(Bound::Included(&encoded[..]), Bound::Unbounded));
+            let seek = || AllEntries::new(txn, ids, Bound::Included(&encoded));
             let following = self.following.insert(following.map_or_else(seek, Ok)?);
-            following.next().transpose()? == Some((&encoded[..], key))
+            following.next().transpose()? == Some((encoded[..].into(), key.into()))
         } else {
-            key_of(txn, tables, id)? == Some(key)
+            key_of(txn, tables, id)?.as_deref() == Some(key)
         };
         if is_same { Ok(()) } else { Err(MdbError::Corrupted.into()) }
     }
 }
 
-/// Confirms an entry of `ids`: fails unless `keys` has the same id for the key.
+/// Confirms a result of [`key_of`]: fails unless it is from a page, which has a checksum, or `keys` has the same id for the key.
+#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
 pub(crate) fn confirm_by_key(
     txn: &RoTxn<'_>,
-    [_, _, _, keys, ..]: &Tables,
-    key: &[u8],
+    tables: &Tables,
+    key: &Cow<'_, [u8]>,
     id: SeriesId,
 ) -> heed::Result<()> {
-    let (ordered, value) = ordered_entry(key, id);
-    if keys.get(txn, &ordered)? == Some(value) { Ok(()) } else { Err(MdbError::Corrupted.into()) }
+    let is_confirmed = matches!(key, Cow::Owned(_)) || is_in_order(txn, tables, key, id)?;
+    if is_confirmed { Ok(()) } else { Err(MdbError::Corrupted.into()) }
+}
+
+/// Whether a series, as [`key_of`] gives it, is found in the order of keys.
+#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
+pub(crate) fn is_in_order(
+    txn: &RoTxn<'_>,
+    tables @ [_, _, _, keys, ..]: &Tables,
+    key: &Cow<'_, [u8]>,
+    id: SeriesId,
+) -> heed::Result<bool> {
+    if let Cow::Borrowed(key) = key {
+        let (ordered, value) = ordered_entry(key, id);
+        return Ok(keys.get(txn, &ordered)? == Some(value));
+    }
+    // A search would take as long as all keys with the same truncated encoding, so the neighbours are compared instead.
+    let page = keys.get_lower_than_or_equal_to(txn, &page_key(key, &id.to_be_bytes()))?;
+    let first = page.and_then(|(key, _)| key.last_chunk()).map(|id| SeriesId::from_be_bytes(*id));
+    let mut later = PackedEntries::new(txn, &tables[2], Bound::Excluded(&id.to_be_bytes()))?;
+    Ok(first.is_some_and(|first| first <= id) && later.peek()?.is_none_or(|next| *next.1 > **key))
 }
 
 /// Confirms that [`find`] was right to miss a key: fails if `keys` has it.
-pub(crate) fn confirm_absent(
-    txn: &RoTxn<'_>,
-    [_, _, _, keys, ..]: &Tables,
-    key: &[u8],
-) -> heed::Result<()> {
-    let next = InOrder::new(txn, keys, Bound::Included(key))?.next()?;
+pub(crate) fn confirm_absent(txn: &RoTxn<'_>, tables: &Tables, key: &[u8]) -> heed::Result<()> {
+    let next = InOrder::new(txn, tables, Bound::Included(key))?.next()?;
     if next.is_some_and(|(next, _)| *next == *key) {
         Err(MdbError::Corrupted.into())
     } else {
@@ -236,6 +280,34 @@ pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
     (ordered, if cut { key } else { &[] })
 }
 
+/// Makes the entries of `ids` and `keys` for series that ascend by both id and key, in format 2.
+#[derive(Default)]
+pub(crate) struct KeyPacker {
+    packer: Packer,
+    /// The number of series in the pages so far, without the first of each.
+    further: u64,
+}
+
+impl KeyPacker {
+    pub(crate) fn add(&mut self, id: SeriesId, key: &[u8]) {
+        self.packer.add(id.to_be_bytes().to_vec(), key.to_vec());
+    }
+
+    /// The two entries for the next page, as [`Packer::take`] makes it.
+    pub(crate) fn take(&mut self, is_over: bool) -> Option<[(TableId, Vec<u8>, Vec<u8>); 2]> {
+        let page = self.packer.take(is_over)?;
+        let (id, key) = page.entries.first()?;
+        self.further += page.entries.len() as u64 - 1;
+        let in_order = (TableId::Keys, page_key(key, id), self.further.to_le_bytes().to_vec());
+        Some([in_order, (TableId::Ids, page.key, page.value)])
+    }
+}
+
+/// The key in `keys` for the page that begins with this series.
+fn page_key(key: &[u8], id: &[u8]) -> Vec<u8> {
+    [&PREFIX, &ordered(key).0[..], id].concat()
+}
+
 /// The order-preserving encoding of a key, and whether it was truncated.
 fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
     let mut out = Vec::with_capacity(key.len() + END.len() + 8);
@@ -273,11 +345,77 @@ fn restore<'a>(ordered: &'a [u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     Some(key.into())
 }
 
+/// A series key with its id.
+type Keyed<'txn> = (Cow<'txn, [u8]>, SeriesId);
+
 /// Iterates over series in the order of their keys.
 pub(crate) struct InOrder<'txn> {
+    packed: PackedEntries<'txn>,
+    plain: PlainInOrder<'txn>,
+    /// The next plain series, once it was read.
+    next: Option<Option<Keyed<'txn>>>,
+}
+
+impl<'txn> InOrder<'txn> {
+    /// Starts at the first key within the bound.
+    pub(crate) fn new(
+        txn: &'txn RoTxn<'txn>,
+        [_, _, ids, keys, ..]: &Tables,
+        from: Bound<&'txn [u8]>,
+    ) -> heed::Result<Self> {
+        let start = match from {
+            Bound::Included(key) | Bound::Excluded(key) => {
+                let (mut form, cut) = ordered(key);
+                if !cut {
+                    form.truncate(form.len() - END.len());
+                }
+                form
+            }
+            Bound::Unbounded => Vec::new(),
+        };
+        let range = (Bound::Included(start.as_slice().max(&FIRST_PLAIN)), Bound::Unbounded);
+        let entries = keys.range(txn, &range)?;
+        let plain = PlainInOrder { entries, ready: VecDeque::new(), behind: None, from };
+
+        let page = keys.get_lower_than(txn, &[&PREFIX, &start[..]].concat())?.map(|(key, _)| key);
+        let first = page.and_then(<[u8]>::last_chunk::<8>).map(|id| &id[..]);
+        let mut packed =
+            PackedEntries::new(txn, ids, first.map_or(Bound::Unbounded, Bound::Included))?;
+        // A damaged entry of `keys` must not make the search begin too late.
+        if page.is_some() && packed.peek()?.map(|(id, key)| page_key(key, id)).as_deref() != page {
+            return Err(MdbError::Corrupted.into());
+        }
+        while packed.peek()?.is_some_and(|(_, key)| !is_within(key, from)) {
+            packed.pass();
+        }
+        Ok(Self { packed, plain, next: None })
+    }
+
+    /// The next key with its id.
+    pub(crate) fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
+        let plain = self.next.take().map_or_else(|| self.plain.next(), Ok)?;
+        let is_first = |(_, key): &(&[u8], &[u8])| plain.as_ref().is_none_or(|it| **key < *it.0);
+        let Some((id, key)) = self.packed.peek()?.filter(is_first) else { return Ok(plain) };
+        let series = (key.to_vec().into(), id_in(id)?);
+        self.packed.pass();
+        self.next = Some(plain);
+        Ok(Some(series))
+    }
+}
+
+fn is_within(key: &[u8], from: Bound<&[u8]>) -> bool {
+    match from {
+        Bound::Included(from) => key >= from,
+        Bound::Excluded(from) => key > from,
+        Bound::Unbounded => true,
+    }
+}
+
+/// Iterates over the series that have entries of their own in `keys`.
+struct PlainInOrder<'txn> {
     entries: RoRange<'txn, types::Bytes, types::Bytes>,
     /// The rest of the current group of keys, sorted. The keys of a group have the same truncated encoding.
-    ready: VecDeque<(Cow<'txn, [u8]>, SeriesId)>,
+    ready: VecDeque<Keyed<'txn>>,
     /// The first entry after that group.
     behind: Option<Entry<'txn>>,
     from: Bound<&'txn [u8]>,
@@ -289,31 +427,7 @@ struct Entry<'txn> {
     id: SeriesId,
 }
 
-impl<'txn> InOrder<'txn> {
-    /// Starts at the first key within the bound.
-    pub(crate) fn new(
-        txn: &'txn RoTxn<'_>,
-        keys: &Table,
-        from: Bound<&'txn [u8]>,
-    ) -> heed::Result<Self> {
-        let first = match from {
-            Bound::Included(key) | Bound::Excluded(key) => {
-                let (mut form, cut) = ordered(key);
-                if !cut {
-                    form.truncate(form.len() - END.len());
-                }
-                form
-            }
-            // LMDB has no empty keys, and no encoded key sorts before this one.
-            Bound::Unbounded => vec![0],
-        };
-        // LMDB does not accept an empty key.
-        let first = if first.is_empty() { vec![0] } else { first };
-        let range = (Bound::Included(first.as_slice()), Bound::Unbounded);
-        let entries = keys.range(txn, &range)?;
-        Ok(Self { entries, ready: VecDeque::new(), behind: None, from })
-    }
-
+impl<'txn> PlainInOrder<'txn> {
     fn entry(&mut self) -> heed::Result<Option<Entry<'txn>>> {
         if let Some(entry) = self.behind.take() {
             return Ok(Some(entry));
@@ -323,16 +437,10 @@ impl<'txn> InOrder<'txn> {
         Ok(Some(Entry { ordered, value, id: SeriesId::from_be_bytes(*id) }))
     }
 
-    /// The next key with its id.
-    pub(crate) fn next(&mut self) -> heed::Result<Option<(Cow<'txn, [u8]>, SeriesId)>> {
+    fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
         loop {
             if let Some((key, id)) = self.ready.pop_front() {
-                let within = match self.from {
-                    Bound::Included(from) => *key >= *from,
-                    Bound::Excluded(from) => *key > *from,
-                    Bound::Unbounded => true,
-                };
-                if within {
+                if is_within(&key, self.from) {
                     self.from = Bound::Unbounded;
                     return Ok(Some((key, id)));
                 }
@@ -358,96 +466,4 @@ impl<'txn> InOrder<'txn> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::{
-        lmdb::{EnvError, EnvLimits, Environment},
-        shard::store::handle::NAMES,
-    };
-
-    fn key() -> impl Strategy<Value = Vec<u8>> {
-        let short =
-            prop::collection::vec(prop_oneof![Just(0), Just(1), Just(255), Just(b'a')], 1..6);
-        let long = (470_usize..490, prop::collection::vec(prop_oneof![Just(0), Just(b'b')], 0..4));
-        prop_oneof![
-            short,
-            long.prop_map(|(len, tail)| [vec![b'a'; len], tail].concat()),
-            (230_usize..250, 0_u8..3).prop_map(|(len, tail)| [vec![0; len], vec![tail]].concat()),
-        ]
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(48))]
-        #[test]
-        fn keys_come_in_order_and_keep_their_ids(
-            keys in prop::collection::btree_set(key(), 1..60), hashes in 1_u64..4, from in key(),
-        ) {
-            let dir = tempfile::tempdir().unwrap();
-            let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 8 };
-            let env = Environment::open(dir.path(), limits, NAMES).unwrap();
-            // There are few hashes, so that keys collide.
-            let hash = |key: &[u8]| key.len() as u64 % hashes;
-            // Every second key is added first, so that ids do not follow the order of keys.
-            let (first, second): (Vec<_>, Vec<_>) =
-                keys.into_iter().enumerate().partition(|(at, _)| at % 2 == 0);
-            let ids: Vec<(Vec<u8>, u64)> =
-                first.iter().chain(&second).map(|(_, key)| key.clone()).zip(1..).collect();
-            let new: Vec<NewSeries> = ids
-                .iter()
-                .map(|(key, id)| NewSeries { hash: hash(key), key: key.clone().into(), id: *id })
-                .collect();
-            let (first, second) = new.split_at(first.len());
-            for part in [first, second] {
-                let mut by_hash: Vec<_> = part.iter().map(|new| (new.hash, new.id)).collect();
-                by_hash.sort_unstable();
-                env.write(|txn, tables| {
-                    insert_hashes(txn, tables, by_hash.iter().copied())?;
-                    insert_keys(txn, tables, part)
-                }).unwrap();
-            }
-            // A crash between the two steps leaves a hash without a key.
-            env.write(|txn, tables| {
-                insert_hashes(txn, tables, [(0, ids.len() as u64 + 1)].into_iter())
-            }).unwrap();
-            for bound in [
-                Bound::Unbounded, Bound::Included(&from[..]), Bound::Excluded(&from[..]),
-                Bound::Excluded(&ids[0].0[..]), Bound::Included(&ids[0].0[..]),
-            ] {
-                let mut expected: Vec<_> = ids.clone();
-                expected.retain(|(key, _)| match bound {
-                    Bound::Unbounded => true,
-                    Bound::Included(from) => key.as_slice() >= from,
-                    Bound::Excluded(from) => key.as_slice() > from,
-                });
-                expected.sort();
-                let found = env.read(|txn, [_, _, _, ordered, ..]| -> Result<_, EnvError> {
-                    let mut all = Vec::new();
-                    let mut cursor = InOrder::new(txn, ordered, bound).unwrap();
-                    while let Some((key, id)) = cursor.next().unwrap() {
-                        all.push((key.into_owned(), id));
-                    }
-                    Ok(all)
-                }).unwrap();
-                prop_assert_eq!(found, expected);
-            }
-            let mut lookups: Vec<Lookup<'_>> = ids
-                .iter()
-                .map(|(key, _)| Lookup { hash: hash(key), key, id: 0 })
-                .chain([Lookup { hash: 0, key: b"lost", id: 0 }])
-                .collect();
-            env.read(|txn, tables| -> Result<_, EnvError> {
-                find(txn, tables, &mut lookups).unwrap();
-                assert_eq!(next_id(txn, tables).unwrap(), ids.len() as u64 + 1);
-                for (key, id) in &ids {
-                    assert_eq!(key_of(txn, tables, *id).unwrap(), Some(&key[..]));
-                }
-                Ok(())
-            }).unwrap();
-            let found: Vec<_> = lookups.iter().map(|lookup| lookup.id).collect();
-            let expected: Vec<_> = ids.iter().map(|(_, id)| *id).chain([0]).collect();
-            prop_assert_eq!(found, expected);
-        }
-    }
-}
+mod tests;

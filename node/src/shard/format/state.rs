@@ -25,6 +25,8 @@ pub(crate) struct Run {
     pub(crate) damaged: bool,
     /// A dense pass has written the run.
     pub(crate) dense: bool,
+    /// The run was written in format 2. If it is dense, the tables of its series are packed too.
+    pub(crate) is_format_2: bool,
     pub(crate) blocks: u64,
     pub(crate) rows: u64,
     /// The total size of its blocks.
@@ -48,6 +50,7 @@ pub(crate) struct StateRecord {
 const RUN_LEN: usize = 45;
 const DAMAGED: u8 = 1;
 const DENSE: u8 = 2;
+const FORMAT_2: u8 = 4;
 
 impl StateRecord {
     /// Encodes the record: a CRC-32 of the rest, the counters, and the runs. All numbers are little-endian.
@@ -59,7 +62,11 @@ impl StateRecord {
         for run in &self.runs {
             out.extend(run.id.to_le_bytes());
             let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-            out.push(flag(run.damaged, DAMAGED) | flag(run.dense, DENSE));
+            out.push(
+                flag(run.damaged, DAMAGED)
+                    | flag(run.dense, DENSE)
+                    | flag(run.is_format_2, FORMAT_2),
+            );
             out.extend(run.blocks.to_le_bytes());
             out.extend(run.rows.to_le_bytes());
             out.extend(run.bytes.to_le_bytes());
@@ -86,13 +93,14 @@ impl StateRecord {
         let mut runs = Vec::with_capacity(count);
         while !record.is_empty() {
             let (id, flags) = (record.try_get_u32_le().ok()?, record.try_get_u8().ok()?);
-            if flags & !(DAMAGED | DENSE) != 0 {
+            if flags & !(DAMAGED | DENSE | FORMAT_2) != 0 {
                 return None;
             }
             runs.push(Run {
                 id,
                 damaged: flags & DAMAGED != 0,
                 dense: flags & DENSE != 0,
+                is_format_2: flags & FORMAT_2 != 0,
                 blocks: record.try_get_u64_le().ok()?,
                 rows: record.try_get_u64_le().ok()?,
                 bytes: record.try_get_u64_le().ok()?,
@@ -101,6 +109,11 @@ impl StateRecord {
             });
         }
         runs.is_sorted_by(|a, b| a.id < b.id).then_some(Self { applied, highest_version, runs })
+    }
+
+    /// The format that a reader of these runs must know.
+    pub(crate) fn format(&self) -> u32 {
+        1 + u32::from(self.runs.iter().any(|run| run.is_format_2))
     }
 
     /// Makes a run live.
@@ -143,9 +156,9 @@ mod tests {
 
     prop_compose! {
         fn run()(
-            damaged: bool, dense: bool, blocks: u64, rows: u64, bytes: u64, min_time: i64, max_time: i64,
+            damaged: bool, dense: bool, is_format_2: bool, blocks: u64, rows: u64, bytes: u64, min_time: i64, max_time: i64,
         ) -> Run {
-            Run { id: 0, damaged, dense, blocks, rows, bytes, min_time, max_time }
+            Run { id: 0, damaged, dense, is_format_2, blocks, rows, bytes, min_time, max_time }
         }
     }
 

@@ -39,6 +39,7 @@ use crate::{
             directory::{self, io_error},
             markers,
             run::BlockKey,
+            series,
             state::{self, StateRecord},
         },
         store::handle::{OpenShard, Tables},
@@ -81,6 +82,7 @@ pub(crate) struct VerifiedImage {
     pub(crate) times: (i64, i64),
     /// No row has a higher version.
     pub(crate) highest: Version,
+    format: u32,
 }
 
 impl ShardStore {
@@ -128,7 +130,7 @@ impl ShardStore {
     ) -> Result<VerifiedImage, ShardError> {
         let inner = Arc::clone(&self.inner);
         let verify = move || match inner.verify_image(&incoming, expected, &home) {
-            Ok((times, highest)) => Ok(VerifiedImage { incoming, times, highest }),
+            Ok((times, highest, format)) => Ok(VerifiedImage { incoming, times, highest, format }),
             Err(error) => Err(incoming.blame(error)),
         };
         self.run_verification(verify).await?
@@ -162,13 +164,13 @@ impl Inner {
         Ok(incoming)
     }
 
-    /// Returns the range of times and the highest version of the file.
+    /// Returns the range of times, the highest version and the format of the file.
     fn verify_image(
         &self,
         incoming: &Incoming,
         expected: u128,
         home: &ImageHome,
-    ) -> Result<((i64, i64), Version), ShardError> {
+    ) -> Result<((i64, i64), Version, u32), ShardError> {
         let file = incoming.file.write().unwrap_or_else(PoisonError::into_inner).take();
         let file = file.ok_or_else(|| incoming.refuse("its upload has ended"))?;
         let directory = &incoming.directory;
@@ -176,6 +178,12 @@ impl Inner {
             return Err(incoming.refuse("it does not match its checksum"));
         }
         let (env, state) = open_received(directory, &|| self.cancel.is_cancelled())?;
+        let format = state.format();
+        if format > self.format.load(Ordering::Relaxed) {
+            return Err(
+                incoming.refuse(format!("it has shard format {format}; upgrade every node first"))
+            );
+        }
         let foreign = env.read(|txn, tables| {
             home.find_foreign(txn, tables, &state).map_err(|error| env.wrap(error))
         });
@@ -190,11 +198,11 @@ impl Inner {
         // The file counts the records of another journal. With that count, the shard would skip some of this node's.
         let highest = state.highest_version;
         let record = StateRecord { applied: Sequence(0), ..state }.encode();
-        OpenShard::open_draft(directory.clone(), self.config, 0)?
+        OpenShard::open_draft(directory.clone(), self.config, format)?
             .write(|txn, [.., states]| states.put(txn, state::KEY, &record))?;
         file.sync_all().map_err(|error| incoming.write_error(error))?;
         self.probe.at(Step::Committed)?;
-        Ok((times, highest))
+        Ok((times, highest, format))
     }
 
     fn install_image(&self, image: &VerifiedImage) -> Result<(), ShardError> {
@@ -207,6 +215,7 @@ impl Inner {
         if !self.open.pin_or_create(shard)?.state()?.runs.is_empty() {
             return Err(ShardError::NotEmpty(shard));
         }
+        directory::raise(&self.open.path(shard), image.format)?;
         markers::note_stored(&self.open.marker(shard))?;
         self.highest_version.fetch_max(image.highest.0, Ordering::Relaxed);
         slot.note_begun(image.times.1);
@@ -235,11 +244,11 @@ impl ImageHome {
     fn find_foreign(
         &self,
         txn: &RoTxn<'_>,
-        [runs, _, ids, ..]: &Tables,
+        tables @ [runs, ..]: &Tables,
         state: &StateRecord,
     ) -> heed::Result<Option<String>> {
-        for entry in ids.iter(txn)? {
-            let (_, key) = entry?;
+        for entry in series::after(txn, tables, 0)? {
+            let (_, key) = &entry?;
             let position = series_hash(key) % self.shards.max(1) as u64;
             if !is_series_key(key) || position != self.index as u64 {
                 return Ok(Some(format!("{} is no series of this shard", key.escape_ascii())));

@@ -65,7 +65,13 @@ impl Default for DigestFilter {
 impl DigestFilter {
     /// The filter that scans one time range for this digest.
     fn rows(&self, times: Range<i64>) -> ScanFilter {
-        ScanFilter { from: times.start, to: times.end, slice: self.slice, ..ScanFilter::default() }
+        ScanFilter {
+            from: times.start,
+            to: times.end,
+            slice: self.slice,
+            takes_bundles: true,
+            ..ScanFilter::default()
+        }
     }
 }
 

@@ -99,7 +99,7 @@ impl Search {
             let next = at.runs.iter().find(|run| !self.done.contains(run));
             let current = self.current.take().filter(|(run, ..)| at.runs.contains(run));
             let Some((run, after, mut blocks)) =
-                current.or_else(|| next.map(|run| (*run, BlockKey::versions(run.id), 0)))
+                current.or_else(|| next.map(|run| (*run, BlockKey::before_blocks(run.id), 0)))
             else {
                 return Ok(true);
             };

@@ -55,6 +55,9 @@ pub struct ScanFilter {
     pub slice: Slice,
     /// The size of a page, in bytes; the store's `scan_bytes` is the upper limit. A small page returns sooner.
     pub page_bytes: usize,
+    /// Whether sparse rows may come as bundles: items with different fields whose times overlap.
+    #[doc(hidden)]
+    pub takes_bundles: bool,
 }
 
 impl Default for ScanFilter {
@@ -69,6 +72,7 @@ impl Default for ScanFilter {
             after: None,
             slice: Slice::ALL,
             page_bytes: usize::MAX,
+            takes_bundles: false,
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Scans: the rows of a shard in the order of (series key, time), with their versions.
 //!
-//! Invariant: an item is not much larger than a block, and has all rows of each of its times.
+//! Invariant: an item is not much larger than a block, and has all rows of each of its times. Only a scan that
+//! takes bundles gets those in several items.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{id::ShardId, rows::Rows};
@@ -20,6 +21,9 @@ use crate::shard::{
     error::{ScanError, ShardError},
     format::run::cuts,
 };
+
+/// The minor version from which peers take sparse rows as bundles.
+pub(crate) const BUNDLES_MINOR: u16 = 6;
 
 /// Some rows of a series. A large series comes in several of these, in the order of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,19 +45,43 @@ impl SeriesRows {
 /// An item of a scan. After [`ScanError::Damaged`] the scan continues. Any other error ends it.
 pub type ScanItem = Result<SeriesRows, ScanError>;
 
+/// All rows of a series within some times: in one part, or as bundles.
+pub(crate) struct SeriesParts {
+    pub(crate) key: Bytes,
+    pub(crate) parts: Vec<Rows>,
+}
+
 /// A scan of one shard; see [`ShardStore::scan`]. Iterating blocks, so asynchronous callers use
 /// [`ShardStore::scan_page`].
-pub struct Scan(Paged<Scanner<Cutter>>);
+pub struct Scan(Paged<Scanner<Cutter>>, VecDeque<ScanItem>);
+
+/// Makes an item of each part.
+fn items(page: impl IntoIterator<Item = Result<SeriesParts, ScanError>>) -> Vec<ScanItem> {
+    let mut items = Vec::new();
+    for found in page {
+        match found {
+            Ok(SeriesParts { key, parts }) => {
+                items.extend(
+                    parts.into_iter().map(|rows| Ok(SeriesRows { key: key.clone(), rows })),
+                );
+            }
+            Err(error) => items.push(Err(error)),
+        }
+    }
+    items
+}
 
 impl Scan {
     /// A scan that needs no seat.
     pub(super) fn new(start: Start) -> Self {
-        Self(Self::seated(start).0.without_seat())
+        Self(Self::seated(start).0.without_seat(), VecDeque::new())
     }
 
     fn seated(start: Start) -> Self {
         let (rows, bytes) = (start.config().block_rows, start.config().block_bytes);
-        Self(start.feed(Cutter { key: Bytes::new(), rows, bytes }))
+        let cutter =
+            Cutter { key: Bytes::new(), rows, bytes, takes_bundles: start.scope.takes_bundles };
+        Self(start.feed(cutter), VecDeque::new())
     }
 
     /// Begins the scan of a query, which has a seat. `encoded_tags` are the same only for the same tests of tags.
@@ -63,7 +91,7 @@ impl Scan {
     }
 
     /// Reads about one page of items, or what one time slice finds. This call blocks.
-    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<ScanItem> {
+    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<Result<SeriesParts, ScanError>> {
         self.0.page_in(time_slice)
     }
 
@@ -79,7 +107,7 @@ impl Scan {
 
     /// Reads about one page of items. The page is empty at the end.
     pub(in crate::shard) fn next_page(&mut self) -> Vec<ScanItem> {
-        self.0.next_page(usize::MAX)
+        items(self.0.next_page(usize::MAX))
     }
 }
 
@@ -87,7 +115,10 @@ impl Iterator for Scan {
     type Item = ScanItem;
 
     fn next(&mut self) -> Option<ScanItem> {
-        self.0.next()
+        if self.1.is_empty() {
+            self.1 = items(self.0.next()).into();
+        }
+        self.1.pop_front()
     }
 }
 
@@ -96,22 +127,27 @@ struct Cutter {
     key: Bytes,
     rows: usize,
     bytes: usize,
+    takes_bundles: bool,
+}
+
+impl Cutter {
+    fn push(&self, parts: Vec<Rows>, ready: &mut Ready<SeriesParts>) {
+        let bytes = parts.iter().map(|part| self.key.len() + part.approximate_bytes()).sum();
+        ready.push(bytes, Ok(SeriesParts { key: self.key.clone(), parts }));
+    }
 }
 
 impl Consumer for Cutter {
-    type Item = SeriesRows;
+    type Item = SeriesParts;
 
     fn begin(&mut self, key: Bytes) -> bool {
         self.key = key;
         false
     }
 
-    fn take(&mut self, piece: Piece, ready: &mut Ready<SeriesRows>) -> bool {
+    fn take(&mut self, piece: Piece, ready: &mut Ready<SeriesParts>) -> bool {
         let Piece::Rows(rows) = piece else { return true };
-        let mut push = |rows| {
-            let item = SeriesRows { key: self.key.clone(), rows };
-            ready.push(item.approximate_bytes(), Ok(item));
-        };
+        let mut push = |rows| self.push(vec![rows], ready);
         match cuts(&rows, self.rows, self.bytes) {
             cuts if cuts.len() == 1 => push(rows),
             cuts => cuts.into_iter().for_each(|range| push(rows.range(range))),
@@ -119,7 +155,27 @@ impl Consumer for Cutter {
         true
     }
 
-    fn end(&mut self, _: &mut Ready<SeriesRows>) {}
+    fn take_bundles(
+        &mut self,
+        bundles: Vec<Rows>,
+        ready: &mut Ready<SeriesParts>,
+    ) -> Option<Vec<Rows>> {
+        if !self.takes_bundles {
+            return Some(bundles);
+        }
+        let cut = |rows: &Rows| {
+            Vec::from_iter(cuts(rows, self.rows, self.bytes).into_iter().map(|it| rows.range(it)))
+        };
+        let mut parts = Vec::from_iter(bundles.iter().flat_map(cut));
+        // A repair that stops within a series goes on from the first time of its last part.
+        parts.sort_by_key(|part| part.times.first().copied());
+        if !parts.is_empty() {
+            self.push(parts, ready);
+        }
+        None
+    }
+
+    fn end(&mut self, _: &mut Ready<SeriesParts>) {}
 }
 
 impl ShardStore {
@@ -146,6 +202,6 @@ impl ShardStore {
     /// The runtime is stopping.
     pub async fn scan_page(&self, scan: Scan) -> Result<(Scan, Vec<ScanItem>), ShardError> {
         let (rest, page) = scan.0.page().await?;
-        Ok((Scan(rest), page))
+        Ok((Scan(rest, VecDeque::new()), scan.1.into_iter().chain(items(page)).collect()))
     }
 }

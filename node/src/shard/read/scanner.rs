@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     deletion::Cover,
     id::{Sequence, ShardId},
-    rows::{Rows, RowsRef},
+    rows::{Rows, RowsRef, sparse},
 };
 
 use super::{
@@ -57,6 +57,11 @@ pub(super) trait Consumer {
 
     /// Takes the next piece of the series, and returns whether it wants more of them.
     fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
+
+    /// Takes the bundles of sparse rows as they are, and wants more. A consumer that needs whole rows returns them instead.
+    fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut Ready<Self::Item>) -> Option<Vec<Rows>> {
+        Some(bundles)
+    }
 
     /// Like [`Self::take`], for rows that are still in the columns of their block. Returns `None` if they must be copied out.
     fn take_in_place(&mut self, _rows: RowsRef<'_>, _range: Range<usize>) -> Option<bool> {
@@ -221,6 +226,7 @@ impl<C: Consumer> Scanner<C> {
                 consumer,
                 fresh,
                 newest_first: scope.newest_first,
+                needs_versions: scope.needs_versions,
                 open: None,
                 damaged: Vec::new(),
             },
@@ -272,6 +278,7 @@ struct Merger<C> {
     consumer: C,
     fresh: FreshRows,
     newest_first: bool,
+    needs_versions: bool,
     /// The series within which the last step ended.
     open: Option<OpenSeries>,
     /// The damaged blocks that this step has met.
@@ -406,12 +413,41 @@ impl<C: Consumer> Merger<C> {
             return true;
         }
         ready.spend(parts.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
+        if sparse::are_sparse(&parts) {
+            return self.feed_bundles(sparse::bundles(parts), cover, ready);
+        }
         let (mut steps, newest_first) = (Rows::merge_in_steps(parts), self.newest_first);
         let feed = |mut rows: Rows| {
             if let Some(cover) = cover {
                 cover.apply(&mut rows);
             }
             rows.is_empty() || self.consumer.take(Piece::Rows(rows), ready)
+        };
+        if newest_first { steps.rev().all(feed) } else { steps.all(feed) }
+    }
+
+    fn feed_bundles(
+        &mut self,
+        mut bundles: Vec<Rows>,
+        cover: Option<&Cover<'_>>,
+        ready: &mut Ready<C::Item>,
+    ) -> bool {
+        if let Some(cover) = cover {
+            bundles.retain_mut(|rows| !cover.apply(rows) || !rows.is_empty());
+        }
+        let Some(bundles) = self.consumer.take_bundles(bundles, ready) else { return true };
+        let (mut steps, newest_first) =
+            (sparse::join(bundles, self.needs_versions), self.newest_first);
+        let feed = |rows: Option<Rows>| {
+            let Some(rows) = rows else {
+                ready.push(
+                    size_of::<ScanError>(),
+                    Err(ShardError::PointOfManyWrites(self.shard).into()),
+                );
+                return false;
+            };
+            ready.spend(rows.approximate_bytes() / EXPANSION);
+            self.consumer.take(Piece::Rows(rows), ready)
         };
         if newest_first { steps.rev().all(feed) } else { steps.all(feed) }
     }

@@ -42,6 +42,8 @@ pub(in crate::shard) struct Scope {
     pub(super) takes_first_value: bool,
     /// Whether every row needs its version. Otherwise only rows that share a time do.
     pub(super) needs_versions: bool,
+    /// Whether a scan hands sparse rows out as bundles.
+    pub(super) takes_bundles: bool,
     /// The windows of an aggregation. The statistics of a block that lies within one may replace its rows.
     pub(super) grid: Option<Grid>,
     /// The size of a page, in bytes.
@@ -70,6 +72,7 @@ impl From<ScanFilter> for Scope {
             wants_one_row: false,
             takes_first_value: false,
             needs_versions: true,
+            takes_bundles: filter.takes_bundles,
             grid: None,
             page_bytes: filter.page_bytes,
         }

@@ -11,7 +11,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range, sync::Arc};
 
 use heed::RoTxn;
-use quorate_protocol::{id::Version, rows::Rows, select::Grid};
+use quorate_protocol::{rows::Rows, select::Grid};
 
 use super::{
     block_cache::{Cache, Damaged, Packed, bytes_of},
@@ -22,8 +22,8 @@ use super::{
 };
 use crate::shard::{
     format::{
-        block::{ColumnHead, LastTimes, RowGroup, View, WantedRows},
-        run::BlockKey,
+        block::{ColumnHead, LastTimes, RowGroup, Shared, View, WantedRows},
+        run::{BlockKey, RunEntries},
         series::SeriesId,
         state::Run,
     },
@@ -298,7 +298,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let mut rows = Vec::with_capacity(sources.len());
         for at in sources.iter().filter_map(|source| source.run) {
             match self.rows(at, within)? {
-                Ok(of) => rows.push(of),
+                Ok(mut of) => rows.append(&mut of),
                 Err(block) => damaged.push(block),
             }
         }
@@ -410,9 +410,13 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             }
             view => {
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
-                let (rows, table) = (self.blocks.rows.as_ref(), versions.as_ref());
+                let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
+                let (rows, shared) = (
+                    self.blocks.rows.as_ref(),
+                    Shared { table: versions.as_ref(), entries: &entries },
+                );
                 let group =
-                    view.and_then(|it| it.decode_for(&mut of.times, rows, table, &wanted).ok());
+                    view.and_then(|it| it.decode_for(&mut of.times, rows, shared, &wanted).ok());
                 let packed = match group {
                     Some(group) => {
                         of.times.first().map_or(Ok(()), |first| confirm_start(key, first))?;
@@ -472,44 +476,69 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         Some(Part::Summary(heads.map(FieldSummary::of).collect::<Option<_>>()?))
     }
 
-    /// Returns the rows of a run within the window. If the block turns out to be damaged, the reader remembers that.
-    fn rows(&mut self, at: usize, within: &Range<i64>) -> heed::Result<Result<Rows, Arc<Damaged>>> {
+    /// Returns the rows of a run within the window: one part, or the bundles of a sparse block. If the block turns out to be
+    /// damaged, the reader remembers that.
+    fn rows(
+        &mut self,
+        at: usize,
+        within: &Range<i64>,
+    ) -> heed::Result<Result<Vec<Rows>, Arc<Damaged>>> {
         let of = &mut self.runs[at];
         let solo = match &mut of.position {
             RunPosition::Packed(group, range) => {
-                return Ok(Ok(group.rows_of(narrowed(group, range.clone(), within))));
+                return Ok(Ok(vec![group.rows_of(narrowed(group, range.clone(), within))]));
             }
             RunPosition::Solo(solo) => solo,
-            _ => return Ok(Ok(Rows::default())),
+            _ => return Ok(Ok(Vec::new())),
         };
-        let mut group = match solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
-            Some(group) => group,
+        let mut groups = match solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
+            Some(group) => vec![group],
             None => {
                 self.decoded += 1;
                 let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
+                let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
+                let shared = Shared { table: versions.as_ref(), entries: &entries };
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
-                let (rows, table) = (self.blocks.rows.as_ref(), versions.as_ref());
-                let group = solo.view.decode_for(&mut of.times, rows, table, &wanted).ok();
-                let group =
-                    group.filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
-                let Some(group) = group else {
+                let rows = self.blocks.rows.as_ref();
+                let groups = match solo.view.is_sparse() {
+                    true => solo
+                        .view
+                        .bundles(shared, rows.is_none(), &|it| wanted(it) && may_reach(it, within)),
+                    false => solo
+                        .view
+                        .decode_for(&mut of.times, rows, shared, &wanted)
+                        .map(|it| vec![it]),
+                };
+                let groups = groups
+                    .ok()
+                    .filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
+                let Some(groups) = groups else {
                     let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
                     let damaged = Arc::new(Damaged { key, bytes, end });
                     of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
                     return Ok(Err(damaged));
                 };
-                self.bytes += bytes_of(&group) / EXPANSION;
-                group
+                self.bytes += groups.iter().map(bytes_of).sum::<usize>() / EXPANSION;
+                groups
             }
         };
-        let range = narrowed(&group, 0..group.times.len(), within);
-        if range.len() == group.times.len() {
-            group.versions.resize(range.len(), Version(0));
-            let RowGroup { times, versions, columns, .. } = group;
-            return Ok(Ok(Rows { times, versions, columns }));
+        let range = |group: &RowGroup| narrowed(group, 0..group.times.len(), within);
+        let is_whole = |group: &RowGroup| range(group).len() == group.times.len();
+        // Bundles are not kept for the next window, because that may want others.
+        if let Some(group) = groups.pop_if(|group| !solo.view.is_sparse() && !is_whole(group)) {
+            let group = solo.rows.insert(group);
+            return Ok(Ok(vec![group.rows_of(range(group))]));
         }
-        Ok(Ok(solo.rows.insert(group).rows_of(range)))
+        let part = |group: RowGroup| {
+            if is_whole(&group) { group.into_rows() } else { group.rows_of(range(&group)) }
+        };
+        Ok(Ok(groups.into_iter().map(part).collect()))
     }
+}
+
+/// Whether a column may have a value within some times.
+fn may_reach(head: &ColumnHead, times: &Range<i64>) -> bool {
+    head.statistics.as_ref().is_none_or(|it| it.first.0 < times.end && it.last.0 >= times.start)
 }
 
 /// Narrows the rows of one series to those within some times.

@@ -123,7 +123,7 @@ impl Walk {
                 };
                 Cursor::List(list.get(list.partition_point(before)..).unwrap_or_default().iter())
             }
-            _ => Cursor::Keys(InOrder::new(txn, &tables[3], bound)?),
+            _ => Cursor::Keys(InOrder::new(txn, tables, bound)?.into()),
         };
         let (mut visits, mut confirmer) = (0, Confirmer::default());
         while let Some((key, id)) = cursor.next()? {
@@ -198,9 +198,9 @@ impl Walk {
             *done += 1;
             // An interrupted fold may have reserved an id that no series has.
             let Some(key) = series::key_of(txn, tables, *id)? else { continue };
-            series::confirm_by_key(txn, tables, key, *id)?;
-            if scope.wants(key) {
-                list.push((Bytes::copy_from_slice(key), *id));
+            series::confirm_by_key(txn, tables, &key, *id)?;
+            if scope.wants(&key) {
+                list.push((Bytes::copy_from_slice(&key), *id));
             }
             if time_slice.is_over() {
                 break;
@@ -288,7 +288,7 @@ fn is_after_measurement(scope: &Scope, key: &[u8]) -> bool {
 }
 
 enum Cursor<'a> {
-    Keys(InOrder<'a>),
+    Keys(Box<InOrder<'a>>),
     List(std::slice::Iter<'a, (Bytes, SeriesId)>),
 }
 

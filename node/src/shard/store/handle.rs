@@ -16,15 +16,15 @@ use heed::{RoTxn, RwTxn};
 
 use super::{outline::Outline, slot::StoredSize, versions::VersionCache};
 use crate::{
-    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized},
+    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
     shard::{
         compact::draft,
         config::Config,
         error::ShardError,
         format::{
-            block::VersionTable,
+            block::{RowGroup, Shared, VersionTable},
             checksum, directory,
-            run::{self, BlockKey},
+            run::{self, BlockKey, RunEntries},
             series,
             state::{self, Run, StateRecord},
             summary::{self, FileStamp, Mark, Summary},
@@ -47,6 +47,9 @@ pub(crate) struct OpenShard {
     pub(crate) env: Environment<{ NAMES.len() }>,
     pub(crate) path: PathBuf,
     pub(crate) config: Config,
+    /// The format that the marker is known to name durably, or 0 before the first run of this opening.
+    format: Mutex<u32>,
+    is_draft: bool,
     /// The id of the next run. Runs that were never finished use up ids too.
     next_run: AtomicU32,
     /// The runs that are being written. They are not live yet, but must not be deleted as garbage.
@@ -149,8 +152,14 @@ impl OpenShard {
             return None;
         }
         let (summary, outline) = (Summary { purged, ..self.summary().ok()? }, self.outline().ok());
+        let is_finished =
+            self.env.is_writable() && self.state().ok()?.runs.iter().any(|run| run.dense);
         let Self { env, path, stamp, .. } = self;
         drop(env);
+        // The lock file takes as much room as the rows of a small shard. Others keep it, so that they open on a full disk.
+        if is_finished {
+            remove_lock(&path);
+        }
         if summary::read(&path) != Some(summary) {
             let _ = summary::write(&path, summary, stamp);
         }
@@ -158,14 +167,23 @@ impl OpenShard {
     }
 
     /// Opens an environment without the checks for a lost file and without a series cache, as the draft of a dense pass
-    /// needs it.
+    /// needs it. A draft has no marker, so it keeps the `format` that its shard has.
     pub(crate) fn open_draft(
         path: PathBuf,
         config: Config,
-        opening: u64,
+        format: u32,
     ) -> Result<Self, ShardError> {
         let env = Environment::open_audited(&path, limits(&config), NAMES)?;
-        Self::of(env, path, config, opening)
+        Ok(Self { format: Mutex::new(format), is_draft: true, ..Self::of(env, path, config, 0)? })
+    }
+
+    /// Makes the marker name at least this format, durably, and returns the one that it names.
+    pub(crate) fn raise_format(&self, wanted: u32) -> Result<u32, ShardError> {
+        let mut format = lock(&self.format);
+        if *format < wanted && !self.is_draft {
+            *format = directory::raise(&self.path, wanted)?;
+        }
+        Ok(*format)
     }
 
     /// Takes an environment into service, and deletes the runs that were left unfinished.
@@ -179,6 +197,8 @@ impl OpenShard {
             env,
             path,
             config,
+            format: Mutex::new(0),
+            is_draft: false,
             next_run: AtomicU32::new(1),
             building: Mutex::default(),
             versions: Mutex::default(),
@@ -209,9 +229,8 @@ impl OpenShard {
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> Result<StoredSize, ShardError> {
         self.env.read(|txn, tables| {
-            let [_, _, ids, ..] = tables;
             let state = self.state_in(txn, tables)?;
-            let series = ids.len(txn).map_err(|e| self.env.wrap(e))?;
+            let series = series::count(txn, tables).map_err(|e| self.env.wrap(e))?;
             self.series_count.store(series, Ordering::Relaxed);
             Ok(StoredSize {
                 series,
@@ -352,6 +371,28 @@ impl OpenShard {
         self.env.read(|txn, tables| {
             self.versions_in(txn, tables, run).map_err(|error| self.env.wrap(error))
         })
+    }
+
+    /// Runs `read` with what the blocks of a run share, in a transaction of its own. `table` is the run's.
+    pub(crate) fn with_shared<T>(
+        &self,
+        run: u32,
+        table: Option<&VersionTable>,
+        read: impl FnOnce(Shared<'_>) -> T,
+    ) -> Result<T, EnvError> {
+        self.env.read(|txn, [runs, ..]| {
+            Ok(read(Shared { table, entries: &RunEntries { txn, runs, run } }))
+        })
+    }
+
+    /// [`run::decode`] in a transaction of its own.
+    pub(crate) fn decode(
+        &self,
+        key: BlockKey,
+        block: &[u8],
+        table: Option<&VersionTable>,
+    ) -> Result<Option<Vec<RowGroup>>, EnvError> {
+        self.with_shared(key.run, table, |shared| run::decode(key, block, shared))
     }
 
     /// Removes the version tables of runs that are no longer live from the cache.

@@ -92,8 +92,7 @@ pub(crate) fn first_key(
 
 /// The first key within a bound.
 fn seek(txn: &RoTxn<'_>, tables: &Tables, from: Bound<&[u8]>) -> heed::Result<Option<Bytes>> {
-    let [_, _, _, keys, ..] = tables;
-    let Some((key, id)) = InOrder::new(txn, keys, from)?.next()? else { return Ok(None) };
+    let Some((key, id)) = InOrder::new(txn, tables, from)?.next()? else { return Ok(None) };
     Confirmer::default().confirm(txn, tables, &key, id)?;
     Ok(Some(Bytes::copy_from_slice(&key)))
 }

@@ -210,6 +210,7 @@ impl ShardStore {
             finished: Mutex::default(),
             accepted: AtomicU64::new(0),
             highest_version: AtomicU64::new(highest.0),
+            format: 1.into(),
             found_applied,
             released: watch::Sender::new(Sequence(0)),
             work_wanted: Notify::new(),

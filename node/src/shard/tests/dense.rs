@@ -76,7 +76,7 @@ fn a_dense_shard_has_the_same_content_and_goes_on() {
     let names = fs::read_dir(dir.path().join("7")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
     names.sort();
-    assert_eq!(names, ["data.mdb", "format", "lock.mdb"]);
+    assert_eq!(names, ["data.mdb", "format", "summary"]);
 }
 
 #[test]

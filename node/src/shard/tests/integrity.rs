@@ -139,6 +139,18 @@ fn a_flipped_bit_anywhere_in_the_file_is_reported_or_harmless() {
 }
 
 #[test]
+fn a_flipped_bit_in_a_file_with_all_parts_of_format_2_is_reported_or_harmless() {
+    let dir = scratch();
+    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    for (version, cells) in (1..).zip(super::formats::mixed_cells().chunks(150)) {
+        journal.append(&store, SHARD, batch(SHARD, version, cells));
+    }
+    now(store.densify(SHARD)).unwrap();
+    drop(store);
+    flips_are_reported_or_harmless(dir.path(), &journal);
+}
+
+#[test]
 fn old_damage_is_reported_and_gets_no_checksum() {
     let dir = scratch();
     let journal = filled(dir.path());

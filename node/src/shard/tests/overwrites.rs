@@ -27,7 +27,7 @@ fn config() -> Config {
 
 /// Rows of two series, whose values do not compress.
 fn part(first_series: u16, times: impl Iterator<Item = i64>, field: u8) -> Vec<Cell> {
-    let noise = |time: i64| time.wrapping_mul(time).wrapping_mul(0x1e37_79b9_7f4a_7c15);
+    let noise = |time: i64| xxhash_rust::xxh3::xxh3_64(&time.to_le_bytes()).cast_signed();
     let row = |time| cell(first_series + (time % 2) as u16, time, field, noise(time));
     times.map(row).collect()
 }

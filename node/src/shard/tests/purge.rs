@@ -192,7 +192,9 @@ fn a_finished_shard_shrinks_and_keeps_stored_digests_that_are_right() {
     let (dir, map) = (scratch(), Map::default());
     let store = map.serve(open(Config::default(), dir.path()));
     let cells: Vec<Cell> = (0..1_000).map(|series| cell(series, series.into(), 0, 1)).collect();
-    Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
+    let noise = |at: i64| xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()).cast_signed();
+    let bulk = (0..32_000).map(|at| cell(10 + at as u16 % 40, 200 + at / 40, 0, noise(at)));
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &Vec::from_iter(bulk.chain(cells.clone()))));
     now(store.densify(SHARD)).unwrap();
     let (stored, before) =
         (|| now(store.stored_digests(vec![SHARD])).unwrap()[0], file(dir.path()).len());

@@ -282,7 +282,9 @@ pub(in crate::shard) fn scratch() -> TempDir {
 }
 
 pub(in crate::shard) fn open(config: Config, dir: &Path) -> ShardStore {
-    ShardStore::open(config, dir, Executor::Inline).unwrap()
+    let store = ShardStore::open(config, dir, Executor::Inline).unwrap();
+    store.allow_format(2);
+    store
 }
 
 /// Injects a fault at one step, counted from 0.
@@ -330,6 +332,7 @@ impl Visitor {
         assert!(visitor.visit.set(Box::new(visit)).is_ok());
         let probe: Arc<dyn Probe> = Arc::clone(&visitor) as _;
         let store = ShardStore::open_probed(config, dir, Executor::Inline, probe).unwrap();
+        store.allow_format(2);
         assert!(visitor.store.set(Mutex::new(Some(store.clone()))).is_ok());
         (store, visitor)
     }

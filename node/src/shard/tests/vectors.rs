@@ -7,6 +7,7 @@ use quorate_protocol::id::{Sequence, Version};
 use crate::{
     shard::format::{
         directory,
+        packed::Page,
         run::BlockKey,
         series,
         state::{Run, StateRecord},
@@ -17,10 +18,12 @@ use crate::{
 #[test]
 fn markers() {
     for vector in vectors("shard-marker") {
-        assert_eq!(vector.number::<u32>("format"), directory::FORMAT);
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("1");
         directory::create(root.path(), &path).unwrap();
+        if directory::raise(&path, vector.number("format")).unwrap() > 1 {
+            directory::note_filled(&path);
+        }
         assert_eq!(fs::read(path.join("format")).unwrap(), vector.bytes);
     }
 }
@@ -32,6 +35,17 @@ fn block_keys() {
         let key = BlockKey { run, series, start: vector.number("start") };
         assert_eq!(key.encode(), *vector.bytes);
         assert_eq!(BlockKey::decode(&vector.bytes), Some(key));
+    }
+}
+
+#[test]
+fn packed_pages() {
+    for vector in vectors("shard-packed-page") {
+        let page = Page::decode(&unhex(vector.one("key")), &vector.bytes).unwrap();
+        let series = page.iter().map(|(id, key)| {
+            format!("{} {}", u64::from_be_bytes(id.try_into().unwrap()), key.escape_ascii())
+        });
+        assert_eq!(Vec::from_iter(series), vector.all("series"));
     }
 }
 
@@ -51,7 +65,8 @@ fn state_records() {
             Run {
                 id: numbers[0] as u32,
                 damaged: numbers[1] == 1,
-                dense: numbers[2] == 1,
+                dense: numbers[2] & 1 == 1,
+                is_format_2: numbers[2] & 2 == 2,
                 blocks: numbers[3] as u64,
                 rows: numbers[4] as u64,
                 bytes: numbers[5] as u64,

@@ -107,6 +107,11 @@ impl OpenShard {
         if matches == Some(false) { Err(damaged(&self.path, MISMATCH)) } else { Ok(()) }
     }
 
+    /// Whether the tables of series agree with each other, whatever their checksum says.
+    pub(in crate::shard) fn tables_agree(&self) -> Result<bool, ShardError> {
+        tables_agree(&self.env, &self.path, Phase::Ids(IdsCheck::default()))
+    }
+
     /// Checks the tables again before they are rewritten, because the rewrite would give their damage a checksum.
     pub(in crate::shard) fn check_again(&self) -> Result<(), ShardError> {
         self.env.audit(|_| false)?;
@@ -121,15 +126,18 @@ pub(super) fn check_tables(env: &Env, path: &Path, from: Phase) -> Result<(), Sh
     if let Some(matches) = compared? {
         return if matches { Ok(()) } else { Err(damaged(path, MISMATCH)) };
     }
+    if tables_agree(env, path, from)? { Ok(()) } else { Err(damaged(path, DISAGREE)) }
+}
+
+/// Verifies the tables against each other from the phase `from` on, and logs the first problem.
+fn tables_agree(env: &Env, path: &Path, from: Phase) -> Result<bool, ShardError> {
     let mut progress = Progress { phase: from, ..Progress::default() };
     while !progress.step(env, &|_| false)? {}
-    match progress.report.problems.iter().find(|problem| problem.kind.is_of_tables()) {
-        Some(problem) => {
-            tracing::error!(shard = %path.display(), %problem, "{DISAGREE}");
-            Err(damaged(path, DISAGREE))
-        }
-        None => Ok(()),
+    let problem = progress.report.problems.iter().find(|problem| problem.kind.is_of_tables());
+    if let Some(problem) = problem {
+        tracing::error!(shard = %path.display(), %problem, "{DISAGREE}");
     }
+    Ok(problem.is_none())
 }
 
 /// Whether each live run has as many blocks and bytes as the state record says.
@@ -138,7 +146,7 @@ fn has_all_blocks(txn: &RoTxn<'_>, [runs, ..]: &Tables, state: &StateRecord) -> 
     for entry in runs.iter(txn)? {
         let (key, block) = entry?;
         let Some(key) = BlockKey::decode(key) else { return Ok(false) };
-        if key != BlockKey::versions(key.run) {
+        if key.series > 0 {
             let (blocks, bytes) = found.entry(key.run).or_default();
             (*blocks, *bytes) = (*blocks + 1, *bytes + block.len() as u64);
         }

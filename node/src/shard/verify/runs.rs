@@ -10,8 +10,8 @@ use heed::RoTxn;
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::shard::{
     format::{
-        block::{BlockError, RowGroup, Statistics, VersionTable, View},
-        run::BlockKey,
+        block::{BlockError, RowGroup, Shared, Statistics, VersionTable, View},
+        run::{self, BlockKey, RunEntries},
         series::{self, SeriesId},
         state::{Run, StateRecord},
     },
@@ -99,7 +99,9 @@ impl RunsCheck {
                     ..RunCheck::new(txn, tables, run)?
                 };
                 match self.behind.filter(|block| block.run == run) {
-                    Some(after) => RunCheck { after, is_partial: true, ..new },
+                    Some(after) => {
+                        RunCheck { after: after.max(new.after), is_partial: true, ..new }
+                    }
                     None => new,
                 }
             }
@@ -118,9 +120,9 @@ impl RunsCheck {
 
 impl RunCheck {
     fn new(txn: &RoTxn<'_>, [runs, ..]: &Tables, run: u32) -> heed::Result<Self> {
-        let (after, mut report) = (BlockKey::versions(run), VerifyReport::default());
+        let (after, mut report) = (BlockKey::before_blocks(run), VerifyReport::default());
         let mut versions = None;
-        if let Some(value) = runs.get(txn, &after.encode())? {
+        if let Some(value) = runs.get(txn, &BlockKey::versions(run).encode())? {
             match VersionTable::decode(value) {
                 Ok(table) => versions = Some(table),
                 Err(error) => {
@@ -191,11 +193,16 @@ impl RunCheck {
         key: BlockKey,
         bytes: &[u8],
     ) -> heed::Result<()> {
+        let entries = RunEntries { txn, runs: &tables[0], run: self.run };
+        let shared = Shared { table: self.versions.as_ref(), entries: &entries };
         let read = View::parse(bytes).and_then(|view| {
-            let group = view.decode(self.versions.as_ref(), &|_| !self.skips_values)?;
-            Ok((view, group))
+            let groups = match self.skips_values && !view.is_sparse() {
+                true => vec![view.decode(shared, &|_| false)?],
+                false => view.groups(shared)?,
+            };
+            Ok((view, groups))
         });
-        let (view, group) = match read {
+        let (view, groups) = match read {
             Ok(read) => read,
             Err(error) => {
                 let kind = match error {
@@ -208,21 +215,21 @@ impl RunCheck {
                 return Ok(());
             }
         };
-        self.order(key, &group);
-        self.rows += group.times.len() as u64;
-        let values =
-            |group: &RowGroup| group.columns.iter().map(|c| c.present.count() as u64).sum();
-        let values: u64 = values(&group);
-        self.values += values;
+        self.order(key, &view, &groups);
+        self.rows += view.rows() as u64;
+        let columns =
+            || groups.iter().flat_map(|it| it.columns.iter().map(move |column| (it, column)));
+        self.values += columns().map(|(_, column)| column.present.count() as u64).sum::<u64>();
         let (first, last) = view.time_range();
         self.times = (self.times.0.min(first), self.times.1.max(last));
-        if let Some(version) = group.versions.iter().max().filter(|v| **v > state.highest_version) {
+        let highest = groups.iter().flat_map(|group| &group.versions).max();
+        if let Some(version) = highest.filter(|v| **v > state.highest_version) {
             let known = state.highest_version;
             self.problem(ProblemKind::Run, key, || {
                 format!("version {version} is above the shard's highest, {known}")
             });
         }
-        for (head, column) in view.heads().iter().zip(&group.columns) {
+        for (head, (group, column)) in view.heads().iter().zip(columns()) {
             if let Some(statistics) = &head.statistics
                 && Statistics::of(column, &group.times).as_ref() != Some(statistics)
             {
@@ -231,7 +238,7 @@ impl RunCheck {
                 });
             }
         }
-        for span in &group.spans {
+        for span in view.spans() {
             if series::key_of(txn, tables, span.series)?.is_none() {
                 self.problem(ProblemKind::Series, key, || format!("{} has no key", span.series));
             }
@@ -240,10 +247,10 @@ impl RunCheck {
     }
 
     /// Checks that the block matches its key and follows the previous block.
-    fn order(&mut self, key: BlockKey, group: &RowGroup) {
-        let (Some(first), Some(last)) = (group.spans.first(), group.spans.last()) else { return };
-        let packed = group.spans.len() > 1;
-        if first.series != key.series || group.times.first() != Some(&key.start) {
+    fn order(&mut self, key: BlockKey, view: &View<'_>, groups: &[RowGroup]) {
+        let (Some(first), Some(last)) = (view.spans().first(), view.spans().last()) else { return };
+        let packed = view.spans().len() > 1;
+        if run::start_of(groups) != Some((key.series, key.start)) {
             self.problem(ProblemKind::Order, key, || "its rows begin elsewhere".into());
         }
         if let Some((series, time, several)) = self.last {
@@ -253,7 +260,11 @@ impl RunCheck {
                 self.problem(ProblemKind::Order, key, || "it overlaps the block before".into());
             }
         }
-        self.last = group.times.last().map(|time| (last.series, *time, packed));
+        self.last = groups
+            .iter()
+            .filter_map(|group| group.times.last())
+            .max()
+            .map(|time| (last.series, *time, packed));
     }
 
     /// Compares the totals with those in the state record.

@@ -1,6 +1,6 @@
 //! Verifies that the tables of series agree: `series`, `ids`, `keys` and `index`.
 //!
-//! Invariants: every id is found by its key and by its hash, and has an entry in `keys`. `ids` and `keys` have the same
+//! Invariants: every id is found by its key and by its hash, and has an entry in `keys`, or is in a page that has one. `ids` and `keys` have the same
 //! number of entries, so neither has an extra one. Postings are compared by a sum of their hashes, which needs no
 //! lookups. Hashes and postings that interrupted folds have left are not a problem.
 
@@ -14,6 +14,7 @@ use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::shard::{
     format::{
         index::{self, set::IdSet},
+        packed::AllEntries,
         series::{self, Lookup, SeriesId},
     },
     store::handle::Tables,
@@ -53,10 +54,11 @@ impl IdsCheck {
     ) -> heed::Result<Option<(IdSet, Postings)>> {
         let [_, _, ids, keys, ..] = tables;
         let next = series::next_id(txn, tables)?;
-        let (from, mut read) = (self.after.to_be_bytes(), 0);
-        for entry in ids.range(txn, &(Bound::Excluded(&from[..]), Bound::Unbounded))? {
-            let (id, key) = entry?;
-            let Ok(id) = id.try_into().map(SeriesId::from_be_bytes) else {
+        let mut read = 0;
+        for entry in AllEntries::new(txn, ids, Bound::Excluded(&self.after.to_be_bytes()))? {
+            let (id, found) = entry?;
+            let key = &found[..];
+            let Ok(id) = id[..].try_into().map(SeriesId::from_be_bytes) else {
                 report.problem(ProblemKind::Series, || format!("{} is no id", id.escape_ascii()));
                 continue;
             };
@@ -76,8 +78,7 @@ impl IdsCheck {
             if lookup[0].id != id {
                 bad("it is not found by its key");
             }
-            let (ordered, value) = series::ordered_entry(key, id);
-            if keys.get(txn, &ordered)? != Some(value) {
+            if !series::is_in_order(txn, tables, &found, id)? {
                 bad("it is not among the keys in order");
             }
             index::lists_of(key, |list| self.postings.add(xxh3_64(list), id));
@@ -86,7 +87,8 @@ impl IdsCheck {
                 return Ok(None);
             }
         }
-        let keys = keys.len(txn)?;
+        // Both tables have one entry for each page.
+        let keys = (series::count(txn, tables)? + keys.len(txn)?).saturating_sub(ids.len(txn)?);
         if keys != self.count {
             let count = self.count;
             report.problem(ProblemKind::Series, || {
@@ -133,7 +135,7 @@ impl SeriesCheck {
             };
             let (hash, id) = (u64::from_be_bytes(*hash), SeriesId::from_le_bytes(id));
             if let Some(key) = series::key_of(txn, tables, id)?
-                && series_hash(key) != hash
+                && series_hash(&key) != hash
             {
                 report.problem(ProblemKind::Series, || {
                     format!("hash {hash:016x} stands for series {id}, which has another")
@@ -180,15 +182,10 @@ impl IndexCheck {
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
         let [.., table, _] = tables;
-        let mut read = 0;
-        loop {
-            let found = if self.after.is_empty() {
-                table.first(txn)?
-            } else {
-                table.get_greater_than(txn, &self.after)?
-            };
-            let Some((key, value)) = found else { break };
-            self.after = key.to_vec();
+        let (mut read, after) = (0, std::mem::take(&mut self.after));
+        for entry in AllEntries::new(txn, table, Bound::Excluded(&after))? {
+            let (key, value) = &entry?;
+            key[..].clone_into(&mut self.after);
             read += 256 + value.len();
             match index::read_chunk(key, value) {
                 None => report.problem(ProblemKind::Index, || {

@@ -4,15 +4,18 @@
 //! fold's work. So a counting sort finds the place of every row, and each column is decoded straight into its places.
 //!
 //! Invariant: every row is in exactly one span of the result, and times ascend strictly within a span. Only measurements
-//! with the same columns are joined, so the result is no larger than they are.
+//! with the same columns are joined, so the result is no larger than they are. Sparse measurements are split by field instead.
 
-use std::{cmp::Ordering, ops::Range};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 use quorate_protocol::{
     batch::{Column, DecodeError, EncodedColumn, LazyMeasurement, Presence, Values},
     id::{FieldId, Version},
-    rows::Rows,
+    rows::{
+        Rows,
+        sparse::{self, FEW_FIELDS, Fields},
+    },
     schema::FieldType,
 };
 
@@ -30,15 +33,35 @@ pub(super) const ROW_BYTES: usize = 28;
 /// The memory of a series in a part: a name, a count, a slot and a span.
 pub(super) const SERIES_BYTES: usize = 36;
 
+/// The memory of a value of a sparse measurement, with its time and version, and that of a field of one of its series.
+const SPARSE_VALUE_BYTES: usize = 64;
+const SPARSE_FIELD_BYTES: usize = 448;
+
+/// The number of values in some columns, if they are sparse.
+fn sparse_values(columns: &[EncodedColumn]) -> Option<usize> {
+    let counts =
+        (columns.len() > FEW_FIELDS).then(|| columns.iter().map(EncodedColumn::values_and_rows))?;
+    let (values, rows) = counts.fold((0, 0), |(sum, _), (values, rows)| (sum + values, rows));
+    sparse::is_sparse(rows, columns.len(), values).then_some(values)
+}
+
 /// The approximate memory that the columns of a measurement take until they are written, in bytes.
 pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
-    let rows = measurement.times.len();
+    let LazyMeasurement { counts, times, columns, .. } = measurement;
+    if let Some(values) = sparse_values(columns) {
+        let encoded: usize = columns.iter().map(|it| size_of_val(it) + it.encoded_len()).sum();
+        let fields = values.min(counts.len() * columns.len());
+        return size_of::<Part>()
+            + encoded
+            + values * SPARSE_VALUE_BYTES
+            + fields * SPARSE_FIELD_BYTES;
+    }
+    let rows = times.len();
     let column = |column: &EncodedColumn| match column.kind() {
         FieldType::String => size_of::<Bytes>() * rows + column.encoded_len(),
         _ => 8 * rows,
     };
-    size_of::<Part>()
-        + measurement.columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
+    size_of::<Part>() + columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
 }
 
 /// Series, each with a range of rows in a source. A series may have several ranges.
@@ -55,6 +78,8 @@ pub(crate) struct Part {
     /// The magnitude of the strings of a row. Blocks are cut by the average size of a source's rows, so long strings must
     /// not be joined with many short ones.
     width: u32,
+    /// The number of values, if the measurement is sparse.
+    sparse_values: Option<usize>,
 }
 
 impl Part {
@@ -65,16 +90,22 @@ impl Part {
             measurement.columns.iter().filter(|column| column.kind() == FieldType::String);
         let per_row =
             strings.map(EncodedColumn::encoded_len).sum::<usize>() / measurement.times.len().max(1);
-        Self { measurement, first, version, times, width: per_row.max(SHORT_STRINGS).ilog2() }
+        let (width, sparse_values) =
+            (per_row.max(SHORT_STRINGS).ilog2(), sparse_values(&measurement.columns));
+        Self { measurement, first, version, times, width, sparse_values }
+    }
+
+    pub(crate) const fn is_sparse(&self) -> bool {
+        self.sparse_values.is_some()
     }
 
     pub(crate) const fn rows(&self) -> usize {
         self.measurement.times.len()
     }
 
-    /// Rows times fields.
-    pub(crate) const fn cells(&self) -> usize {
-        self.rows() * self.measurement.columns.len()
+    /// The slots that its values take in a fold.
+    pub(crate) fn cells(&self) -> usize {
+        self.sparse_values.unwrap_or(self.rows() * self.measurement.columns.len())
     }
 
     fn column(&self, at: usize) -> Result<Column, DecodeError> {
@@ -137,6 +168,38 @@ pub(crate) fn join(
     }
     let spans = ascending(series, &rows.times);
     Ok((Source::of_rows(rows), spans))
+}
+
+/// Splits sparse parts into a source for each bundle of each series, with the id or the temporary number of that series.
+pub(crate) fn split_by_field(
+    parts: &[Part],
+    pause: &dyn Fn(),
+) -> Result<Vec<(u64, Source)>, DecodeError> {
+    let mut all: BTreeMap<u64, Fields> = BTreeMap::new();
+    for part @ Part { measurement, version, .. } in parts {
+        let ends = measurement.counts.iter().scan(0, |end, count| {
+            *end += count;
+            Some(*end)
+        });
+        let ends = Vec::from_iter(ends);
+        for at in 0..measurement.columns.len() {
+            let column = part.column(at)?;
+            for Range { mut start, end } in column.present.runs() {
+                while start < end {
+                    let series = ends.partition_point(|end| *end <= start);
+                    let (rows, own) = (start..end.min(ends[series]), measurement.series[series]);
+                    start = rows.end;
+                    let row = |row| (measurement.times[row], *version);
+                    all.entry(own).or_default().add_values(&column, rows, row);
+                }
+            }
+        }
+        pause();
+    }
+    let sources = |(name, fields): (u64, Fields)| {
+        fields.into_bundles().into_iter().map(move |rows| (name, Source::of_rows(rows)))
+    };
+    Ok(all.into_iter().flat_map(sources).collect())
 }
 
 /// The place in the result of each row of some parts. The rows of a series keep their order.

@@ -20,7 +20,7 @@ use crate::shard::{
     },
     error::ShardError,
     fault::Step,
-    format::{block::Density, directory, markers, series::SeriesId, state},
+    format::{directory, markers, series::SeriesId, state},
 };
 
 /// Begins a run: deletes the garbage of earlier work, and locks the cache of series ids.
@@ -87,7 +87,7 @@ fn write_blocks<'a>(
     ids: &[SeriesId],
     threads: usize,
 ) -> Result<FinishedRun<'a>, ShardError> {
-    let mut writer = Writer::new(work, Density::Cheap, Some(gathered.versions().to_vec()));
+    let mut writer = Writer::for_rows(work, gathered.versions().to_vec())?;
     // The columns were checked, so they fail only if the memory has changed. The journal still has them.
     let sorted =
         gathered.sort(ids, threads, &|| work.yield_cpu()).map_err(|error| ShardError::Io {

@@ -16,7 +16,7 @@ use quorate_protocol::{
 
 use super::{
     identify::{Identifier, id_of},
-    join::{Part, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join},
+    join::{Part, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join, split_by_field},
 };
 use crate::shard::{
     build::{
@@ -127,8 +127,9 @@ impl Gathered {
         pause: &(dyn Fn() + Sync),
     ) -> Result<Sorted, DecodeError> {
         let mut sorted = Sorted::default();
-        for (name, source) in self.singles {
-            // The rows of one ingest are limited in size, so their number fits into u32.
+        let sparse = Vec::from_iter(self.parts.extract_if(.., |part| part.is_sparse()));
+        for (name, source) in self.singles.into_iter().chain(split_by_field(&sparse, pause)?) {
+            // The rows of one ingest or fold are limited in size, so their number fits into u32.
             let rows = 0..source.times.len() as u32;
             sorted.add(source, vec![(id_of(name, ids), rows)]);
         }
@@ -245,9 +246,8 @@ fn add<S: Sink>(
             }
         } else {
             let rows = |piece: &Piece| sources.get(piece.source).rows(piece.rows.clone());
-            for merged in Rows::merge_in_steps(pieces[at..end].iter().map(rows).collect()) {
-                add_merged(sources, assembler, merged)?;
-            }
+            let parts = pieces[at..end].iter().map(rows).collect();
+            assembler.add_merged(sources, parts)?;
         }
         at = end;
     }
@@ -268,18 +268,4 @@ fn interleaved(sources: &Sources, pieces: &[Piece]) -> Option<Vec<(i64, u32, u32
     }
     rows.sort_unstable();
     rows.is_sorted_by(|a, b| a.0 < b.0).then_some(rows)
-}
-
-/// Adds merged rows to the current series.
-pub(crate) fn add_merged<S: Sink>(
-    sources: &mut Sources,
-    assembler: &mut Assembler<S>,
-    rows: Rows,
-) -> Result<(), ShardError> {
-    // Merging never adds rows, and the rows that were read are counted in u32.
-    let len = rows.len() as u32;
-    let source = sources.add(Source::of_rows(rows));
-    assembler.add(sources, source, 0..len)?;
-    sources.retire(source);
-    Ok(())
 }

@@ -142,6 +142,11 @@ fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeEr
     Ok(Opened { field, name, kind, present, count })
 }
 
+/// Reads which of its `rows` rows a column has a value in.
+pub(crate) fn presence(reader: &mut Reader<'_>, rows: usize) -> Result<Presence, DecodeError> {
+    open(reader, rows).map(|opened| opened.present)
+}
+
 /// Reads a column over `rows` rows. `string` makes a value from a slice of the encoded bytes.
 pub(crate) fn decode(
     reader: &mut Reader<'_>,

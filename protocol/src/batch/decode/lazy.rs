@@ -90,6 +90,14 @@ impl EncodedColumn {
         &self.name
     }
 
+    /// The number of values, and that of rows with or without one. No value is decoded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn values_and_rows(&self) -> (usize, usize) {
+        let present = column::presence(&mut Reader::new(&self.bytes), self.rows);
+        (present.map_or(self.rows, |present| present.count()), self.rows)
+    }
+
     /// Decodes the values.
     ///
     /// # Errors

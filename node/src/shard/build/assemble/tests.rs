@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use super::*;
 use crate::shard::{
-    format::block::{self, Density, Scratch, View},
+    format::block::{self, Density, Options, Scratch, View},
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{
         identify::Identifier,
@@ -29,6 +29,14 @@ impl Sink for Collected {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
         self.0.push(group);
         Ok(())
+    }
+
+    fn takes_bundles(&self) -> bool {
+        false
+    }
+
+    fn put_bundles(&mut self, _: Vec<RowGroup>) -> Result<(), ShardError> {
+        unreachable!("this sink takes none")
     }
 
     fn put_encoded(&mut self, _: EncodedGroup) -> Result<(), ShardError> {
@@ -88,7 +96,8 @@ proptest! {
         let mut groups_of: BTreeMap<SeriesId, Vec<usize>> = BTreeMap::new();
         for group in &groups {
             let mut encoded = Vec::new();
-            block::encode(group, None, Density::Cheap, &mut encoded, &mut Scratch::default());
+            let options = Options { density: Density::Cheap, is_format_2: false, versions: None, lists: None };
+            block::encode(std::slice::from_ref(group), options, &mut encoded, &mut Scratch::default());
             let view = View::parse(&encoded).unwrap();
             prop_assert_eq!(&view.decode(None, &|_| true).unwrap(), group);
             for span in &group.spans {

@@ -1,44 +1,47 @@
 //! Numbers the series of a dense pass, and writes their tables into the draft.
 //!
-//! Invariant: the keys are committed as they come. The tag index and the table of hashes have other orders, so they are
-//! made at the end from the committed keys, in as few rounds as the memory of the pass allows.
+//! Invariant: every table is only appended to. The keys come in their order. The tag index and the table of hashes have other
+//! orders, so their entries are sorted in stretches that fit into memory, and merged at the end.
 
-use std::ops::Bound;
-
-use bytes::Bytes;
-use heed::RwTxn;
 use quorate_protocol::hash::series_hash;
 
+use super::sort::{Entry, Sorter};
 use crate::shard::{
-    build::work::Work,
+    build::{append::Appender, work::Work},
     error::ShardError,
-    fault::Step,
     format::{
-        index::Postings,
-        series::{self, NewSeries, SeriesId},
+        checksum::TableId,
+        index::{self, Postings},
+        packed::Packer,
+        series::{self, KeyPacker, SeriesId},
     },
-    store::handle::Tables,
-    write::{
-        assign_ids::{KEY_BYTES, scattered_entries},
-        identify::new_series_bytes,
-    },
+    write::identify::new_series_bytes,
 };
 
-/// The number of keys that one read transaction visits.
-const KEYS: usize = 8192;
+/// The most ids of one list that wait to be cut into chunks.
+const WAITING_IDS: usize = 1 << 16;
 
 /// The series of a draft.
 pub(super) struct DraftSeries<'a> {
-    work: Work<'a>,
+    tables: Appender<'a>,
     count: u64,
-    /// The series that are not committed yet.
-    new: Vec<NewSeries>,
+    /// `None` in format 1.
+    packer: Option<KeyPacker>,
+    /// The series of the current stretch, and the memory that their postings will take.
+    recent: Vec<(SeriesId, Vec<u8>)>,
     bytes: usize,
+    memory: usize,
+    postings: Sorter,
+    hashes: Sorter,
 }
 
 impl<'a> DraftSeries<'a> {
-    pub(super) const fn new(work: Work<'a>) -> Self {
-        Self { work, count: 0, new: Vec::new(), bytes: 0 }
+    /// The tables are made with about `memory` bytes.
+    pub(super) fn new(work: Work<'a>, is_format_2: bool, memory: usize) -> Self {
+        let [postings, hashes] =
+            ["postings", "hashes"].map(|name| Sorter::new(work.shard.path.join(name)));
+        let (tables, packer) = (Appender::new(work), is_format_2.then(KeyPacker::default));
+        Self { tables, count: 0, packer, recent: Vec::new(), bytes: 0, memory, postings, hashes }
     }
 
     /// The id of the next series.
@@ -48,110 +51,93 @@ impl<'a> DraftSeries<'a> {
 
     pub(super) fn add(&mut self, key: &[u8]) -> Result<(), ShardError> {
         self.count += 1;
-        self.bytes += 2 * key.len() + KEY_BYTES;
-        self.new.push(NewSeries {
-            hash: series_hash(key),
-            key: Bytes::copy_from_slice(key),
-            id: self.count,
-        });
-        if self.bytes >= self.work.shard.config.txn_bytes {
-            self.commit_keys()?;
+        if let Some(packer) = &mut self.packer {
+            packer.add(self.count, key);
+            self.write_pages(false)?;
+        } else {
+            let (ordered, value) = series::ordered_entry(key, self.count);
+            self.tables.add(TableId::Ids, self.count.to_be_bytes().to_vec(), key.to_vec())?;
+            self.tables.add(TableId::Keys, ordered, value.to_vec())?;
+        }
+        self.recent.push((self.count, key.to_vec()));
+        self.bytes += new_series_bytes(key);
+        if self.bytes >= self.memory {
+            let (postings, hashes) = self.end_stretch();
+            self.postings.add(postings.entries())?;
+            self.hashes.add(hashes)?;
         }
         Ok(())
     }
 
-    /// Writes the rest of all tables, with about `memory` bytes.
-    pub(super) fn finish(mut self, memory: usize) -> Result<(), ShardError> {
-        self.commit_keys()?;
-        self.write_index(memory / 2)?;
-        self.write_hashes(memory / 2)
+    fn write_pages(&mut self, is_over: bool) -> Result<(), ShardError> {
+        let mut entries = std::iter::from_fn(|| self.packer.as_mut()?.take(is_over)).flatten();
+        entries.try_for_each(|(table, key, value)| self.tables.add(table, key, value))
     }
 
-    fn commit_keys(&mut self) -> Result<(), ShardError> {
-        let new = std::mem::take(&mut self.new);
+    /// The postings of the recent series, and their ids by hash.
+    fn end_stretch(&mut self) -> (Postings, impl Iterator<Item = Entry> + use<>) {
+        let recent = std::mem::take(&mut self.recent);
         self.bytes = 0;
-        self.commit(|txn, tables| series::insert_keys(txn, tables, &new))
+        let mut hashes = Vec::from_iter(recent.iter().map(|(id, key)| (series_hash(key), *id)));
+        hashes.sort_unstable();
+        let entry =
+            |(hash, id): (u64, u64)| (hash.to_be_bytes().to_vec(), id.to_le_bytes().to_vec());
+        (
+            Postings::of(recent.iter().map(|(id, key)| (*id, &key[..]))),
+            hashes.into_iter().map(entry),
+        )
     }
 
-    fn commit(
-        &self,
-        body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<()>,
-    ) -> Result<(), ShardError> {
-        self.work.check_cancelled()?;
-        self.work.commit(Step::Commit, body)?;
-        self.work.at(Step::Committed)
+    /// Writes the rest of all tables. Returns the entries that are left for the last transaction, and the last id.
+    pub(super) fn finish(mut self) -> Result<(Appender<'a>, SeriesId), ShardError> {
+        self.write_pages(true)?;
+        let (last_postings, last_hashes) = self.end_stretch();
+        let Self { mut tables, count, packer, memory, postings, hashes, .. } = self;
+        let mut next = (Vec::new(), 0_u32);
+        hashes.finish(last_hashes, memory / 2, |(hash, id)| {
+            let ordinal = if next.0 == hash { next.1 } else { 0 };
+            let key = [&hash[..], &ordinal.to_be_bytes()].concat();
+            next = (hash, ordinal + 1);
+            tables.add(TableId::Series, key, id)
+        })?;
+        let packer = packer.map(|_| Packer::default());
+        let mut index = DraftIndex { tables, packer, list: Vec::new(), ids: Vec::new() };
+        postings
+            .finish(last_postings.entries(), memory / 2, |(key, value)| index.add(&key, &value))?;
+        index.write_list(true)?;
+        Ok((index.tables, count))
     }
+}
 
-    /// Passes the series after an id to `visit`, until it returns false. Returns the id of the last one.
-    fn visit(
-        &self,
-        mut after: SeriesId,
-        mut visit: impl FnMut(SeriesId, &[u8]) -> bool,
-    ) -> Result<SeriesId, ShardError> {
-        let (env, mut goes_on) = (&self.work.shard.env, true);
-        while goes_on && after < self.count {
-            self.work.check_cancelled()?;
-            self.work.yield_cpu();
-            env.read(|txn, [_, _, ids, ..]| {
-                let (from, wrap) = (after.to_be_bytes(), |error| env.wrap(error));
-                let range = (Bound::Excluded(&from[..]), Bound::Unbounded);
-                let mut entries = ids.range(txn, &range).map_err(wrap)?;
-                // Ids have no gaps.
-                let last = self.count.min(after + KEYS as u64);
-                while goes_on && after < last {
-                    let entry = entries.next().unwrap_or(Err(heed::MdbError::Corrupted.into()));
-                    after += 1;
-                    goes_on = visit(after, entry.map_err(wrap)?.1);
-                }
-                Ok::<_, ShardError>(())
-            })?;
+/// Joins the chunks that the stretches have of each list, and appends them to the index.
+struct DraftIndex<'a> {
+    tables: Appender<'a>,
+    /// `None` in format 1.
+    packer: Option<Packer>,
+    list: Vec<u8>,
+    ids: Vec<SeriesId>,
+}
+
+impl DraftIndex<'_> {
+    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), ShardError> {
+        // The chunk was encoded a moment ago, and has had a checksum since.
+        let (list, mut ids) = index::read_chunk(key, value).unwrap_or_default();
+        if list != self.list || self.ids.len() >= WAITING_IDS {
+            self.write_list(false)?;
+            list.clone_into(&mut self.list);
         }
-        Ok(after)
-    }
-
-    /// Adds many series to the index at once, so that each page of the index is written only a few times.
-    fn write_index(&self, memory: usize) -> Result<(), ShardError> {
-        let mut done = 0;
-        while done < self.count {
-            let (mut keys, mut bytes) = (Vec::new(), 0);
-            done = self.visit(done, |id, key| {
-                keys.push((id, key.to_vec()));
-                bytes += new_series_bytes(key);
-                bytes < memory
-            })?;
-            let tags = Postings::of(keys.iter().map(|(id, key)| (*id, &key[..])));
-            let (mut from, entries) = (0, scattered_entries(keys.len(), done));
-            while from < tags.len() {
-                let to = tags.fitting(from, self.work.shard.config.txn_bytes).min(from + entries);
-                self.commit(|txn, tables| tags.enter(txn, tables, from..to))?;
-                from = to;
-            }
-        }
+        self.ids.append(&mut ids);
         Ok(())
     }
 
-    /// Writes the hashes in ascending order. Each round takes an equal range of them.
-    fn write_hashes(&self, memory: usize) -> Result<(), ShardError> {
-        let fitting = (memory / size_of::<(u64, SeriesId)>()).max(1) as u64;
-        let rounds = self.count.div_ceil(fitting);
-        let in_txn = (self.work.shard.config.txn_bytes / series::HASH_BYTES).max(1);
-        for round in 0..rounds {
-            let expected = (self.count / rounds) as usize;
-            let mut hashes = Vec::with_capacity(expected + expected / 8);
-            self.visit(0, |id, key| {
-                let hash = series_hash(key);
-                if (u128::from(hash) * u128::from(rounds)) >> 64 == u128::from(round) {
-                    hashes.push((hash, id));
-                }
-                true
-            })?;
-            hashes.sort_unstable();
-            for some in hashes.chunks(in_txn) {
-                self.commit(|txn, tables| {
-                    series::insert_hashes(txn, tables, some.iter().copied())
-                })?;
+    fn write_list(&mut self, is_last: bool) -> Result<(), ShardError> {
+        for (key, value) in index::chunks(&self.list, &std::mem::take(&mut self.ids)) {
+            match &mut self.packer {
+                Some(packer) => packer.add(key, value),
+                None => self.tables.add(TableId::Index, key, value)?,
             }
         }
-        Ok(())
+        let mut pages = std::iter::from_fn(|| self.packer.as_mut()?.take(is_last));
+        pages.try_for_each(|page| self.tables.add(TableId::Index, page.key, page.value))
     }
 }

@@ -17,7 +17,7 @@ use crate::{
         format::{
             block::{RowGroup, VersionTable, View},
             index::set::IdSet,
-            run::{self, BlockKey, StoredBlock},
+            run::{BlockKey, StoredBlock},
             series::{self, SeriesId},
             state::Run,
         },
@@ -40,14 +40,15 @@ pub(super) struct Sieve<'a> {
 pub(super) struct Cut {
     pub(super) series: SeriesId,
     pub(super) key: Vec<u8>,
-    pub(super) rest: Rows,
+    /// What remains of the series in each group of the block.
+    pub(super) rest: Vec<Rows>,
     /// The number of covered values.
     covered: usize,
 }
 
-/// A decoded block, and its cuts in the order of their series. There is at least one.
+/// A decoded block, as one group or as bundles, and its cuts in the order of their series. There is at least one.
 pub(super) struct Caught {
-    pub(super) block: RowGroup,
+    pub(super) groups: Vec<RowGroup>,
     pub(super) cuts: Vec<Cut>,
 }
 
@@ -55,7 +56,8 @@ impl Caught {
     /// The share of the block's size that its covered values take. It is at least 1.
     fn share_of(&self, bytes: usize) -> u64 {
         let covered: usize = self.cuts.iter().map(|cut| cut.covered).sum();
-        (bytes as u64 * covered as u64).div_ceil(values(&self.block.columns).max(1) as u64)
+        let all: usize = self.groups.iter().map(|group| values(&group.columns)).sum();
+        (bytes as u64 * covered as u64).div_ceil(all.max(1) as u64)
     }
 }
 
@@ -67,7 +69,10 @@ fn values(columns: &[Column]) -> usize {
 pub(super) fn note_alive(alive: &mut IdSet, view: &View<'_>, caught: Option<&Caught>) {
     let mut cuts = caught.iter().flat_map(|caught| &caught.cuts).peekable();
     for span in view.spans() {
-        if cuts.next_if(|cut| cut.series == span.series).is_none_or(|cut| !cut.rest.is_empty()) {
+        if cuts
+            .next_if(|cut| cut.series == span.series)
+            .is_none_or(|cut| cut.rest.iter().any(|it| !it.is_empty()))
+        {
             alive.insert(span.series);
         }
     }
@@ -84,15 +89,16 @@ impl<'a> Sieve<'a> {
         for first in (1..next).step_by(KEYS) {
             work.check_cancelled()?;
             work.yield_cpu();
-            let (from, to) = (first.to_be_bytes(), next.min(first + KEYS as u64).to_be_bytes());
-            let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
-            env.read(|txn, [_, _, ids, ..]| {
-                for entry in ids.range(txn, &range).map_err(|error| env.wrap(error))? {
+            env.read(|txn, tables| {
+                for entry in
+                    series::after(txn, tables, first - 1).map_err(|error| env.wrap(error))?
+                {
                     let (id, key) = entry.map_err(|error| env.wrap(error))?;
-                    if let Ok(id) = id.try_into()
-                        && deletions.reaches(key, Reach::ALL)
-                    {
-                        series.insert(SeriesId::from_be_bytes(id));
+                    if id >= next.min(first + KEYS as u64) {
+                        break;
+                    }
+                    if deletions.reaches(&key, Reach::ALL) {
+                        series.insert(id);
                     }
                 }
                 Ok::<_, EnvError>(())
@@ -156,19 +162,20 @@ impl<'a> Sieve<'a> {
         if reached.is_empty() {
             return Ok(None);
         }
-        let group = run::decode(block.key, &block.bytes, versions).ok_or_else(|| damaged(block))?;
+        let groups = self.work.shard.decode(block.key, &block.bytes, versions)?;
+        let groups = groups.ok_or_else(|| damaged(block))?;
         let cuts = reached.into_iter().filter_map(|(series, key)| {
-            let mut rest = group.rows_of(group.span_of(series)?);
-            let before = values(&rest.columns);
-            self.deletions.apply(&key, &mut rest).then(|| Cut {
-                series,
-                key,
-                covered: before - values(&rest.columns),
-                rest,
-            })
+            let own = groups.iter().filter_map(|it| Some(it.rows_of(it.span_of(series)?)));
+            let (mut rest, mut covered) = (Vec::from_iter(own), 0);
+            for rows in &mut rest {
+                let before = values(&rows.columns);
+                self.deletions.apply(&key, rows);
+                covered += before - values(&rows.columns);
+            }
+            (covered > 0).then_some(Cut { series, key, rest, covered })
         });
         let cuts: Vec<Cut> = cuts.collect();
-        Ok((!cuts.is_empty()).then_some(Caught { block: group, cuts }))
+        Ok((!cuts.is_empty()).then_some(Caught { groups, cuts }))
     }
 
     /// The keys of a block's series that a deletion applies to.
@@ -188,7 +195,7 @@ impl<'a> Sieve<'a> {
 
 /// The keys of all blocks of a run, ascending.
 pub(super) fn block_keys(shard: &OpenShard, run: &Run) -> Result<Vec<BlockKey>, CursorError> {
-    let start = BlockKey::versions(run.id).encode();
+    let start = BlockKey::before_blocks(run.id).encode();
     let keys = shard.env.read(|txn, [runs, ..]| {
         let (wrap, mut keys) = (|error| shard.env.wrap(error), Vec::new());
         for entry in
@@ -218,11 +225,11 @@ pub(super) fn parse<'a>(
 ) -> Result<View<'a>, CursorError> {
     let is_usable = |view: &View<'_>| {
         view.spans().first().is_some_and(|span| span.series == block.key.series)
-            && (view.is_self_contained() || versions.is_some())
+            && (!view.needs_table() || versions.is_some())
     };
     View::parse(&block.bytes).ok().filter(is_usable).ok_or_else(|| damaged(block))
 }
 
-fn damaged(block: &StoredBlock) -> CursorError {
+pub(super) fn damaged(block: &StoredBlock) -> CursorError {
     CursorError::DamagedBlock(Box::new(block.clone()))
 }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, io};
 
-use super::find_deleted::{Caught, Sieve, block_keys, note_alive, parse, read_block};
+use super::find_deleted::{Caught, Sieve, block_keys, damaged, note_alive, parse, read_block};
 use crate::shard::{
     build::{
         assemble::{Assembler, EncodedGroup, Limits},
@@ -18,14 +18,13 @@ use crate::shard::{
     error::ShardError,
     fault::Step,
     format::{
-        block::Density,
+        block::Shared,
         directory::io_error,
         index::set::IdSet,
         state::{self, Run, StateRecord},
     },
     read::digest::stored::{self, Buckets},
     store::handle::OpenShard,
-    write::sort_by_series::add_merged,
 };
 
 /// Copies the runs of one shard, in several rounds if folds add new ones.
@@ -70,9 +69,8 @@ impl<'a> RunCopier<'a> {
 
     fn copy(&mut self, work: Work<'_>, run: &Run) -> Result<(), CursorError> {
         let versions = self.source.versions(run.id)?;
-        let density = if run.dense { Density::Dense } else { Density::Cheap };
-        let table = versions.as_ref().map(|table| table.versions().to_vec());
-        let mut writer = Writer::new(work, density, table);
+        let mut writer = Writer::for_rest(work, self.source, run)?.without_lists();
+        let mut lists = BTreeSet::new();
         let mut buckets = Buckets::read(self.source, run)?;
         for key in block_keys(self.source, run)? {
             let block = read_block(self.source, key)?;
@@ -84,6 +82,20 @@ impl<'a> RunCopier<'a> {
                 buckets = buckets.and_then(|buckets| without(buckets, &caught));
                 add_rest(work, &mut writer, caught)?;
             } else {
+                // Only the lists that are still needed come along, because the others may have the times of deleted rows.
+                for slot in view.lists().filter(|slot| lists.insert(*slot)) {
+                    let copy = |shared: Shared<'_>| shared.entries.get(slot).map(<[u8]>::to_vec);
+                    let list = self.source.with_shared(run.id, None, copy)?;
+                    writer.add_shared(slot, list.ok_or_else(|| damaged(&block))?)?;
+                }
+                // A damaged page of versions would shift the places of all later ones in the copy.
+                if !view.needs_table() && !view.is_self_contained() {
+                    let check = |shared: Shared<'_>| view.versions(shared).is_ok();
+                    self.source
+                        .with_shared(run.id, None, check)?
+                        .then_some(())
+                        .ok_or_else(|| damaged(&block))?;
+                }
                 let (series, times, rows) = (key.series, view.time_range(), view.rows());
                 writer.push(key.start, EncodedGroup { series, times, rows, bytes: block.bytes })?;
             }
@@ -133,18 +145,20 @@ impl<'a> RunCopier<'a> {
 fn add_rest(
     work: Work<'_>,
     writer: &mut Writer<'_>,
-    Caught { mut block, cuts }: Caught,
+    Caught { groups, cuts }: Caught,
 ) -> Result<(), ShardError> {
     let limits = Limits::dense(&work.store.config);
     let (mut assembler, mut sources) =
         (Assembler::new(writer.encoder(), limits), Sources::default());
+    // Bundles have one series, which has a cut, so any of them gives the series of the block.
+    let mut block = groups.into_iter().next().unwrap_or_default();
     let spans = std::mem::take(&mut block.spans);
     let whole = sources.add(Source::of_block(block));
     let mut cuts = cuts.into_iter().peekable();
     for span in spans {
         assembler.begin(&mut sources, span.series)?;
         match cuts.next_if(|cut| cut.series == span.series) {
-            Some(cut) => add_merged(&mut sources, &mut assembler, cut.rest)?,
+            Some(cut) => assembler.add_merged(&mut sources, cut.rest)?,
             None => assembler.add(&mut sources, whole, span.rows)?,
         }
     }
@@ -159,9 +173,11 @@ fn add_rest(
 }
 
 /// The digests of a run without the values that a block loses.
-fn without(mut buckets: Buckets, Caught { block, cuts }: &Caught) -> Option<Buckets> {
+fn without(mut buckets: Buckets, Caught { groups, cuts }: &Caught) -> Option<Buckets> {
     for cut in cuts {
-        buckets.replace(&cut.key, &block.rows_of(block.span_of(cut.series)?), &cut.rest)?;
+        for (group, rest) in groups.iter().zip(&cut.rest) {
+            buckets.replace(&cut.key, &group.rows_of(group.span_of(cut.series)?), rest)?;
+        }
     }
     Some(buckets)
 }

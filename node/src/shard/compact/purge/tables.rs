@@ -1,114 +1,129 @@
 //! Copies the tables of series into a draft, without some series.
 //!
 //! Invariants: the caller holds the shard's write lock, so the tables do not change. Each table is read and appended to in
-//! its own order, which fills the draft's pages and writes each of them once. The draft gives no id out again.
+//! its own order, which fills the draft's pages and writes each of them once. What was packed stays packed. The draft gives no
+//! id out again.
 
 use std::ops::Bound;
 
-use heed::{MdbError, PutFlags, RoTxn};
+use heed::{MdbError, RoTxn};
 
 use crate::{
     lmdb::Table,
     shard::{
-        build::work::Work,
+        build::{append::Appender, work::Work},
         error::ShardError,
         fault::Step,
         format::{
-            checksum::{Sum, TableId},
+            checksum::TableId,
             index::{self, set::IdSet},
-            series::{self, SeriesId},
+            packed::{Packer, Page, is_page},
+            series::{self, KeyPacker, SeriesId},
         },
         store::handle::OpenShard,
     },
 };
 
-/// The keys and values of some entries, ascending.
-type Entries = Vec<(Vec<u8>, Vec<u8>)>;
+/// Some entries for the draft. Those of one table ascend.
+type Entries = Vec<(TableId, Vec<u8>, Vec<u8>)>;
 
 /// Copies all series except for `freed` from the source into the draft of `work`.
 pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<(), ShardError> {
-    let ending_with_id = |key: &[u8], value: &[u8], out: &mut Entries| {
-        let id = SeriesId::from_be_bytes(*key.last_chunk()?);
-        out.extend((!freed.contains(id)).then(|| (key.to_vec(), value.to_vec())));
-        Some(())
+    let mut draft = Appender::new(work);
+    let kept = |key: &[u8]| {
+        Some(SeriesId::from_be_bytes(*key.last_chunk()?))
+            .map(|id| (!freed.contains(id)).then_some(id))
     };
-    copy_table(source, work, TableId::Ids, ending_with_id)?;
-    copy_table(source, work, TableId::Keys, ending_with_id)?;
-
+    let mut keys = KeyPacker::default();
+    copy_table(source, &mut draft, TableId::Ids, |key, value, out| {
+        if !is_page(key) {
+            out.extend(kept(key)?.map(|_| (TableId::Ids, key.to_vec(), value.to_vec())));
+            return Some(());
+        }
+        for (id, key) in Page::decode(key, value)?.iter() {
+            kept(id)?.into_iter().for_each(|id| keys.add(id, key));
+        }
+        out.extend(std::iter::from_fn(|| keys.take(true)).flatten());
+        Some(())
+    })?;
+    copy_table(source, &mut draft, TableId::Keys, |key, value, out| {
+        let is_kept = !is_page(key) && kept(key)?.is_some();
+        out.extend(is_kept.then(|| (TableId::Keys, key.to_vec(), value.to_vec())));
+        Some(())
+    })?;
     // The entries of one hash are numbered without gaps.
     let mut next: Option<(u64, u32)> = None;
-    copy_table(source, work, TableId::Series, |key, id, out| {
+    copy_table(source, &mut draft, TableId::Series, |key, id, out| {
         if !freed.contains(SeriesId::from_le_bytes(id.try_into().ok()?)) {
             let hash = u64::from_be_bytes(*key.first_chunk()?);
             let ordinal = next.filter(|(last, _)| *last == hash).map_or(0, |(_, ordinal)| ordinal);
-            out.push((series::series_key(hash, ordinal).to_vec(), id.to_vec()));
+            out.push((TableId::Series, series::series_key(hash, ordinal).to_vec(), id.to_vec()));
             next = Some((hash, ordinal + 1));
         }
         Some(())
     })?;
-
-    copy_table(source, work, TableId::Index, |key, value, out| {
-        let (list, mut ids) = index::read_chunk(key, value)?;
-        let all = ids.len();
-        ids.retain(|id| !freed.contains(*id));
-        match ids.len() == all {
-            true => out.push((key.to_vec(), value.to_vec())),
-            false => out.extend(index::chunks(list, &ids)),
+    copy_table(source, &mut draft, TableId::Index, |key, value, out| {
+        let mut add = |(key, value)| out.push((TableId::Index, key, value));
+        if !is_page(key) {
+            rest_of_chunk(key, value, freed)?.into_iter().for_each(add);
+            return Some(());
         }
+        let mut packer = Packer::default();
+        for (key, value) in Page::decode(key, value)?.iter() {
+            rest_of_chunk(key, value, freed)?.into_iter().for_each(|it| packer.add(it.0, it.1));
+        }
+        std::iter::from_fn(|| packer.take(true)).for_each(|page| add((page.key, page.value)));
         Some(())
     })?;
-
     let env = &source.env;
     let next = env.read(|txn, tables| series::next_id(txn, tables).map_err(|it| env.wrap(it)))?;
-    work.commit(Step::Commit, |txn, tables| series::take_ids(txn, tables, next.saturating_sub(1)))?;
+    work.commit(Step::Commit, |txn, tables| {
+        draft.store_rest(txn, tables)?;
+        series::take_ids(txn, tables, next.saturating_sub(1))
+    })?;
     work.at(Step::Committed)
+}
+
+/// The chunks that remain of one. Returns `None` if it is damaged.
+fn rest_of_chunk(key: &[u8], value: &[u8], freed: &IdSet) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+    let (list, mut ids) = index::read_chunk(key, value)?;
+    let all = ids.len();
+    ids.retain(|id| !freed.contains(*id));
+    Some(match ids.len() == all {
+        true => vec![(key.to_vec(), value.to_vec())],
+        false => index::chunks(list, &ids).collect(),
+    })
 }
 
 /// Copies one table. `keep` adds what remains of an entry, and returns `None` if the entry is damaged.
 fn copy_table(
     source: &OpenShard,
-    work: Work<'_>,
+    draft: &mut Appender<'_>,
     table: TableId,
     mut keep: impl FnMut(&[u8], &[u8], &mut Entries) -> Option<()>,
 ) -> Result<(), ShardError> {
     let mut after: Option<Vec<u8>> = None;
     loop {
-        work.check_cancelled()?;
         let mut kept = Entries::new();
-        let mut read_page = |txn: &RoTxn<'_>, from: &Table| -> heed::Result<Option<Vec<u8>>> {
+        let mut read_some = |txn: &RoTxn<'_>, from: &Table| -> heed::Result<Option<Vec<u8>>> {
             let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let mut bytes = 0;
             for entry in from.range(txn, &(start, Bound::Unbounded))? {
                 let (key, value) = entry?;
                 keep(key, value, &mut kept).ok_or(MdbError::Corrupted)?;
                 bytes += key.len() + value.len();
-                if bytes >= work.shard.config.txn_bytes {
+                if bytes >= source.config.txn_bytes {
                     return Ok(Some(key.to_vec()));
                 }
             }
             Ok(None)
         };
         after = source.env.read(|txn, tables| {
-            read_page(txn, &tables[table as usize]).map_err(|error| source.env.wrap(error))
+            read_some(txn, &tables[table as usize]).map_err(|error| source.env.wrap(error))
         })?;
-        append(work, table, &kept)?;
+        kept.into_iter().try_for_each(|(table, key, value)| draft.add(table, key, value))?;
         if after.is_none() {
             return Ok(());
         }
     }
-}
-
-fn append(work: Work<'_>, table: TableId, entries: &Entries) -> Result<(), ShardError> {
-    if entries.is_empty() {
-        return Ok(());
-    }
-    work.commit(Step::Commit, |txn, tables| {
-        let mut change = Sum::default();
-        for (key, value) in entries {
-            tables[table as usize].put_with_flags(txn, PutFlags::APPEND, key, value)?;
-            change.add(table, key, value);
-        }
-        change.record(txn, tables)
-    })?;
-    work.at(Step::Committed)
 }

@@ -13,8 +13,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, Density, bits, dense, encode::Scratch, excerpt::Excerpt, integers, strings,
-    view::ColumnHead,
+    BlockError, Density, Options, bits, dense, encode::Scratch, excerpt::Excerpt, integers,
+    strings, view::ColumnHead,
 };
 
 /// Floats, eight bytes each.
@@ -25,8 +25,13 @@ const DENSE: u8 = 1;
 const SCALED: u8 = 2;
 
 /// Appends the section of a column.
-pub(super) fn encode(out: &mut Vec<u8>, column: &Column, density: Density, scratch: &mut Scratch) {
-    let present = &column.present;
+pub(super) fn encode(
+    out: &mut Vec<u8>,
+    column: &Column,
+    options: Options<'_>,
+    scratch: &mut Scratch,
+) {
+    let (present, density) = (&column.present, options.density);
     bits::encode(out, present);
     match &column.values {
         Values::Float(values) => {
@@ -47,7 +52,7 @@ pub(super) fn encode(out: &mut Vec<u8>, column: &Column, density: Density, scrat
             bits::encode(out, &bits::pack(squeeze(values, present, &mut Vec::new())));
         }
         Values::String(values) => {
-            strings::encode(out, squeeze(values, present, &mut Vec::new()), density);
+            strings::encode(out, squeeze(values, present, &mut Vec::new()), options);
         }
     }
 }
@@ -73,7 +78,7 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
         }
         out.truncate(start);
     }
-    if density == Density::Dense {
+    if density == Density::Dense || density == Density::Balanced && values.len() >= integers::FEW {
         out.push(DENSE);
         let key =
             |it: f64| if it.is_sign_negative() { !it.to_bits() } else { it.to_bits() | 1 << 63 };
@@ -94,8 +99,41 @@ pub(super) fn decode(
     head: &ColumnHead,
     rows: &Excerpt,
 ) -> Result<Column, BlockError> {
+    let (mut reader, present) = open(section, head, rows.count)?;
+    // The positions of values are those of rows only in a column without gaps.
+    let is_direct =
+        present.is_all() && !matches!(head.kind, FieldType::Boolean | FieldType::String);
+    let whole = Excerpt::whole(present.count());
+    let (excerpt, later) = if is_direct { (rows, None) } else { (&whole, rows.ranges()) };
+    let values = decode_values(&mut reader, head.kind, excerpt, &present)?;
+    let present = if is_direct { Presence::all(values.len()) } else { present };
+    let column = Column { field: head.field, name: head.name.clone(), present, values };
+    let Some(ranges) = later else { return Ok(column) };
+    let mut some = Column::new(head.field, head.name.clone(), head.kind);
+    ranges.iter().for_each(|range| some.extend(&column, range.clone()));
+    Ok(some)
+}
+
+/// Reads which of its `rows` rows a column has a value in, and a column of only those values.
+pub(super) fn decode_present(
+    section: &[u8],
+    head: &ColumnHead,
+    rows: usize,
+) -> Result<(Presence, Column), BlockError> {
+    let (mut reader, rows) = open(section, head, rows)?;
+    let present = Presence::all(rows.count());
+    let values = decode_values(&mut reader, head.kind, &Excerpt::whole(present.len()), &present)?;
+    Ok((rows, Column { field: head.field, name: head.name.clone(), present, values }))
+}
+
+/// Reads the presence bits at the start of a section.
+fn open<'a>(
+    section: &'a [u8],
+    head: &ColumnHead,
+    rows: usize,
+) -> Result<(Reader<'a>, Presence), BlockError> {
     let mut reader = Reader::new(section);
-    let present = bits::decode(&mut reader, rows.count)?;
+    let present = bits::decode(&mut reader, rows)?;
     let count = present.count();
     if count == 0 {
         return Err(BlockError::Invalid("a column has no values"));
@@ -103,36 +141,36 @@ pub(super) fn decode(
     if head.statistics.as_ref().is_some_and(|statistics| statistics.count != count as u64) {
         return Err(BlockError::Invalid("statistics count other values"));
     }
-    // The positions of values are those of rows only in a column without gaps.
-    let is_direct =
-        present.is_all() && !matches!(head.kind, FieldType::Boolean | FieldType::String);
-    let (reader, whole) = (&mut reader, Excerpt::whole(count));
-    let (excerpt, later) = if is_direct { (rows, None) } else { (&whole, rows.ranges()) };
-    let values = match head.kind {
-        FieldType::Float => Values::Float(spread(decode_floats(reader, excerpt)?, &present)),
+    Ok((reader, present))
+}
+
+/// Reads an excerpt of the values, and gives them the slots that `present` says.
+fn decode_values(
+    reader: &mut Reader<'_>,
+    kind: FieldType,
+    excerpt: &Excerpt,
+    present: &Presence,
+) -> Result<Values, BlockError> {
+    let count = excerpt.count;
+    let values = match kind {
+        FieldType::Float => Values::Float(spread(decode_floats(reader, excerpt)?, present)),
         FieldType::Integer => {
-            Values::Integer(spread(integers::decode_excerpt(reader, excerpt)?, &present))
+            Values::Integer(spread(integers::decode_excerpt(reader, excerpt)?, present))
         }
         FieldType::Unsigned => {
             let values = integers::decode_excerpt(reader, excerpt)?;
             let values = values.into_iter().map(i64::cast_unsigned).collect();
-            Values::Unsigned(spread(values, &present))
+            Values::Unsigned(spread(values, present))
         }
         FieldType::Boolean => {
-            let values = bits::unpack(&bits::decode(reader, count)?);
-            Values::Boolean(spread(values, &present))
+            Values::Boolean(spread(bits::unpack(&bits::decode(reader, count)?), present))
         }
-        FieldType::String => Values::String(spread(strings::decode(reader, count)?, &present)),
+        FieldType::String => Values::String(spread(strings::decode(reader, count)?, present)),
     };
     if excerpt.needed() == count {
         reader.finish()?;
     }
-    let present = if is_direct { Presence::all(values.len()) } else { present };
-    let column = Column { field: head.field, name: head.name.clone(), present, values };
-    let Some(ranges) = later else { return Ok(column) };
-    let mut some = Column::new(head.field, head.name.clone(), head.kind);
-    ranges.iter().for_each(|range| some.extend(&column, range.clone()));
-    Ok(some)
+    Ok(values)
 }
 
 fn decode_floats(reader: &mut Reader<'_>, excerpt: &Excerpt) -> Result<Vec<f64>, BlockError> {

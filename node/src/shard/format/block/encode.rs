@@ -1,4 +1,4 @@
-//! Encodes a row group as a block.
+//! Encodes a row group as a block, or the bundles of a sparse series as one block.
 //!
 //! Invariant: every valid row group gives a valid block. A group is valid if it follows the rules of [`RowGroup`], has
 //! at least one row and a value in every row, and stays within the limits.
@@ -6,8 +6,25 @@
 use quorate_protocol::batch::codec::{packed, put_bytes, put_varint};
 
 use super::{
-    Density, FORMAT, RowGroup, VersionTable, columns, statistics::Statistics, timestamps, versions,
+    BUNDLES, Density, Lists, Places, RowGroup, TIMES_IN_LIST, VERSIONS_IN_LIST, columns, seal,
+    statistics::Statistics, timestamps, versions,
 };
+
+/// A bundle with fewer rows has no statistics, which would be larger than its values.
+const SUMMED_ROWS: usize = 16;
+/// The times and versions of fewer rows are not looked for among the lists of the run.
+const LISTED_ROWS: usize = 64;
+
+/// How a block is encoded.
+#[derive(Clone, Copy)]
+pub(crate) struct Options<'a> {
+    pub(crate) density: Density,
+    /// Whether the block may use what format 2 has added. Lists and pages of versions need it.
+    pub(crate) is_format_2: bool,
+    /// The block gets its own version table if these are missing or lack one of its versions.
+    pub(crate) versions: Option<&'a dyn Places>,
+    pub(crate) lists: Option<&'a Lists>,
+}
 
 /// Buffers that are reused from block to block.
 #[derive(Default)]
@@ -17,67 +34,108 @@ pub(crate) struct Scratch {
     sections: Vec<u8>,
 }
 
-/// Appends a block with its checksum. Columns without values are left out. The block gets its own version table if
-/// `table` is missing or lacks one of its versions.
+/// Appends a block with its checksum. Columns without values are left out. Several groups must be bundles of one series, whose
+/// fields ascend, and need format 2.
 pub(crate) fn encode(
-    group: &RowGroup,
-    table: Option<&VersionTable>,
-    density: Density,
+    groups: &[RowGroup],
+    options: Options<'_>,
     out: &mut Vec<u8>,
     scratch: &mut Scratch,
 ) {
-    let start = out.len();
-    out.extend_from_slice(&[0; 4]);
-    out.push(FORMAT);
-    let (first, last) = range(&group.times);
-    put_varint(out, group.times.len() as u64);
-    out.extend_from_slice(&first.to_le_bytes());
-    put_varint(out, last.wrapping_sub(first).cast_unsigned());
-    put_spans(out, group, &mut scratch.integers);
+    let rows: usize = groups.iter().map(|group| group.times.len()).sum();
+    let (first, last) = range(groups);
+    seal(out, 1 + u8::from(options.is_format_2), |out| {
+        put_varint(out, rows as u64);
+        out.extend_from_slice(&first.to_le_bytes());
+        put_varint(out, last.wrapping_sub(first).cast_unsigned());
+        if let [group] = groups {
+            let spans = group.spans.iter().map(|span| (span.series, span.rows.len()));
+            put_spans(out, spans, &mut scratch.integers);
+            return put_body(out, group, Some((first, last)), options, scratch);
+        }
+        let series = groups.iter().flat_map(|group| &group.spans).take(1);
+        put_spans(out, series.map(|span| (span.series, rows)), &mut scratch.integers);
+        out.push(BUNDLES);
+        for group in groups {
+            put_varint(out, group.times.len() as u64);
+            let range = (group.times.len() >= SUMMED_ROWS).then_some((first, last));
+            put_body(out, group, range, options, scratch);
+        }
+    });
+}
 
+/// Appends the flags, the heads and the sections of a group. Its columns can have statistics only with the `range` of the block.
+fn put_body(
+    out: &mut Vec<u8>,
+    group: &RowGroup,
+    range: Option<(i64, i64)>,
+    options: Options<'_>,
+    scratch: &mut Scratch,
+) {
     let mut sections = std::mem::take(&mut scratch.sections);
     sections.clear();
-    timestamps::encode(&mut sections, &group.times, &group.spans, density, &mut scratch.integers);
+    let (RowGroup { spans, times, .. }, density) = (group, options.density);
+    let lists = options.lists.filter(|_| spans.len() == 1 && times.len() >= LISTED_ROWS);
+    let mut put_times = |out: &mut Vec<u8>| {
+        timestamps::encode(out, times, spans, density, &mut scratch.integers);
+        0
+    };
+    let numbers = times.iter().map(|time| time.to_le_bytes());
+    let mut flags = match lists {
+        Some(lists) => lists.put(&mut sections, (numbers, TIMES_IN_LIST), put_times),
+        None => put_times(&mut sections),
+    };
     let times_len = sections.len();
-    let shared = versions::encode_rows(&mut sections, &group.versions, table, density, scratch);
-    out.push(u8::from(shared));
+    let mut put_versions = |out: &mut Vec<u8>| {
+        let places = &mut scratch.integers;
+        versions::encode_rows(out, &group.versions, options.versions, density, places)
+    };
+    let numbers = group.versions.iter().map(|version| version.0.to_le_bytes());
+    flags |= match lists {
+        Some(lists) => lists.put(&mut sections, (numbers, VERSIONS_IN_LIST), put_versions),
+        None => put_versions(&mut sections),
+    };
+    out.push(flags);
     put_varint(out, times_len as u64);
     put_varint(out, (sections.len() - times_len) as u64);
 
-    let solo = group.spans.len() == 1 && group.times.is_sorted_by(|a, b| a < b);
+    let range = range.filter(|_| spans.len() == 1 && times.is_sorted_by(|a, b| a < b));
     let columns = || group.columns.iter().filter(|column| column.present.any());
     put_varint(out, columns().count() as u64);
     for column in columns() {
         out.extend_from_slice(&column.field.0.to_le_bytes());
         out.push(column.kind() as u8);
         put_bytes(out, &column.name);
-        let statistics = if solo { Statistics::of(column, &group.times) } else { None };
+        let statistics = range.and_then(|range| Some((Statistics::of(column, times)?, range)));
         out.push(u8::from(statistics.is_some()));
-        if let Some(statistics) = statistics {
-            statistics.encode(out, (first, last));
+        if let Some((statistics, range)) = statistics {
+            statistics.encode(out, range);
         }
         let from = sections.len();
-        columns::encode(&mut sections, column, density, scratch);
+        columns::encode(&mut sections, column, options, scratch);
         put_varint(out, (sections.len() - from) as u64);
     }
     out.extend_from_slice(&sections);
     scratch.sections = sections;
-    let checksum = crc32fast::hash(&out[start + 4..]);
-    out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// The earliest and the latest time.
-fn range(times: &[i64]) -> (i64, i64) {
+pub(crate) fn range(groups: &[RowGroup]) -> (i64, i64) {
     let fold = |(least, most): (i64, i64), time: &i64| (least.min(*time), most.max(*time));
-    times.iter().fold((i64::MAX, i64::MIN), fold)
+    groups.iter().flat_map(|group| &group.times).fold((i64::MAX, i64::MIN), fold)
 }
 
-fn put_spans(out: &mut Vec<u8>, group: &RowGroup, numbers: &mut Vec<i64>) {
-    put_varint(out, group.spans.len() as u64);
+/// Appends the id and the number of rows of each series.
+fn put_spans(
+    out: &mut Vec<u8>,
+    spans: impl Iterator<Item = (u64, usize)> + Clone,
+    numbers: &mut Vec<i64>,
+) {
     numbers.clear();
-    numbers.extend(group.spans.iter().map(|span| span.series.cast_signed()));
+    numbers.extend(spans.clone().map(|(series, _)| series.cast_signed()));
+    put_varint(out, numbers.len() as u64);
     packed::encode(out, numbers);
     numbers.clear();
-    numbers.extend(group.spans.iter().map(|span| span.rows.len() as i64));
+    numbers.extend(spans.map(|(_, rows)| rows as i64));
     packed::encode(out, numbers);
 }

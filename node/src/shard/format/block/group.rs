@@ -55,6 +55,12 @@ impl RowGroup {
         self.borrowed().copy(range)
     }
 
+    /// The rows of a group that has one series.
+    pub(crate) fn into_rows(mut self) -> Rows {
+        self.versions.resize(self.times.len(), Version(0));
+        Rows { times: self.times, versions: self.versions, columns: self.columns }
+    }
+
     /// The rows of all series.
     pub(crate) fn borrowed(&self) -> RowsRef<'_> {
         RowsRef { times: &self.times, versions: &self.versions, columns: &self.columns }

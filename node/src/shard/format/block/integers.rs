@@ -24,8 +24,24 @@ const SMALL: usize = 24;
 /// The packed size of a long list is estimated from this many integers in its middle.
 const SAMPLE: usize = 512;
 
+/// Balanced encoding leaves fewer numbers than this packed, because setting up their compression takes long.
+pub(super) const FEW: usize = 64;
+/// It compresses values that pack into more than this many bits each.
+const VALUE_BITS: usize = 12;
+/// The same for times and versions. A block has them once, however many columns it has, so they are worth more work.
+const ROW_BITS: usize = 2;
+
 /// Appends integers.
 pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
+    encode_within(out, numbers, density, VALUE_BITS);
+}
+
+/// Like [`encode`], for the times or versions of rows.
+pub(super) fn encode_for_all_columns(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
+    encode_within(out, numbers, density, ROW_BITS);
+}
+
+fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usize) {
     let start = out.len();
     let is_long = density == Density::Dense && numbers.len() > 2 * SAMPLE;
     if is_long {
@@ -40,9 +56,14 @@ pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
     }
     let second = out.len();
     encode_cheap(out, numbers);
+    let is_large = match density {
+        Density::Cheap => false,
+        Density::Balanced => numbers.len() >= FEW && 8 * (out.len() - start) > bits * numbers.len(),
+        Density::Dense => true,
+    };
     if is_long {
         keep_shorter(out, start, second);
-    } else if density == Density::Dense && out.len() - start > SMALL {
+    } else if is_large && out.len() - start > SMALL {
         let second = out.len();
         encode_dense(out, numbers);
         keep_shorter(out, start, second);

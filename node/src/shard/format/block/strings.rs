@@ -1,7 +1,7 @@
 //! Encodes strings, either plainly or, if many repeat, as a dictionary with indices.
 //!
 //! Invariant: all strings of a decoded column share one copy of the section's bytes. So the size of the section bounds
-//! their memory, however often a string repeats.
+//! their memory, however often a string repeats. Format 2 compresses these bytes.
 
 use std::{
     collections::HashMap,
@@ -14,27 +14,36 @@ use quorate_protocol::{
     point::MAX_STRING_LEN,
 };
 
-use super::{BlockError, Density, integers};
+use super::{BlockError, Options, integers};
+use crate::shard::format::compressed;
 
 /// The lengths of all strings, then their bytes.
 const PLAIN: u8 = 0;
 /// The number, lengths and bytes of the distinct strings, then an index for each value.
 const DICTIONARY: u8 = 1;
+/// Added to either of them if the bytes are compressed.
+const COMPRESSED: u8 = 2;
+
+/// Fewer bytes than this are not compressed.
+const SHORT: usize = 64;
 
 /// Appends strings.
-pub(super) fn encode(out: &mut Vec<u8>, values: &[Bytes], density: Density) {
-    match dictionary(values) {
+pub(super) fn encode(out: &mut Vec<u8>, values: &[Bytes], options: Options<'_>) {
+    let start = out.len();
+    let encoding = match dictionary(values) {
         None => {
             out.push(PLAIN);
-            put(out, values, density);
+            put(out, values, options)
         }
         Some((distinct, indices)) => {
             out.push(DICTIONARY);
             put_varint(out, distinct.len() as u64);
-            put(out, &distinct, density);
-            integers::encode(out, &indices, density);
+            let encoding = put(out, &distinct, options);
+            integers::encode(out, &indices, options.density);
+            encoding
         }
-    }
+    };
+    out[start] |= encoding;
 }
 
 /// Returns the distinct strings in the order of their first occurrence, and the index of each value among them. Returns
@@ -62,22 +71,36 @@ fn dictionary(values: &[Bytes]) -> Option<(Vec<&Bytes>, Vec<i64>)> {
     Some((distinct, indices))
 }
 
-fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], density: Density) {
+/// Appends lengths and bytes, and returns [`COMPRESSED`] or 0.
+fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: Options<'_>) -> u8 {
     let lengths: Vec<i64> = values.iter().map(|value| value.as_ref().len() as i64).collect();
-    integers::encode(out, &lengths, density);
+    integers::encode(out, &lengths, options.density);
+    let start = out.len();
     values.iter().for_each(|value| out.extend_from_slice(value.as_ref()));
+    let (plain, mut shorter) = (&out[start..], Vec::new());
+    let is_compressed =
+        options.is_format_2 && plain.len() >= SHORT && compressed::put(&mut shorter, plain);
+    // A small gain is not worth the time of every read.
+    if !is_compressed || shorter.len() > plain.len() - plain.len() / 8 {
+        return 0;
+    }
+    out.truncate(start);
+    out.append(&mut shorter);
+    COMPRESSED
 }
 
 /// Reads `count` strings.
 pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, BlockError> {
-    match reader.u8()? {
-        PLAIN => take(reader, count),
+    let encoding = reader.u8()?;
+    let is_compressed = encoding & COMPRESSED != 0;
+    match encoding & !COMPRESSED {
+        PLAIN => take(reader, count, is_compressed),
         DICTIONARY => {
             let distinct = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
             if distinct > count {
                 return Err(BlockError::Invalid("a dictionary is larger than its column"));
             }
-            let distinct = take(reader, distinct)?;
+            let distinct = take(reader, distinct, is_compressed)?;
             let indices = integers::decode(reader, count)?;
             let value = |index: i64| usize::try_from(index).ok().and_then(|at| distinct.get(at));
             let values = indices.into_iter().map(|index| value(index).cloned());
@@ -87,7 +110,11 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>
     }
 }
 
-fn take(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, BlockError> {
+fn take(
+    reader: &mut Reader<'_>,
+    count: usize,
+    is_compressed: bool,
+) -> Result<Vec<Bytes>, BlockError> {
     let lengths = integers::decode(reader, count)?;
     let mut ends = Vec::with_capacity(count);
     let mut end = 0_usize;
@@ -100,7 +127,10 @@ fn take(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, BlockError>
         end += length;
         ends.push(end);
     }
-    let bytes = Bytes::copy_from_slice(reader.take(end)?);
+    let bytes = match is_compressed {
+        true => compressed::take(reader, end).ok_or(BlockError::Invalid("text is damaged"))?.into(),
+        false => Bytes::copy_from_slice(reader.take(end)?),
+    };
     let starts = std::iter::once(0).chain(ends.iter().copied());
     Ok(starts.zip(&ends).map(|(start, end)| bytes.slice(start..*end)).collect())
 }

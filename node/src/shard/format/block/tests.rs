@@ -20,7 +20,9 @@ use groups::*;
 
 fn encoded(group: &RowGroup, table: Option<&VersionTable>, density: Density) -> Vec<u8> {
     let mut out = b"before".to_vec();
-    encode(group, table, density, &mut out, &mut Scratch::default());
+    let versions = table.map(|table| table as &dyn Places);
+    let options = Options { density, is_format_2: false, versions, lists: None };
+    encode(std::slice::from_ref(group), options, &mut out, &mut Scratch::default());
     out.split_off(6)
 }
 

@@ -1,7 +1,7 @@
 //! Encodes the times of a block's rows.
 //!
-//! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. A dense
-//! block stores the plain times instead if that is smaller, which happens when the interval has much jitter.
+//! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. A block
+//! that is not cheap stores the plain times instead if that is smaller, which happens when the interval has much jitter.
 
 use quorate_protocol::batch::codec::{Reader, times};
 
@@ -24,9 +24,14 @@ pub(super) fn encode(
     times::distances(times, spans.iter().map(|span| span.rows.len()), scratch);
     let start = out.len();
     out.push(DISTANCES);
-    integers::encode(out, scratch, density);
-    // Times that take less than a bit each are regular.
-    if density == Density::Dense && 8 * (out.len() - start) > times.len() {
+    integers::encode_for_all_columns(out, scratch, density);
+    // Times that take less than a bit each are regular, and those that take two bytes have hardly any interval.
+    let least = match density {
+        Density::Cheap => usize::MAX,
+        Density::Balanced => 2 * times.len().max(integers::FEW),
+        Density::Dense => times.len() / 8,
+    };
+    if out.len() - start > least {
         let end = out.len();
         out.push(PLAIN);
         integers::encode(out, times, density);

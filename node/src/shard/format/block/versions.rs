@@ -1,7 +1,7 @@
 //! Encodes the version table of a run, and the versions of a block's rows.
 //!
 //! Invariant: a table has each version once, in ascending order. A row stores the index of its version in the table of
-//! its run or in the block's own table. All blocks of a run share the run's table, which is read once.
+//! its run, among the pages of a run with very many, or in the block's own table. All blocks of a run share the run's table, which is read once.
 
 use std::sync::Arc;
 
@@ -10,10 +10,32 @@ use quorate_protocol::{
     id::Version,
 };
 
-use super::{BlockError, Density, FORMAT, encode::Scratch, integers};
+use super::{
+    BlockError, Density, OWN_VERSIONS, PAGED_VERSIONS, Shared, TABLE_VERSIONS, integers, seal,
+    unseal, version_page,
+};
 
-/// The maximum number of versions in the table of a run. A run with more versions has no table.
+/// The maximum number of versions in the table of a run. A run with more has pages instead, or nothing in format 1.
 pub(crate) const MAX_SHARED_VERSIONS: usize = 65_536;
+
+/// The versions of a run that is being written.
+pub(crate) trait Places {
+    /// Whether they are stored in pages, and not in one table.
+    fn is_paged(&self) -> bool;
+
+    /// Finds the place of each version. Returns false if a version is missing.
+    fn look_up(&self, versions: &[Version], places: &mut Vec<i64>) -> bool;
+}
+
+impl Places for VersionTable {
+    fn is_paged(&self) -> bool {
+        false
+    }
+
+    fn look_up(&self, versions: &[Version], places: &mut Vec<i64>) -> bool {
+        look_up(versions, &self.0, places)
+    }
+}
 
 /// The versions of a run, ascending.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,33 +57,15 @@ impl VersionTable {
 
     /// Appends the table as a checksummed value.
     pub(crate) fn encode(&self, density: Density, out: &mut Vec<u8>) {
-        let start = out.len();
-        out.extend_from_slice(&[0; 4]);
-        out.push(FORMAT);
-        put_table(out, &self.0, density);
-        let checksum = crc32fast::hash(&out[start + 4..]);
-        out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
+        seal(out, 1, |out| put_table(out, &self.0, density));
     }
 
     /// Decodes a table and checks its checksum.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BlockError> {
-        let mut reader = open(bytes)?;
+        let (_, mut reader) = unseal(bytes)?;
         let table = take_table(&mut reader, MAX_SHARED_VERSIONS)?;
         reader.finish()?;
         Ok(Self(table.into()))
-    }
-}
-
-/// Checks the checksum and the format of a block or a table.
-pub(super) fn open(bytes: &[u8]) -> Result<Reader<'_>, BlockError> {
-    let mut reader = Reader::new(bytes);
-    let checksum = reader.u32()?;
-    if crc32fast::hash(bytes.get(4..).unwrap_or_default()) != checksum {
-        return Err(BlockError::BadChecksum);
-    }
-    match reader.u8()? {
-        FORMAT => Ok(reader),
-        other => Err(BlockError::UnknownFormat(other)),
     }
 }
 
@@ -85,29 +89,28 @@ fn take_table(reader: &mut Reader<'_>, most: usize) -> Result<Vec<Version>, Bloc
     }
 }
 
-/// Appends the versions of rows as indices into the run's table, and returns true. If that table is missing or lacks a
-/// version, it appends a table of the block's own with indices into that, and returns false.
+/// Appends the versions of rows as their places among those of the run. If the run has none or lacks one, it appends a table
+/// of the block's own with places in that. Returns the flags that say which.
 pub(super) fn encode_rows(
     out: &mut Vec<u8>,
     versions: &[Version],
-    shared: Option<&VersionTable>,
+    shared: Option<&dyn Places>,
     density: Density,
-    scratch: &mut Scratch,
-) -> bool {
-    let places = &mut scratch.integers;
+    places: &mut Vec<i64>,
+) -> u8 {
     if let Some(shared) = shared
-        && look_up(versions, &shared.0, places)
+        && shared.look_up(versions, places)
     {
-        integers::encode(out, places, density);
-        return true;
+        integers::encode_for_all_columns(out, places, density);
+        return if shared.is_paged() { PAGED_VERSIONS } else { TABLE_VERSIONS };
     }
     let table = VersionTable::new(versions.to_vec());
     put_table(out, &table.0, density);
     if table.0.len() > 1 {
         look_up(versions, &table.0, places);
-        integers::encode(out, places, density);
+        integers::encode_for_all_columns(out, places, density);
     }
-    false
+    OWN_VERSIONS
 }
 
 /// Finds the index of each version in a table. Returns false if a version is missing.
@@ -135,13 +138,18 @@ fn look_up(versions: &[Version], table: &[Version], places: &mut Vec<i64>) -> bo
 pub(super) fn decode_rows(
     section: &[u8],
     rows: usize,
-    shared: Option<&[Version]>,
+    (kind, shared): (u8, Shared<'_>),
 ) -> Result<Vec<Version>, BlockError> {
     let mut reader = Reader::new(section);
     let own;
-    let table = match shared {
-        Some(shared) => shared,
-        None => {
+    let table = match kind {
+        TABLE_VERSIONS => shared.table.ok_or(BlockError::NoVersionTable)?.versions(),
+        PAGED_VERSIONS => {
+            let places = integers::decode(&mut reader, rows)?;
+            reader.finish()?;
+            return version_page::resolve(shared, places);
+        }
+        _ => {
             own = take_table(&mut reader, rows)?;
             if let [only] = own[..] {
                 reader.finish()?;

@@ -3,6 +3,8 @@
 //! Invariant: a [`View`] has a valid checksum, a valid header, and sections that fill the block exactly. Each section
 //! is checked when it is decoded. No memory is allocated for sections that the caller does not ask for.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use quorate_protocol::{
     batch::{
@@ -16,11 +18,16 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, bits, columns,
+    BUNDLES, BlockError, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS, RowGroup,
+    Shared, Span, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST, VERSIONS_MASK, bits, columns,
     excerpt::{Excerpt, WantedRows},
+    shared,
     statistics::Statistics,
-    timestamps, versions,
+    timestamps, unseal, versions,
 };
+
+/// A block of one series with more cells than this is decoded field by field, even if it was not stored in bundles.
+const MANY_CELLS: usize = 1 << 20;
 
 /// The description of a column in the header of a block.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,50 +48,92 @@ pub(crate) struct View<'a> {
     rows: usize,
     range: (i64, i64),
     spans: Vec<Span>,
-    shared_versions: bool,
     heads: Vec<ColumnHead>,
+    columns: Vec<&'a [u8]>,
+    /// One for each bundle, or else one for the whole block.
+    bodies: Vec<Body<'a>>,
+}
+
+/// Some columns, and the rows that they have in common.
+#[derive(Clone, Debug)]
+struct Body<'a> {
+    rows: usize,
+    flags: u8,
     times: &'a [u8],
     versions: &'a [u8],
-    columns: Vec<&'a [u8]>,
+    /// The positions of the columns in the view.
+    columns: Range<usize>,
+}
+
+impl Body<'_> {
+    fn times<'s>(&'s self, shared: Shared<'s>) -> Result<&'s [u8], BlockError> {
+        shared.section(self.times, self.flags & TIMES_IN_LIST != 0)
+    }
+
+    fn versions(&self, shared: Shared<'_>) -> Result<Vec<Version>, BlockError> {
+        let section = shared.section(self.versions, self.flags & VERSIONS_IN_LIST != 0)?;
+        versions::decode_rows(section, self.rows, (self.flags & VERSIONS_MASK, shared))
+    }
 }
 
 impl<'a> View<'a> {
     /// Checks the checksum and reads the header.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BlockError> {
-        let mut reader = versions::open(bytes)?;
-        let rows = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
-        if rows == 0 {
-            return Err(BlockError::Invalid("a block has no rows"));
-        }
-        if rows > MAX_ROWS {
-            return Err(BlockError::TooLarge("too many rows"));
-        }
+        let (format, mut reader) = unseal(bytes)?;
+        let rows = read_rows(&mut reader, MAX_ROWS)?;
         let range = read_range(&mut reader)?;
         let spans = read_spans(&mut reader, rows)?;
-        let shared_versions = match reader.u8()? {
-            0 => false,
-            1 => true,
-            _ => return Err(BlockError::Invalid("a kind of versions is unknown")),
+        let (heads, columns, bodies) = Default::default();
+        let mut view = Self { rows, range, spans, heads, columns, bodies };
+        if format == 2 && view.spans.len() == 1 && reader.rest().first() == Some(&BUNDLES) {
+            reader.u8()?;
+            let mut left = rows;
+            while left > 0 {
+                let rows = read_rows(&mut reader, left)?;
+                view.read_body(&mut reader, rows, format)?;
+                left -= rows;
+            }
+        } else {
+            view.read_body(&mut reader, rows, format)?;
+        }
+        reader.finish()?;
+        let cells: usize = view.bodies.iter().map(|body| body.rows * body.columns.len()).sum();
+        if cells > MAX_CELLS && !may_be_one_point(rows, view.heads.len()) {
+            return Err(BlockError::TooLarge("too many cells"));
+        }
+        Ok(view)
+    }
+
+    fn read_body(
+        &mut self,
+        reader: &mut Reader<'a>,
+        rows: usize,
+        format: u8,
+    ) -> Result<(), BlockError> {
+        let flags = reader.u8()?;
+        let is_known = match format {
+            1 => flags <= TABLE_VERSIONS,
+            _ => flags & !(TIMES_IN_LIST | VERSIONS_IN_LIST) <= PAGED_VERSIONS,
         };
+        if !is_known {
+            return Err(BlockError::Invalid("a kind of versions is unknown"));
+        }
         let (times, versions) = (reader.varint()?, reader.varint()?);
         // A column takes at least nine bytes for its id, type, name, statistics flag and length.
         let count = reader.count(9)?;
         if count == 0 {
             return Err(BlockError::Invalid("a block has no columns"));
         }
-        if count.saturating_mul(rows) > MAX_CELLS && !may_be_one_point(rows, count) {
-            return Err(BlockError::TooLarge("too many cells"));
-        }
-        let solo = (spans.len() == 1).then_some(range);
-        let mut heads: Vec<ColumnHead> = Vec::with_capacity(count);
+        let (solo, first) = ((self.spans.len() == 1).then_some(self.range), self.heads.len());
+        self.heads.reserve(count);
         let mut lengths = Vec::with_capacity(count);
         for _ in 0..count {
-            let head = read_head(&mut reader, rows, solo)?;
+            let head = read_head(reader, rows, solo)?;
             let key = |head: &ColumnHead| (head.field, head.kind);
-            if heads.last().is_some_and(|last| key(last) >= key(&head)) {
+            if self.heads.last().is_some_and(|last| key(last) >= key(&head)) {
                 return Err(BlockError::Invalid("columns do not ascend"));
             }
-            heads.push(head);
+            self.heads.push(head);
             lengths.push(reader.varint()?);
         }
         let mut section = |len: u64| {
@@ -92,9 +141,12 @@ impl<'a> View<'a> {
             Ok::<_, BlockError>(reader.take(len)?)
         };
         let (times, versions) = (section(times)?, section(versions)?);
-        let columns = lengths.into_iter().map(section).collect::<Result<_, _>>()?;
-        reader.finish()?;
-        Ok(Self { rows, range, spans, shared_versions, heads, times, versions, columns })
+        self.columns.reserve(count);
+        for len in lengths {
+            self.columns.push(section(len)?);
+        }
+        self.bodies.push(Body { rows, flags, times, versions, columns: first..self.heads.len() });
+        Ok(())
     }
 
     /// The earliest time according to the header, without the cost of the checksum. It is good only to confirm a time
@@ -121,9 +173,29 @@ impl<'a> View<'a> {
         self.range
     }
 
-    /// Whether the block has its own version table, and so does not depend on its run.
-    pub(crate) const fn is_self_contained(&self) -> bool {
-        !self.shared_versions
+    /// Whether the block needs nothing from its run.
+    pub(crate) fn is_self_contained(&self) -> bool {
+        self.bodies.iter().all(|body| body.flags == OWN_VERSIONS)
+    }
+
+    /// Whether the block needs the version table of its run.
+    pub(crate) fn needs_table(&self) -> bool {
+        self.bodies.iter().any(|body| body.flags & VERSIONS_MASK == TABLE_VERSIONS)
+    }
+
+    /// The slots of the run's lists that the block needs.
+    pub(crate) fn lists(&self) -> impl Iterator<Item = i64> {
+        let sections = self.bodies.iter().flat_map(|body| {
+            [(body.times, TIMES_IN_LIST), (body.versions, VERSIONS_IN_LIST)]
+                .map(|(section, flag)| (body.flags & flag != 0).then_some(section))
+        });
+        sections.flatten().filter_map(|section| shared::slot_in(section).ok())
+    }
+
+    /// Whether the block has one series, and must be read with [`Self::bundles`]. Besides blocks that were stored so, this is true for
+    /// a point of thousands of writes in format 1.
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.bodies.len() > 1 || self.spans.len() == 1 && self.rows * self.heads.len() > MANY_CELLS
     }
 
     /// The columns, in ascending order of (field, type).
@@ -131,9 +203,20 @@ impl<'a> View<'a> {
         &self.heads
     }
 
+    fn only_body(&self) -> Result<&Body<'a>, BlockError> {
+        match &self.bodies[..] {
+            [body] => Ok(body),
+            _ => Err(BlockError::Invalid("the rows of the block are in bundles")),
+        }
+    }
+
     /// The time of each row, and whether a series has several rows with the same time.
-    pub(crate) fn times(&self) -> Result<(Vec<i64>, bool), BlockError> {
-        let (times, has_repeats) = timestamps::decode(self.times, &self.spans, self.rows)?;
+    pub(crate) fn times<'s>(
+        &self,
+        shared: impl Into<Shared<'s>>,
+    ) -> Result<(Vec<i64>, bool), BlockError> {
+        let section = self.only_body()?.times(shared.into())?;
+        let (times, has_repeats) = timestamps::decode(section, &self.spans, self.rows)?;
         self.check_range(&times)?;
         Ok((times, has_repeats))
     }
@@ -147,23 +230,24 @@ impl<'a> View<'a> {
         Ok(())
     }
 
-    /// The version of each row. `table` is the version table of the block's run, if the run has one.
-    pub(crate) fn versions(
+    /// The version of each row, bundle after bundle.
+    pub(crate) fn versions<'s>(
         &self,
-        table: Option<&VersionTable>,
+        shared: impl Into<Shared<'s>>,
     ) -> Result<Vec<Version>, BlockError> {
-        let shared = match (self.shared_versions, table) {
-            (false, _) => None,
-            (true, Some(table)) => Some(table.versions()),
-            (true, None) => return Err(BlockError::NoVersionTable),
-        };
-        versions::decode_rows(self.versions, self.rows, shared)
+        let shared = shared.into();
+        let mut all = self.bodies.iter().map(|body| body.versions(shared));
+        let first = all.next().transpose()?.unwrap_or_default();
+        all.try_fold(first, |mut all, more| {
+            all.append(&mut more?);
+            Ok(all)
+        })
     }
 
-    /// The rows in which each column has a value. No value is decoded.
+    /// The rows of its bundle or block in which each column has a value. No value is decoded.
     pub(crate) fn presence(&self) -> Result<Vec<Presence>, BlockError> {
-        let of = |section: &&[u8]| bits::decode(&mut Reader::new(section), self.rows);
-        self.columns.iter().map(of).collect()
+        let columns = self.bodies.iter().flat_map(|it| it.columns.clone().map(|at| (at, it.rows)));
+        columns.map(|(at, rows)| bits::decode(&mut Reader::new(self.columns[at]), rows)).collect()
     }
 
     /// Decodes the column with this index in [`Self::heads`].
@@ -171,7 +255,7 @@ impl<'a> View<'a> {
         let (Some(head), Some(section)) = (self.heads.get(at), self.columns.get(at)) else {
             return Err(BlockError::Invalid("a column is not there"));
         };
-        columns::decode(section, head, &Excerpt::whole(self.rows))
+        columns::decode(section, head, &Excerpt::whole(self.only_body()?.rows))
     }
 
     /// The first or the last row of a block of one series, from the statistics of the wanted columns. It has version 0.
@@ -193,27 +277,87 @@ impl<'a> View<'a> {
     }
 
     /// Decodes all rows with only the wanted columns. Rows without a value in those columns are included.
-    pub(crate) fn decode(
+    pub(crate) fn decode<'s>(
         &self,
-        table: Option<&VersionTable>,
+        shared: impl Into<Shared<'s>>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        self.group(self.times()?, table, wanted)
+        let shared = shared.into();
+        self.group(self.times(shared)?, shared, wanted)
+    }
+
+    /// Decodes the whole block: as one group, or as its bundles if it is sparse.
+    pub(crate) fn groups(&self, shared: Shared<'_>) -> Result<Vec<RowGroup>, BlockError> {
+        if !self.is_sparse() {
+            return Ok(vec![self.decode(shared, &|_| true)?]);
+        }
+        let bundles = self.bundles(shared, true, &|_| true)?;
+        if super::range(&bundles) != self.range {
+            return Err(BlockError::Invalid("times are not in the range that the head says"));
+        }
+        Ok(bundles)
+    }
+
+    /// Decodes the wanted columns of a sparse block, each with only its own rows. Versions may be left out.
+    pub(crate) fn bundles(
+        &self,
+        shared: Shared<'_>,
+        needs_versions: bool,
+        wanted: &dyn Fn(&ColumnHead) -> bool,
+    ) -> Result<Vec<RowGroup>, BlockError> {
+        let mut bundles = Vec::new();
+        let series = self.spans.first().map_or(0, |span| span.series);
+        // A block has far fewer rows than fit into u32.
+        let spans = |rows: usize| vec![Span { series, rows: 0..rows as u32 }];
+        for body in &self.bodies {
+            let mut places = body.columns.clone().filter(|at| wanted(&self.heads[*at])).peekable();
+            if places.peek().is_none() {
+                continue;
+            }
+            let whole = spans(body.rows);
+            let (times, has_repeats) = timestamps::decode(body.times(shared)?, &whole, body.rows)?;
+            if times[0] < self.range.0 || times[body.rows - 1] > self.range.1 {
+                return Err(BlockError::Invalid("times are not in the range that the head says"));
+            }
+            let versions =
+                if needs_versions || has_repeats { body.versions(shared)? } else { Vec::new() };
+            let mut full = RowGroup { spans: whole, times, versions, columns: Vec::new() };
+            for at in places {
+                let (rows, column) =
+                    columns::decode_present(self.columns[at], &self.heads[at], body.rows)?;
+                // Only a block without bundles has gaps, and then each column gets a bundle.
+                if self.bodies.len() > 1 {
+                    if !rows.is_all() || has_repeats {
+                        return Err(BlockError::Invalid("a bundle has a gap, or a time twice"));
+                    }
+                    full.columns.push(column);
+                    continue;
+                }
+                let times = Vec::from_iter(rows.runs().flat_map(|run| &full.times[run]).copied());
+                let versions = rows.runs().filter_map(|run| full.versions.get(run)).flatten();
+                let (spans, versions) = (spans(times.len()), versions.copied().collect());
+                bundles.push(RowGroup { spans, times, versions, columns: vec![column] });
+            }
+            bundles.extend((!full.columns.is_empty()).then_some(full));
+        }
+        Ok(bundles)
     }
 
     /// Like [`Self::decode`], for a reader of many blocks. A reader that names `rows` needs no versions, and gets neither
     /// those nor other rows, unless some rows share a time.
-    pub(crate) fn decode_for(
+    pub(crate) fn decode_for<'s>(
         &self,
         last: &mut LastTimes,
         rows: Option<&WantedRows>,
-        table: Option<&VersionTable>,
+        shared: impl Into<Shared<'s>>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        let (times, has_repeats) = last.decode(self.times, &self.spans, self.rows)?;
+        let shared = shared.into();
+        let section = self.only_body()?.times(shared)?;
+        let (times, has_repeats) = last.decode(section, &self.spans, self.rows)?;
         self.check_range(times)?;
         let Some(rows) = rows.filter(|_| !has_repeats) else {
-            return self.group((times.to_vec(), has_repeats), table, wanted);
+            return self.group((times.to_vec(), has_repeats), shared, wanted);
         };
         let sections = self.heads.iter().zip(&self.columns).filter(|(head, _)| wanted(head));
         let has_no_gaps = |(_, section): (_, &&[u8])| {
@@ -233,10 +377,10 @@ impl<'a> View<'a> {
     fn group(
         &self,
         (times, has_repeats): (Vec<i64>, bool),
-        table: Option<&VersionTable>,
+        shared: Shared<'_>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<RowGroup, BlockError> {
-        let versions = self.versions(table)?;
+        let versions = self.versions(shared)?;
         let ascends = |at: usize| (times[at - 1], versions[at - 1]) < (times[at], versions[at]);
         let is_ordered = |span: &Span| (span.range().start + 1..span.range().end).all(ascends);
         if has_repeats && !self.spans.iter().all(is_ordered) {
@@ -269,6 +413,14 @@ fn every_row(columns: &[Column], rows: usize) -> bool {
     let mut has = Presence::none(rows);
     columns.iter().for_each(|column| has.union(&column.present));
     has.is_all()
+}
+
+fn read_rows(reader: &mut Reader<'_>, most: usize) -> Result<usize, BlockError> {
+    match usize::try_from(reader.varint()?).unwrap_or(usize::MAX) {
+        0 => Err(BlockError::Invalid("a block has no rows")),
+        rows if rows > most => Err(BlockError::TooLarge("too many rows")),
+        rows => Ok(rows),
+    }
 }
 
 fn read_range(reader: &mut Reader<'_>) -> Result<(i64, i64), BlockError> {

@@ -12,7 +12,10 @@ use super::{CUT, Name, chunk, put_name, take_name};
 use crate::{
     lmdb::Table,
     shard::{
-        format::series::{self, SeriesId},
+        format::{
+            packed::AllEntries,
+            series::{self, SeriesId},
+        },
         store::handle::Tables,
     },
 };
@@ -42,12 +45,12 @@ impl Chunk<'_> {
     /// only ids that an unfinished fold has reserved.
     pub(in crate::shard) fn confirm(&self, txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
         // The first series nearly always exists, and then the others need not be decoded.
-        if series::key_of(txn, tables, self.first)?.is_some_and(|key| self.describes(key)) {
+        if series::key_of(txn, tables, self.first)?.is_some_and(|key| self.describes(&key)) {
             return Ok(true);
         }
         for id in self.ids()? {
             match series::key_of(txn, tables, id)? {
-                Some(key) if self.describes(key) => return Ok(true),
+                Some(key) if self.describes(&key) => return Ok(true),
                 None if id < series::next_id(txn, tables)? => {}
                 _ => return Err(MdbError::Corrupted.into()),
             }
@@ -104,10 +107,10 @@ impl Browser {
         should_pause: impl Fn() -> bool,
         mut visit: impl FnMut(&Chunk<'_>) -> heed::Result<Next>,
     ) -> heed::Result<bool> {
-        let (mut visits, mut previous) = (0, &[][..]);
+        let (mut visits, mut previous) = (0, Vec::new());
         'seek: loop {
-            for entry in index.range(txn, &(Bound::Included(&self.from[..]), Bound::Unbounded))? {
-                let (key, rest) = entry?;
+            for entry in AllEntries::new(txn, index, Bound::Included(&self.from))? {
+                let (key, rest) = &entry?;
                 if !key.starts_with(&self.within) {
                     break;
                 }
@@ -116,7 +119,8 @@ impl Browser {
                     self.from = list.to_vec();
                     return Ok(false);
                 }
-                (visits, previous) = (visits + 1, list);
+                visits += 1;
+                list.clone_into(&mut previous);
                 let (measurement, tags) = take_name(list).ok_or(MdbError::Corrupted)?;
                 let (tag, values) = take_name(tags).ok_or(MdbError::Corrupted)?;
                 let (value, _) = take_name(values).ok_or(MdbError::Corrupted)?;

@@ -180,6 +180,11 @@ impl Postings {
         Self { lists, ids }
     }
 
+    /// The keys and values of all chunks, ascending, for an index that has none of these series' ids.
+    pub(in crate::shard) fn entries(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+        self.lists.iter().flat_map(|list| chunks(&list.prefix, &self.ids[list.ids.clone()]))
+    }
+
     /// The number of lists.
     pub(in crate::shard) fn len(&self) -> usize {
         self.lists.len()

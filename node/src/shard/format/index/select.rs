@@ -10,7 +10,10 @@ use heed::{MdbError, RoTxn};
 use quorate_protocol::select::Matcher;
 
 use super::{chunk, is_exact, set::IdSet, tag_prefix, take_name, value_prefix};
-use crate::{lmdb::Table, shard::format::series::SeriesId};
+use crate::{
+    lmdb::Table,
+    shard::format::{packed::AllEntries, series::SeriesId},
+};
 
 /// The number of chunks that one call visits. A costly pattern can take a millisecond for each.
 const VISITS: usize = 128;
@@ -222,13 +225,13 @@ impl Lists {
                 return Ok(None);
             }
             let from = self.after.take();
-            let range = (Bound::Excluded(&from.as_ref().unwrap_or(prefix)[..]), Bound::Unbounded);
-            for entry in index.range(txn, &range)? {
+            let from = Bound::Excluded(&from.as_ref().unwrap_or(prefix)[..]);
+            for entry in AllEntries::new(txn, index, from)? {
                 let (key, value) = entry?;
                 let Some(rest) = key.strip_prefix(&prefix[..]) else { break };
                 let (form, first) = rest.split_last_chunk().ok_or(MdbError::Corrupted)?;
                 if self.collects(form) {
-                    let ids = chunk::decode(SeriesId::from_be_bytes(*first), value);
+                    let ids = chunk::decode(SeriesId::from_be_bytes(*first), &value);
                     let ids = ids.ok_or(MdbError::Corrupted)?;
                     ids.into_iter().for_each(|id| self.found.ids.insert(id));
                 }

@@ -50,7 +50,7 @@ pub(in crate::shard) struct Buckets {
 
 impl Buckets {
     /// Empty buckets that cover the times of all runs.
-    fn over(state: &StateRecord) -> Self {
+    pub(in crate::shard) fn over(state: &StateRecord) -> Self {
         let origin = state.runs.iter().map(|run| run.min_time).min().unwrap_or(0);
         let last = state.runs.iter().map(|run| run.max_time).max().unwrap_or(0);
         let bits = u64::BITS - last.abs_diff(origin).leading_zeros();
@@ -276,6 +276,17 @@ impl<S: Sink> Sink for Digester<S> {
             self.buckets = None;
         }
         self.sink.put(group)
+    }
+
+    fn takes_bundles(&self) -> bool {
+        self.sink.takes_bundles()
+    }
+
+    fn put_bundles(&mut self, bundles: Vec<RowGroup>) -> Result<(), ShardError> {
+        if bundles.iter().try_for_each(|bundle| self.add(bundle)).is_none() {
+            self.buckets = None;
+        }
+        self.sink.put_bundles(bundles)
     }
 
     fn put_encoded(&mut self, block: EncodedGroup) -> Result<(), ShardError> {

@@ -74,8 +74,8 @@ fn wanted_keys(
     for id in chunk.ids()?.into_iter().filter(is_due) {
         // An interrupted fold may have reserved an id that no series has.
         let Some(key) = series::key_of(at.txn, at.tables, id)? else { continue };
-        series::confirm_by_key(at.txn, at.tables, key, id)?;
-        if scope.wants(key) && !each(key) {
+        series::confirm_by_key(at.txn, at.tables, &key, id)?;
+        if scope.wants(&key) && !each(&key) {
             return Ok(true);
         }
     }

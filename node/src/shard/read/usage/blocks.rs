@@ -58,7 +58,7 @@ impl Blocks {
         }
         let ([table, ..], mut visits) = (at.tables, 0);
         while let Some(run) = self.runs.last().map(|run| run.id) {
-            let after = self.after.take().unwrap_or(BlockKey::versions(run)).encode();
+            let after = self.after.take().unwrap_or(BlockKey::before_blocks(run)).encode();
             for entry in table.range(at.txn, &(Bound::Excluded(&after[..]), Bound::Unbounded))? {
                 let (key, block) = entry?;
                 let Some(key) = BlockKey::decode(key).filter(|key| key.run == run) else { break };
@@ -92,7 +92,7 @@ impl Blocks {
         block: &[u8],
         tally: &mut Tally,
     ) -> heed::Result<usize> {
-        let (counted, bytes) = (tally.blocks_of(measurement(at, first)?), block.len() as u64);
+        let (counted, bytes) = (tally.blocks_of(&measurement(at, first)?), block.len() as u64);
         counted.blocks += 1;
         let is_due = counted.blocks <= FIRST_BLOCKS || counted.blocks.is_multiple_of(self.stride);
         // A damaged block only stays out of the sample. Verification and reads report it.
@@ -102,10 +102,18 @@ impl Blocks {
             return Ok(1);
         };
         for (name, rows) in measurements(at, &view)? {
-            let counted = tally.blocks_of(name);
+            let counted = tally.blocks_of(&name);
             counted.read_bytes += scale(bytes, rows.len() as u64, view.rows() as u64);
             counted.rows += rows.len() as u64;
-            let values = columns.iter().map(|column| column.slice(rows.clone()).count() as u64);
+            // The columns of bundles have rows of their own, but all belong to one series.
+            let own = |column: &Presence| {
+                if rows.len() == view.rows() {
+                    column.count()
+                } else {
+                    column.slice(rows.clone()).count()
+                }
+            };
+            let values = columns.iter().map(|column| own(column) as u64);
             counted.values += values.sum::<u64>();
         }
         Ok(view.spans().len() + block.len() / VISIT_BYTES)
@@ -120,16 +128,14 @@ fn presence(block: &[u8]) -> Option<(View<'_>, Vec<Presence>)> {
 }
 
 /// The escaped measurement of a series.
-fn measurement(at: Snapshot<'_>, series: SeriesId) -> heed::Result<&[u8]> {
-    Ok(measurement_of(series::key_of(at.txn, at.tables, series)?.ok_or(MdbError::Corrupted)?))
+fn measurement(at: Snapshot<'_>, series: SeriesId) -> heed::Result<Vec<u8>> {
+    Ok(measurement_of(&series::key_of(at.txn, at.tables, series)?.ok_or(MdbError::Corrupted)?)
+        .to_vec())
 }
 
 /// The ranges of rows in a block that have the same measurement.
-fn measurements<'a>(
-    at: Snapshot<'a>,
-    view: &View<'_>,
-) -> heed::Result<Vec<(&'a [u8], Range<usize>)>> {
-    let mut found: Vec<(&[u8], Range<usize>)> = Vec::new();
+fn measurements(at: Snapshot<'_>, view: &View<'_>) -> heed::Result<Vec<(Vec<u8>, Range<usize>)>> {
+    let mut found: Vec<(Vec<u8>, Range<usize>)> = Vec::new();
     for span in view.spans() {
         let name = measurement(at, span.series)?;
         match found.last_mut() {

@@ -17,7 +17,7 @@ fn read(block: &[u8], table: &VersionTable) -> Result<RowGroup, BlockError> {
             assert!(values.iter().all(|value| value.is_finite()));
         }
     }
-    let (_, _) = (view.times(), view.versions(Some(table)));
+    let (_, _) = (view.times(None), view.versions(Some(table)));
     let group = view.decode(Some(table), &everything)?;
     assert_eq!(group.times.len(), view.rows());
     Ok(group)
@@ -73,7 +73,7 @@ proptest! {
     fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..200), rows in 1_u8..100) {
         let table = VersionTable::new(vec![Version(1)]);
         let mut block = vec![0; 4];
-        block.extend([FORMAT, rows]);
+        block.extend([1, rows]);
         block.extend(&bytes);
         reseal(&mut block);
         let _ = read(&block, &table);
@@ -81,7 +81,7 @@ proptest! {
         // These numbers use every encoding.
         for tag in 0..6 {
             let bytes = [&[tag][..], &bytes].concat();
-            let mut reader = quorate_protocol::batch::codec::Reader::new(&bytes);
+            let mut reader = Reader::new(&bytes);
             let _ = integers::decode(&mut reader.clone(), 1000);
             let _ = strings::decode(&mut reader.clone(), 1000);
             let _ = dense::decode::<f64>(&mut reader, &excerpt::Excerpt::whole(1000));

@@ -6,7 +6,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::spec::{Vector, vectors};
+use crate::spec::{Vector, unhex, vectors};
 
 fn table(vector: &Vector) -> Option<VersionTable> {
     let [versions] = vector.all("table")[..] else { return None };
@@ -120,5 +120,58 @@ fn version_tables() {
         table.encode(Density::Cheap, &mut bytes);
         assert!(bytes == vector.bytes, "{}:\n{}", vector.name, hex(&bytes));
         assert_eq!(VersionTable::decode(&vector.bytes), Ok(table));
+    }
+}
+
+/// A list in slot 0, and the first page of versions.
+struct ListAndPage(Vec<u8>, Vec<u8>);
+
+impl Entries for ListAndPage {
+    fn get(&self, slot: i64) -> Option<&[u8]> {
+        Some(if slot == 0 { &self.0 } else { &self.1 })
+    }
+}
+
+#[test]
+fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
+    let (page, block) = (&vectors("shard-version-page")[0], &vectors("shard-bundles")[0]);
+    let versions = page.one("versions").split(' ').map(|it| Version(it.parse().unwrap()));
+    assert_eq!(version_page::encode(0, &Vec::from_iter(versions)), page.bytes);
+
+    let decode = |[block, list, page]: &[Vec<u8>; 3]| {
+        let entries = ListAndPage(list.clone(), page.clone());
+        View::parse(block)?.groups(Shared { table: None, entries: &entries })
+    };
+    let intact = [block.bytes.clone(), unhex(block.one("list")), page.bytes.clone()];
+    let values = decode(&intact).unwrap().into_iter().flat_map(
+        |RowGroup { times, versions, columns, .. }| {
+            (0..times.len()).map(move |row| {
+                let value = text(&columns[0].get(row).unwrap().to_value());
+                format!("{} {} {} {}", columns[0].field, times[row], versions[row].0, value.trim())
+            })
+        },
+    );
+    assert_eq!(Vec::from_iter(values), block.all("value"));
+
+    for (part, bit) in
+        (0..3).flat_map(|part| (0..8 * intact[part].len()).map(move |bit| (part, bit)))
+    {
+        let mut flipped = intact.clone();
+        flipped[part][bit / 8] ^= 1 << (bit % 8);
+        assert!(decode(&flipped).is_err(), "bit {bit} of part {part}");
+        // With a checksum that fits, any answer is right but a panic.
+        let checksum = crc32fast::hash(&flipped[part][4..]);
+        flipped[part][..4].copy_from_slice(&checksum.to_le_bytes());
+        drop(decode(&flipped));
+    }
+}
+
+#[test]
+fn a_page_gives_back_versions_of_any_spread() {
+    for last in [255, 1 << 20, 1 << 63, u64::MAX] {
+        let versions = Vec::from_iter((0..255).chain([last]).map(Version));
+        let entries = ListAndPage(Vec::new(), version_page::encode(0, &versions));
+        let page = version_page::Page::of(Shared { table: None, entries: &entries }, 0).unwrap();
+        assert!(versions.iter().enumerate().all(|(at, it)| page.find(*it) == Some(at)), "{last}");
     }
 }

@@ -144,7 +144,17 @@ fn a_shard_with_known_damage_is_read() {
 #[test]
 fn a_record_that_is_damaged_or_describes_another_run_does_not_count() {
     let (blocks, rows, bytes, min_time, max_time) = (2, 3, 4, i64::MIN, i64::MAX - 1);
-    let run = Run { id: 1, damaged: false, dense: true, blocks, rows, bytes, min_time, max_time };
+    let run = Run {
+        id: 1,
+        damaged: false,
+        dense: true,
+        is_format_2: true,
+        blocks,
+        rows,
+        bytes,
+        min_time,
+        max_time,
+    };
     let buckets = Buckets::over(&StateRecord { runs: vec![run], ..StateRecord::default() });
     assert_eq!((buckets.index(min_time), buckets.index(max_time)), (0, 63));
     let record = buckets.encode(&run);

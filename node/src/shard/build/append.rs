@@ -1,0 +1,72 @@
+//! Adds entries at the end of tables, which fills LMDB's pages and writes each of them once.
+//!
+//! Invariant: every entry is recorded in the checksum of the tables, in its own transaction.
+
+use heed::{PutFlags, RwTxn};
+
+use super::work::Work;
+use crate::shard::{
+    error::ShardError,
+    fault::Step,
+    format::checksum::{Sum, TableId},
+    store::handle::Tables,
+};
+
+/// Stores new entries in a table. One that does not sort last is inserted, as when a fold has added a later run during a merge.
+pub(crate) fn append<'a>(
+    txn: &mut RwTxn<'_>,
+    tables: &Tables,
+    id: TableId,
+    entries: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+) -> heed::Result<()> {
+    let (table, mut change) = (tables[id as usize], Sum::default());
+    let stored = table.last(txn)?.map(|(key, _)| key.to_vec()).unwrap_or_default();
+    let mut last = &stored[..];
+    for (key, value) in entries {
+        let flags = if key > last { PutFlags::APPEND } else { PutFlags::empty() };
+        table.put_with_flags(txn, flags, key, value)?;
+        change.add(id, key, value);
+        last = last.max(key);
+    }
+    change.record(txn, tables)
+}
+
+/// Fills the tables of a draft, in as few transactions as their size allows. Each transaction leaves free pages in the file.
+pub(crate) struct Appender<'a> {
+    work: Work<'a>,
+    entries: Vec<(TableId, Vec<u8>, Vec<u8>)>,
+    bytes: usize,
+}
+
+impl<'a> Appender<'a> {
+    pub(crate) const fn new(work: Work<'a>) -> Self {
+        Self { work, entries: Vec::new(), bytes: 0 }
+    }
+
+    /// Adds an entry, and commits if there are enough.
+    pub(crate) fn add(
+        &mut self,
+        table: TableId,
+        key: Vec<u8>,
+        value: Vec<u8>,
+    ) -> Result<(), ShardError> {
+        self.bytes += key.len() + value.len() + size_of::<(TableId, Vec<u8>, Vec<u8>)>();
+        self.entries.push((table, key, value));
+        if self.bytes < self.work.shard.config.txn_bytes {
+            return Ok(());
+        }
+        self.work.check_cancelled()?;
+        self.work.commit(Step::Commit, |txn, tables| self.store_rest(txn, tables))?;
+        (self.entries, self.bytes) = (Vec::new(), 0);
+        self.work.at(Step::Committed)
+    }
+
+    /// Stores the entries that are not committed yet.
+    pub(crate) fn store_rest(&self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+        for table in [TableId::Series, TableId::Ids, TableId::Keys, TableId::Index] {
+            let own = self.entries.iter().filter(|entry| entry.0 == table);
+            append(txn, tables, table, own.map(|(_, key, value)| (&key[..], &value[..])))?;
+        }
+        Ok(())
+    }
+}

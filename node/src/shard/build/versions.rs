@@ -1,0 +1,200 @@
+//! Collects the versions of a new run from the runs that it is made of, and finds their places in its pages.
+//!
+//! Invariants: the memory grows only by eight bytes for each page of versions. A version that cannot be read is left out,
+//! which is safe: a block whose version is missing gets a table of its own.
+
+use std::{
+    cmp::Reverse,
+    collections::{BinaryHeap, binary_heap::PeekMut},
+};
+
+use quorate_protocol::id::Version;
+
+use super::work::Work;
+use crate::shard::{
+    error::ShardError,
+    format::{
+        block::{
+            MAX_SHARED_VERSIONS, Places, VersionTable, View,
+            version_page::{self, Page},
+        },
+        run::{self, BlockKey},
+        state::Run,
+    },
+    store::handle::OpenShard,
+};
+
+/// The most versions that are taken from a run at once.
+const CHUNK: usize = 1_024;
+
+/// Passes over the versions of one run, ascending.
+struct RunVersions<'a> {
+    work: Work<'a>,
+    shard: &'a OpenShard,
+    run: u32,
+    source: Source,
+    /// The next versions, with the lowest last.
+    ready: Vec<Version>,
+}
+
+enum Source {
+    /// The table, and how many of its versions were taken.
+    Table(VersionTable, usize),
+    /// The next page.
+    Pages(usize),
+    /// A run of format 1 with too many versions has them only in its blocks. Those up to this one were taken.
+    Blocks(Option<Version>),
+    Ended,
+}
+
+impl RunVersions<'_> {
+    fn next(&mut self) -> Result<Option<Version>, ShardError> {
+        if self.ready.is_empty() {
+            self.work.check_cancelled()?;
+            self.ready = self.read()?;
+            self.ready.reverse();
+        }
+        Ok(self.ready.pop())
+    }
+
+    fn read(&mut self) -> Result<Vec<Version>, ShardError> {
+        let versions;
+        (versions, self.source) = match std::mem::replace(&mut self.source, Source::Ended) {
+            Source::Table(table, taken) => {
+                let some = Vec::from_iter(table.versions()[taken..].iter().take(CHUNK).copied());
+                let taken = taken + some.len();
+                (some, Source::Table(table, taken))
+            }
+            Source::Pages(page) => {
+                let some = self.shard.with_shared(self.run, None, |shared| {
+                    let page = Page::of(shared, page).ok();
+                    Vec::from_iter((0..).map_while(|at| page.as_ref()?.get(at)))
+                })?;
+                (some, Source::Pages(page + 1))
+            }
+            Source::Blocks(after) => {
+                // Each round reads the whole run, so it takes as many versions as its share of the memory allows.
+                let most =
+                    MAX_SHARED_VERSIONS.max((self.work.store.config.merge_bytes() / 64) as usize);
+                let some = self.lowest_in_blocks(after, most)?;
+                let last = some.last().copied().filter(|_| some.len() == most);
+                (some, last.map_or(Source::Ended, |last| Source::Blocks(Some(last))))
+            }
+            Source::Ended => (Vec::new(), Source::Ended),
+        };
+        Ok(versions)
+    }
+
+    fn lowest_in_blocks(
+        &self,
+        after: Option<Version>,
+        most: usize,
+    ) -> Result<Vec<Version>, ShardError> {
+        let cut = |found: &mut Vec<Version>| {
+            found.sort_unstable();
+            found.dedup();
+            found.truncate(most);
+        };
+        let (env, mut key, mut found) =
+            (&self.shard.env, BlockKey::before_blocks(self.run), Vec::new());
+        while let Some((next, block)) =
+            env.read(|txn, [runs, ..]| run::block_after(txn, runs, key).map_err(|it| env.wrap(it)))?
+        {
+            self.work.check_cancelled()?;
+            self.work.yield_cpu();
+            key = next;
+            let mut versions =
+                View::parse(&block).and_then(|it| it.versions(None)).unwrap_or_default();
+            versions.dedup();
+            found.extend(versions.into_iter().filter(|version| Some(*version) > after));
+            if found.len() >= 2 * most {
+                cut(&mut found);
+            }
+        }
+        cut(&mut found);
+        Ok(found)
+    }
+}
+
+/// The versions of some runs, ascending and each once.
+pub(crate) struct AllVersions<'a> {
+    runs: Vec<RunVersions<'a>>,
+    /// The next version of each run, with its position.
+    next: BinaryHeap<Reverse<(Version, usize)>>,
+}
+
+impl<'a> AllVersions<'a> {
+    /// For a new run of format 1, there are none if one of the runs has no table, because they would be too many.
+    pub(crate) fn of(
+        work: Work<'a>,
+        (shard, runs): (&'a OpenShard, &[Run]),
+        is_format_2: bool,
+    ) -> Result<Self, ShardError> {
+        let none = || Self { runs: Vec::new(), next: BinaryHeap::new() };
+        let mut all = none();
+        for run in runs {
+            let source = match shard.versions(run.id)? {
+                Some(table) => Source::Table(table, 0),
+                None if !is_format_2 => return Ok(none()),
+                None if run.is_format_2 => Source::Pages(0),
+                None => Source::Blocks(None),
+            };
+            let mut own = RunVersions { work, shard, run: run.id, source, ready: Vec::new() };
+            all.next.extend(own.next()?.map(|first| Reverse((first, all.runs.len()))));
+            all.runs.push(own);
+        }
+        Ok(all)
+    }
+
+    fn lowest(&mut self) -> Result<Option<Version>, ShardError> {
+        let lowest = self.next.peek().map(|Reverse((version, _))| *version);
+        while let Some(mut first) = self.next.peek_mut().filter(|it| Some(it.0.0) <= lowest) {
+            match self.runs[first.0.1].next()? {
+                Some(next) => first.0.0 = next,
+                None => drop(PeekMut::pop(first)),
+            }
+        }
+        Ok(lowest)
+    }
+}
+
+impl Iterator for AllVersions<'_> {
+    type Item = Result<Version, ShardError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.lowest().transpose()
+    }
+}
+
+/// The committed pages of a run that is being written.
+pub(super) struct PagedPlaces<'a> {
+    pub(super) shard: &'a OpenShard,
+    pub(super) run: u32,
+    /// The first version of each page.
+    pub(super) firsts: Vec<Version>,
+}
+
+impl Places for PagedPlaces<'_> {
+    fn is_paged(&self) -> bool {
+        true
+    }
+
+    fn look_up(&self, versions: &[Version], places: &mut Vec<i64>) -> bool {
+        places.clear();
+        let found = self.shard.with_shared(self.run, None, |shared| {
+            let mut last: Option<(usize, Page<'_>)> = None;
+            for same in versions.chunk_by(|a, b| a == b) {
+                let number =
+                    self.firsts.partition_point(|first| *first <= same[0]).checked_sub(1)?;
+                let at = match &mut last {
+                    Some((known, page)) if *known == number => page.find(same[0]),
+                    other => other.insert((number, Page::of(shared, number).ok()?)).1.find(same[0]),
+                };
+                let place = number * version_page::VERSIONS + at?;
+                places.resize(places.len() + same.len(), place as i64);
+            }
+            Some(())
+        });
+        matches!(found, Ok(Some(())))
+    }
+}

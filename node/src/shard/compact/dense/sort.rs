@@ -1,0 +1,115 @@
+//! Sorts more entries than fit into memory, through a file that has no name.
+//!
+//! Invariant: every entry is written and read once, with a checksum, because the table that is made of it gets a new one.
+
+use std::{
+    cmp::Reverse,
+    collections::BinaryHeap,
+    fs::{self, File},
+    io::{self, BufReader, BufWriter, Read, Seek, Write},
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+};
+
+use crate::shard::{error::ShardError, format::directory::io_error};
+
+/// A key and a value, of less than 64 KiB each.
+pub(super) type Entry = (Vec<u8>, Vec<u8>);
+
+/// Sorted stretches of entries.
+pub(super) struct Sorter {
+    path: PathBuf,
+    file: Option<File>,
+    stretches: Vec<Range<u64>>,
+}
+
+impl Sorter {
+    /// The file has this path for a moment, if one is needed.
+    pub(super) const fn new(path: PathBuf) -> Self {
+        Self { path, file: None, stretches: Vec::new() }
+    }
+
+    /// Puts ascending entries aside.
+    pub(super) fn add(&mut self, entries: impl Iterator<Item = Entry>) -> Result<(), ShardError> {
+        let start = self.stretches.last().map_or(0, |last| last.end);
+        let write = || {
+            let file = match self.file.take() {
+                Some(file) => file,
+                None => File::create_new(&self.path)
+                    .and_then(|it| fs::remove_file(&self.path).map(|()| it))?,
+            };
+            let mut out = BufWriter::with_capacity(64 << 10, &*self.file.insert(file));
+            for (key, value) in entries {
+                let lengths = [key.len(), value.len()].map(|len| (len as u16).to_le_bytes());
+                let record = [lengths.as_flattened(), &key, &value].concat();
+                out.write_all(&record)?;
+                out.write_all(&crc32fast::hash(&record).to_le_bytes())?;
+            }
+            out.stream_position()
+        };
+        let end = write().map_err(io_error("write", &self.path))?;
+        self.stretches.push(start..end);
+        Ok(())
+    }
+
+    /// Passes all entries to `each` in ascending order, together with some `last` ones. The buffers take about `memory` bytes.
+    pub(super) fn finish(
+        self,
+        mut last: impl Iterator<Item = Entry>,
+        memory: usize,
+        mut each: impl FnMut(Entry) -> Result<(), ShardError>,
+    ) -> Result<(), ShardError> {
+        let Some(file) = &self.file else { return last.try_for_each(each) };
+        let buffer = (memory / self.stretches.len().max(1)).clamp(512, 64 << 10);
+        let reader = |bytes| BufReader::with_capacity(buffer, Stretch { file, bytes });
+        let mut readers = Vec::from_iter(self.stretches.iter().cloned().map(reader));
+        let count = readers.len() + 1;
+        let mut next = |at: usize| {
+            let entry = readers.get_mut(at).map_or_else(|| Ok(last.next()), read);
+            entry
+                .map(|it| it.map(|entry| Reverse((entry, at))))
+                .map_err(|it| io_error("read", &self.path)(it))
+        };
+        let mut firsts = BinaryHeap::new();
+        for at in 0..count {
+            firsts.extend(next(at)?);
+        }
+        while let Some(Reverse((entry, at))) = firsts.pop() {
+            firsts.extend(next(at)?);
+            each(entry)?;
+        }
+        Ok(())
+    }
+}
+
+struct Stretch<'a> {
+    file: &'a File,
+    bytes: Range<u64>,
+}
+
+impl Read for Stretch<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = buffer.len().min((self.bytes.end - self.bytes.start) as usize);
+        self.file.read_exact_at(&mut buffer[..len], self.bytes.start)?;
+        self.bytes.start += len as u64;
+        Ok(len)
+    }
+}
+
+fn read(reader: &mut BufReader<Stretch<'_>>) -> io::Result<Option<Entry>> {
+    if reader.buffer().is_empty() && reader.get_ref().bytes.is_empty() {
+        return Ok(None);
+    }
+    let (mut record, mut checksum) = (vec![0; 4], [0; 4]);
+    reader.read_exact(&mut record)?;
+    let [key, value] =
+        [0, 2].map(|at| usize::from(u16::from_le_bytes([record[at], record[at + 1]])));
+    record.resize(4 + key + value, 0);
+    reader.read_exact(&mut record[4..])?;
+    reader.read_exact(&mut checksum)?;
+    if crc32fast::hash(&record).to_le_bytes() != checksum {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(Some((record[4..4 + key].to_vec(), record[4 + key..].to_vec())))
+}

@@ -1,0 +1,153 @@
+//! What the blocks of a run share: their versions, and lists of times or versions that several series have.
+//!
+//! Series that are scraped together have the same times and come in the same writes. Their blocks store such a section only
+//! the first time. From the second time on, they name a list.
+//!
+//! Invariant: every shared entry has a checksum and names its own slot, so a block never decodes with a wrong entry.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_protocol::batch::codec::{Reader, put_varint};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{BlockError, VersionTable, seal, unseal};
+
+/// A section of up to this many bytes is not worth a lookup.
+const SHORT: usize = 32;
+/// The most sections that a writer remembers. They take 3 MiB.
+const REMEMBERED: usize = 56_000;
+
+/// The entries that a run has besides its blocks.
+pub(crate) trait Entries {
+    /// The entry whose key has this slot in the place of a time.
+    fn get(&self, slot: i64) -> Option<&[u8]>;
+}
+
+impl Entries for () {
+    fn get(&self, _: i64) -> Option<&[u8]> {
+        None
+    }
+}
+
+/// All that a block may need from its run.
+#[derive(Clone, Copy)]
+pub(crate) struct Shared<'a> {
+    pub(crate) table: Option<&'a VersionTable>,
+    pub(crate) entries: &'a dyn Entries,
+}
+
+impl<'a> From<Option<&'a VersionTable>> for Shared<'a> {
+    fn from(table: Option<&'a VersionTable>) -> Self {
+        Self { table, entries: &() }
+    }
+}
+
+impl<'a> Shared<'a> {
+    /// The content of the entry in a slot.
+    pub(super) fn content(self, slot: i64) -> Result<&'a [u8], BlockError> {
+        self.entries.get(slot).and_then(|it| content(slot, it)).ok_or(BlockError::NoSharedEntry)
+    }
+
+    /// A section, or the list that it names.
+    pub(super) fn section(self, section: &'a [u8], is_list: bool) -> Result<&'a [u8], BlockError> {
+        if is_list { self.content(slot_in(section)?) } else { Ok(section) }
+    }
+}
+
+/// The slot of the list that a section names.
+pub(super) fn slot_in(section: &[u8]) -> Result<i64, BlockError> {
+    let mut reader = Reader::new(section);
+    let slot = i64::try_from(reader.varint()?).map_err(|_| BlockError::NoSharedEntry)?;
+    reader.finish()?;
+    Ok(slot)
+}
+
+/// The entry for a slot.
+pub(super) fn entry(slot: i64, content: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(content.len() + 13);
+    seal(&mut out, 2, |out| {
+        out.extend_from_slice(&slot.to_le_bytes());
+        out.extend_from_slice(content);
+    });
+    out
+}
+
+/// The content of an entry, unless it is damaged or belongs into another slot.
+pub(super) fn content(slot: i64, entry: &[u8]) -> Option<&[u8]> {
+    unseal(entry).ok()?.1.rest().strip_prefix(&slot.to_le_bytes())
+}
+
+/// The lists of a run that is being written. All its encoders share them.
+#[derive(Default)]
+pub(crate) struct Lists(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    /// By the hash of their numbers: the sections that were seen, with the slot and the flags of those that have a list.
+    seen: HashMap<u128, Option<(u32, u8)>>,
+    count: u32,
+    /// The entries that the writer has not taken yet.
+    new: Vec<(i64, Vec<u8>)>,
+}
+
+impl Lists {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The slots and values of the lists that were made since the last call.
+    pub(crate) fn take_new(&self) -> Vec<(i64, Vec<u8>)> {
+        std::mem::take(&mut self.known().new)
+    }
+
+    /// Appends the section for some numbers, or the slot of a list with it. `encode` appends the section and returns its flags.
+    /// The result is these flags, with `in_list` if there is a list.
+    pub(super) fn put(
+        &self,
+        out: &mut Vec<u8>,
+        (numbers, in_list): (impl Iterator<Item = [u8; 8]>, u8),
+        encode: impl FnOnce(&mut Vec<u8>) -> u8,
+    ) -> u8 {
+        let hash = xxh3_128(Vec::from_iter(numbers).as_flattened()) ^ u128::from(in_list);
+        let listed = self.known().seen.get(&hash).copied().flatten();
+        let start = out.len();
+        let (slot, flags) = match listed {
+            Some(listed) => listed,
+            None => {
+                let flags = encode(out);
+                let is_long = out.len() - start > SHORT;
+                match is_long.then(|| self.known().note(hash, &out[start..], flags)).flatten() {
+                    Some(listed) => listed,
+                    None => return flags,
+                }
+            }
+        };
+        out.truncate(start);
+        put_varint(out, slot.into());
+        flags | in_list
+    }
+}
+
+impl Known {
+    /// Remembers a section, and gives it a list if it was seen before.
+    fn note(&mut self, hash: u128, section: &[u8], flags: u8) -> Option<(u32, u8)> {
+        let Some(listed) = self.seen.get_mut(&hash) else {
+            if self.seen.len() >= REMEMBERED {
+                // Forgetting everything would find no repeats at all among a few more lists than fit.
+                self.seen.retain(|known, _| !(known ^ hash).count_ones().is_multiple_of(4));
+            }
+            self.seen.insert(hash, None);
+            return None;
+        };
+        if listed.is_none() {
+            let slot = i64::from(self.count);
+            *listed = Some((self.count, flags));
+            self.count += 1;
+            self.new.push((slot, entry(slot, section)));
+        }
+        *listed
+    }
+}

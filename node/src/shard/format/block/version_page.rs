@@ -1,0 +1,109 @@
+//! The pages of a run that has too many versions for one table.
+//!
+//! A series has a row in few of the writes, so its block needs single versions from many pages. A page therefore gives any of its
+//! versions without being decoded, and needs no cache: it stores how far each version is from a straight line, in equally many bits.
+//!
+//! Invariant: all pages but the last have [`VERSIONS`] versions, so a place names its page.
+
+use quorate_protocol::{
+    batch::codec::{Reader, put_varint},
+    id::Version,
+};
+
+use super::{BlockError, Shared, shared};
+
+/// The versions of a full page.
+pub(crate) const VERSIONS: usize = 256;
+
+/// The slot of a page among the entries of its run.
+pub(crate) const fn slot(page: usize) -> i64 {
+    (i64::MIN + 1).wrapping_add(page as i64)
+}
+
+/// The entry of a page with these ascending versions.
+pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
+    let (first, last) = (versions[0].0, versions[versions.len() - 1].0);
+    let step = (last - first) / (versions.len() as u64 - 1).max(1);
+    let offsets = (0..).zip(versions).map(|(at, it)| it.0.wrapping_sub(first + at * step));
+    let least = offsets.clone().map(u64::cast_signed).min().unwrap_or(0).cast_unsigned();
+    let offsets = offsets.map(|offset| offset.wrapping_sub(least));
+    let width = u64::BITS - offsets.clone().max().unwrap_or(0).leading_zeros();
+    let mut out = vec![(versions.len() - 1) as u8, width as u8];
+    out.extend_from_slice(&first.wrapping_add(least).to_le_bytes());
+    put_varint(&mut out, step);
+    let (mut bits, mut count) = (0_u128, 0);
+    for offset in offsets {
+        (bits, count) = (bits | u128::from(offset) << count, count + width);
+        while count >= 8 {
+            out.push(bits as u8);
+            (bits, count) = (bits >> 8, count - 8);
+        }
+    }
+    out.extend((count > 0).then_some(bits as u8));
+    shared::entry(slot(page), &out)
+}
+
+/// A page whose checksum and length were checked.
+pub(crate) struct Page<'a> {
+    count: usize,
+    width: usize,
+    base: u64,
+    step: u64,
+    bits: &'a [u8],
+}
+
+impl<'a> Page<'a> {
+    /// Finds a page of a run.
+    pub(crate) fn of(shared: Shared<'a>, page: usize) -> Result<Self, BlockError> {
+        Self::decode(shared.content(slot(page))?)
+    }
+
+    /// Reads the content of an entry.
+    pub(crate) fn decode(content: &'a [u8]) -> Result<Self, BlockError> {
+        let mut reader = Reader::new(content);
+        let (count, width) = (usize::from(reader.u8()?) + 1, usize::from(reader.u8()?));
+        let (base, step) = (u64::from_le_bytes(reader.array()?), reader.varint()?);
+        let bits = reader.rest();
+        if width > 64 || bits.len() != (count * width).div_ceil(8) {
+            return Err(BlockError::Invalid("a page of versions has a wrong length"));
+        }
+        Ok(Self { count, width, base, step, bits })
+    }
+
+    pub(crate) fn get(&self, at: usize) -> Option<Version> {
+        let (start, mut word) = (at * self.width, [0; 16]);
+        let bytes = self.bits.get(start / 8..).filter(|_| at < self.count)?;
+        let len = bytes.len().min(word.len());
+        word[..len].copy_from_slice(&bytes[..len]);
+        let offset = (u128::from_le_bytes(word) >> (start % 8) & ((1 << self.width) - 1)) as u64;
+        let line = self.base.wrapping_add(self.step.wrapping_mul(at as u64));
+        Some(Version(line.wrapping_add(offset)))
+    }
+
+    /// The position of a version.
+    pub(crate) fn find(&self, version: Version) -> Option<usize> {
+        let (mut low, mut high) = (0, self.count);
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            if self.get(middle)? < version { low = middle + 1 } else { high = middle }
+        }
+        (self.get(low) == Some(version)).then_some(low)
+    }
+}
+
+/// The versions at some places.
+pub(super) fn resolve(shared: Shared<'_>, places: Vec<i64>) -> Result<Vec<Version>, BlockError> {
+    const ABSENT: BlockError = BlockError::Invalid("a version is not in the table");
+    // The series of a packed block come back to the same few pages.
+    let mut recent: [Option<(usize, Page<'_>)>; 64] = [const { None }; 64];
+    let version = |place: i64| {
+        let place = usize::try_from(place).map_err(|_| ABSENT)?;
+        let (number, at) = (place / VERSIONS, place % VERSIONS);
+        let version = match &mut recent[number % 64] {
+            Some((known, page)) if *known == number => page.get(at),
+            other => other.insert((number, Page::of(shared, number)?)).1.get(at),
+        };
+        version.ok_or(ABSENT)
+    };
+    places.into_iter().map(version).collect()
+}

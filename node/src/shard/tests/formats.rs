@@ -1,0 +1,289 @@
+//! Format 2 holds the same values as format 1 in less room, and a shard goes from one to the other without a loss.
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use quorate_protocol::{
+    id::{FieldId, Version},
+    rows::{Column, Presence, Rows, Values},
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    rules::{Map, Rule, purge},
+    support::*,
+};
+use crate::{
+    executor::Executor,
+    shard::{
+        Config, Conversion, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
+        fault::Fault,
+    },
+};
+
+fn noise(seed: i64, below: u64) -> i64 {
+    (xxh3_64(&seed.to_le_bytes()) % below) as i64
+}
+
+fn open_as(format: u32, config: Config, dir: &Path) -> ShardStore {
+    let store = open(config, dir);
+    store.allow_format(format);
+    store
+}
+
+/// The bytes of the pages that the shard's file uses for some tables.
+fn table_bytes(store: &ShardStore, tables: std::ops::Range<usize>) -> usize {
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let sum = shard.env.read(|txn, all| {
+        let bytes = all[tables].iter().map(|it| it.stat(txn).unwrap().non_free_page_size());
+        Ok::<_, ShardError>(bytes.sum())
+    });
+    sum.unwrap()
+}
+
+fn digest(store: &ShardStore) -> Vec<(u64, u128)> {
+    // With several parts, the stored digests cannot answer for the values.
+    let parts = store.digest(SHARD, DigestFilter { parts: 2, ..DigestFilter::default() });
+    Vec::from_iter(parts.unwrap().iter().map(|part| (part.cells, part.digest)))
+}
+
+fn scan_bundles(store: &ShardStore) -> Content {
+    let (mut content, filter) =
+        (Content::new(), ScanFilter { takes_bundles: true, ..ScanFilter::default() });
+    for item in store.scan(SHARD, filter).unwrap() {
+        let SeriesRows { key, rows } = item.unwrap();
+        add_rows(&mut content, &key, &rows);
+    }
+    content
+}
+
+fn series(
+    key: String,
+    field: u32,
+    (times, versions): (Vec<i64>, Vec<Version>),
+    values: Values,
+) -> SeriesRows {
+    let (name, present) = (format!("f{}", field - 1).into(), Presence::all(times.len()));
+    let columns = vec![Column { field: FieldId(field), name, present, values }];
+    SeriesRows { key: key.into(), rows: Rows { times, versions, columns } }
+}
+
+/// Stores the rows in format 1 and converts them. Returns the bytes of some tables before and after.
+fn converted(rows: Vec<SeriesRows>, tables: std::ops::Range<usize>) -> (usize, usize) {
+    let (dir, mut model) = (scratch(), Content::new());
+    let store = open_as(1, Config::default(), dir.path());
+    rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+    store.ingest_now(SHARD, rows).unwrap();
+    store.allow_format(2);
+    assert_eq!(now(store.convert(SHARD)).unwrap(), Conversion::Unfinished);
+    store.allow_format(1);
+    now(store.densify(SHARD)).unwrap();
+    let (before, old_digest) = (table_bytes(&store, tables.clone()), digest(&store));
+    store.allow_format(2);
+    assert_eq!(store.format(SHARD), 1, "nothing is rewritten unasked");
+    assert!(matches!(now(store.convert(SHARD)).unwrap(), Conversion::Done { .. }));
+    assert_eq!(
+        (store.format(SHARD), now(store.convert(SHARD)).unwrap()),
+        (2, Conversion::NotNeeded)
+    );
+    assert_eq!(digest(&store), old_digest);
+    assert_content(&scan(&store, SHARD), &model);
+    assert_whole(&store);
+    (before, table_bytes(&store, tables))
+}
+
+/// The times and versions of the scrapes of one host. Each is a little late, and comes in a write of its own.
+fn scrapes(host: i64, count: i64) -> (Vec<i64>, Vec<Version>) {
+    let time = |at| (15_000 * at + noise(at + count * host, 9)) * 1_000_000;
+    let version = |at| Version((time(at) + 1 + noise(at + count * host, 1 << 28)) as u64);
+    ((0..count).map(time).collect(), (0..count).map(version).collect())
+}
+
+fn scraped(hosts: i64, metrics: i64, count: i64) -> Vec<SeriesRows> {
+    let one = |n: i64| {
+        let (key, zeros) = (format!("m{},host=h{}", n / hosts, n % hosts), vec![0; count as usize]);
+        series(key, 1, scrapes(n % hosts, count), Values::Integer(zeros))
+    };
+    (0..hosts * metrics).map(one).collect()
+}
+
+#[test]
+fn a_version_is_stored_once_however_many_writes_there_were() {
+    let (before, after) = converted(scraped(2, 3, 34_000), 0..1);
+    assert!(before > 204_000 * 3 && after < 68_000 * 8, "{before}, {after}");
+}
+
+#[test]
+fn series_that_are_scraped_together_share_their_times() {
+    let (before, after) = converted(scraped(2, 40, 1_000), 0..1);
+    assert!(after < before / 2, "{before}, {after}");
+}
+
+#[test]
+fn text_is_compressed() {
+    let line = |n| {
+        format!("session opened for user {} from 192.0.2.{} on port 22", noise(n, 999), n % 200)
+    };
+    let lines = Values::String((0..3_000).map(|n| Bytes::from(line(n))).collect());
+    let (before, after) = converted(
+        vec![series("log".into(), 3, ((0..3_000).collect(), vec![Version(1); 3_000]), lines)],
+        0..1,
+    );
+    assert!(after < before / 4, "{before}, {after}");
+}
+
+fn container(n: i64) -> SeriesRows {
+    let pod = xxh3_64(&(n / 20).to_le_bytes());
+    let key = format!(
+        "container_resource_{}_total,id=/pods/burstable/{pod:x},image=images.example/service,name={pod:x}",
+        n % 20
+    );
+    series(key, 1, (vec![n], vec![Version(1)]), Values::Integer(vec![n]))
+}
+
+#[test]
+fn the_keys_of_a_finished_shard_are_stored_once() {
+    let (before, after) = converted((0..2_000).map(container).collect(), 2..5);
+    assert!(after < before / 5, "{before}, {after}");
+}
+
+#[test]
+fn tables_that_are_sorted_in_stretches_take_late_series() {
+    for format in [1, 2] {
+        let (dir, mut model) = (scratch(), Content::new());
+        let config = Config { compaction_bytes: 0, block_bytes: 4 << 10, ..Config::default() };
+        let store = open_as(format, config, dir.path());
+        for (round, count) in [(0, 600), (1, 1_200)] {
+            let rows = Vec::from_iter((0..1_200).skip(round).step_by(2).map(container));
+            rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+            store.ingest_now(SHARD, rows).unwrap();
+            for _ in 0..2 {
+                assert_content(&scan(&store, SHARD), &model);
+                assert_whole(&store);
+                assert_eq!(store.series(SHARD), count);
+                now(store.densify(SHARD)).unwrap();
+            }
+        }
+    }
+}
+
+/// Three series with equal times and with text, and a sparse one.
+pub(super) fn mixed_cells() -> Vec<Cell> {
+    let scrape =
+        |at: i64| (0..3).map(move |series| cell(series, 1_000 * at + noise(at, 99), 2, at));
+    let signals = (0..600).map(|at| cell(3, at, noise(at, 60) as u8, at));
+    (0..520).flat_map(scrape).chain(signals).collect()
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
+    let config = Config { txn_bytes: 1 << 10, ..Config::default() };
+    for at in 0.. {
+        let (dir, mut journal) = (scratch(), Journal::default());
+        let store = open_as(1, config, dir.path());
+        journal.append(&store, SHARD, batch(SHARD, 1, &mixed_cells()));
+        now(store.densify(SHARD)).unwrap();
+        drop(store);
+        let trap = Arc::new(Trap { at, fault: Some(Fault::Stop), ..Trap::default() });
+        let store = ShardStore::open_probed(config, dir.path(), Executor::Inline, trap).unwrap();
+        store.allow_format(2);
+        let done = now(store.convert(SHARD));
+        drop(store);
+
+        let store = open(config, dir.path());
+        let state = store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
+        assert!(store.format(SHARD) >= state.format(), "step {at}");
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+        assert_whole(&store);
+        if done.is_ok() {
+            assert!(at > 5 && state.format() == 2, "{at} steps");
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
+    let (dir, map) = (scratch(), Map::default());
+    let (store, mut model) = (map.serve(open(Config::default(), dir.path())), Content::new());
+    let rows = scraped(2, 2, 33_000);
+    rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+    store.ingest_now(SHARD, rows).unwrap();
+    now(store.densify(SHARD)).unwrap();
+    let end = 100_000_000_000;
+    map.delete(&Rule { times: 0..end, ..Rule::up_to(u64::MAX) });
+    assert!(purge(&store, SHARD).unwrap());
+    model.retain(|(_, time, _), _| *time >= end);
+    assert_content(&scan(&store, SHARD), &model);
+    assert_whole(&store);
+}
+
+#[test]
+fn a_point_of_thousands_of_writes_costs_what_its_values_cost() {
+    for (format, writes) in [(1, 1_100), (2, if soak() { 16_384 } else { 3_000 })] {
+        let (dir, mut model) = (scratch(), Content::new());
+        let store = open_as(format, Config::default(), dir.path());
+        let write = |n: u32| {
+            series("m".into(), n, (vec![5], vec![Version(n.into())]), Values::Integer(vec![1]))
+        };
+        for some in Vec::from_iter((1..=writes).map(write)).chunks(1_100) {
+            some.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
+            store.ingest_now(SHARD, some.to_vec()).unwrap();
+        }
+        store.allow_format(2);
+        for _ in 0..2 {
+            assert_content(&scan_bundles(&store), &model);
+            assert_eq!(digest(&store).iter().map(|it| it.0).sum::<u64>(), u64::from(writes));
+            now(store.densify(SHARD)).unwrap();
+        }
+        assert!(table_bytes(&store, 0..1) < 60 * writes as usize);
+        let whole_rows = scan_with(&store, SHARD, ScanFilter::default());
+        assert!(whole_rows.map_or_else(|why| why.contains("too many writes"), |_| writes < 2_900));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(if soak() { 200 } else { 6 }))]
+
+    /// Sparse and ordinary writes overlap and overwrite each other, while the format changes and values are deleted.
+    #[test]
+    fn sparse_rows_keep_their_values_through_every_compaction(
+        writes in prop::collection::vec((1..9_u64, 0..3_000_i64, 1..900_i64, 0..4_u8), 4..10),
+        upgrade in 0..4_usize,
+        block_rows in prop_oneof![Just(40), Just(8_192)],
+    ) {
+        let (dir, map, mut journal) = (scratch(), Map::default(), Journal::default());
+        let store = map.serve(open_as(1, Config { block_rows, merge_runs: 2, ..Config::default() }, dir.path()));
+        let check = |model: &Content| {
+            assert_content(&scan(&store, SHARD), model);
+            assert_content(&scan_bundles(&store), model);
+            let one = ScanFilter { fields: vec!["f7".into()], from: 500, ..ScanFilter::default() };
+            let mut some = model.clone();
+            some.retain(|(_, time, field), _| *time >= 500 && *field == FieldId(8));
+            assert_content(&scan_with(&store, SHARD, one).unwrap(), &some);
+            assert_whole(&store);
+        };
+        for (number, (version, start, count, kind)) in writes.into_iter().enumerate() {
+            store.allow_format(1 + u32::from(number >= upgrade));
+            let field = |at| if kind == 0 { 7 } else { noise(at / i64::from(kind), 80) as u8 };
+            let cells = (start..start + count).map(|at| cell((at % 5 / 4) as u16, at, field(at), at * count));
+            journal.append(&store, SHARD, batch(SHARD, version, &Vec::from_iter(cells)));
+            if kind != 1 {
+                fold(&store, SHARD).unwrap();
+            }
+            if kind == 2 {
+                settle(&store, SHARD).unwrap();
+            }
+        }
+        let mut model = journal.content(SHARD);
+        check(&model);
+        now(store.densify(SHARD)).unwrap();
+        check(&model);
+        map.delete(&Rule { times: 700..2_000, ..Rule::up_to(5) });
+        model.retain(|(_, time, _), (version, _)| !(700..2_000).contains(time) || version.0 > 5);
+        check(&model);
+        purge(&store, SHARD).unwrap();
+        check(&model);
+    }
+}

@@ -1,0 +1,225 @@
+//! Rows of one series whose fields mostly come alone, so that a slot for every row and field would be nearly always empty.
+//!
+//! Such rows are kept as *bundles*. A bundle is a [`Rows`] with some of the fields, and only the rows that have them. No field is in
+//! two bundles, so bundles need not be merged with each other, although their times overlap.
+//!
+//! Invariant: bundles have the same winning values as [`Rows::merge`] gives, and cost time and memory for these values alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use super::{Column, Rows, RowsRef, merge::STEP_CELLS};
+use crate::{
+    batch::MAX_CELLS,
+    id::{FieldId, Version},
+    schema::FieldType,
+};
+
+/// Rows with up to this many fields are never sparse.
+pub const FEW_FIELDS: usize = 32;
+/// Rows are sparse if they have more slots than this for each value.
+const SLOTS_PER_VALUE: usize = 8;
+
+/// Whether so many rows, fields and values are sparse.
+#[must_use]
+pub const fn is_sparse(rows: usize, fields: usize, values: usize) -> bool {
+    fields > FEW_FIELDS && rows.saturating_mul(fields) > SLOTS_PER_VALUE * values
+}
+
+/// Whether the parts would be sparse in one piece.
+#[must_use]
+pub fn are_sparse(parts: &[Rows]) -> bool {
+    let ids = |part: &Rows| Vec::from_iter(part.columns.iter().map(|column| column.field));
+    let is_alike = |a: &Rows, b: &Rows| {
+        a.columns.iter().map(|it| it.field).eq(b.columns.iter().map(|it| it.field))
+    };
+    let layouts = parts.chunk_by(is_alike).map(|alike| &alike[0]);
+    if layouts.clone().map(|part| part.columns.len()).sum::<usize>() <= FEW_FIELDS {
+        return false;
+    }
+    let fields = BTreeSet::from_iter(layouts.flat_map(ids)).len();
+    let values = parts.iter().flat_map(|part| &part.columns).map(|it| it.present.count()).sum();
+    is_sparse(parts.iter().map(Rows::len).sum(), fields, values)
+}
+
+/// Collects values field by field, in any order.
+#[derive(Debug, Default)]
+pub struct Fields {
+    fields: BTreeMap<(FieldId, FieldType), Rows>,
+    values: usize,
+}
+
+impl Fields {
+    /// The number of values that were added.
+    #[must_use]
+    pub const fn values(&self) -> usize {
+        self.values
+    }
+
+    /// Adds the rows at some positions.
+    pub fn add(&mut self, rows: RowsRef<'_>, range: Range<usize>) {
+        let row = |at: usize| (rows.times[at], rows.versions.get(at).copied().unwrap_or_default());
+        for column in rows.columns.iter().filter(|column| column.present.any_in(&range)) {
+            for run in column.present.slice(range.clone()).runs() {
+                self.add_values(column, range.start + run.start..range.start + run.end, row);
+            }
+        }
+    }
+
+    /// Adds a range of a column that has no gap there. `row` gives the time and the version for a position.
+    pub fn add_values(
+        &mut self,
+        column: &Column,
+        range: Range<usize>,
+        row: impl Fn(usize) -> (i64, Version),
+    ) {
+        let own = self.fields.entry((column.field, column.kind())).or_insert_with(|| Rows {
+            columns: vec![Column::new(column.field, column.name.clone(), column.kind())],
+            ..Rows::default()
+        });
+        self.values += range.len();
+        for (time, version) in range.clone().map(row) {
+            own.times.push(time);
+            own.versions.push(version);
+        }
+        own.columns[0].extend(column, range);
+    }
+
+    /// Resolves all conflicts. Fields ascend over the bundles, and neighbours that have the same rows share one.
+    #[must_use]
+    pub fn into_bundles(self) -> Vec<Rows> {
+        let mut bundles: Vec<Rows> = Vec::new();
+        for field in self.fields.into_values() {
+            let is_merged = field.times.is_sorted_by(|a, b| a < b);
+            let mut field = if is_merged { field } else { Rows::merge(vec![field]) };
+            match bundles.last_mut() {
+                Some(last) if last.times == field.times && last.versions == field.versions => {
+                    last.columns.append(&mut field.columns);
+                }
+                _ => bundles.push(field),
+            }
+        }
+        bundles
+    }
+}
+
+/// Merges parts into bundles.
+#[must_use]
+pub fn bundles(parts: Vec<Rows>) -> Vec<Rows> {
+    let mut fields = Fields::default();
+    parts.into_iter().for_each(|part| fields.add(part.borrowed(), 0..part.len()));
+    fields.into_bundles()
+}
+
+/// Puts the result of [`bundles`] into rows with all fields, in steps that follow each other in time. Without `keeps_versions`, the rows are
+/// those of [`Rows::collapse`]. A step is `None` if the rows of one time have more cells than a block may have.
+pub fn join(
+    bundles: Vec<Rows>,
+    keeps_versions: bool,
+) -> impl DoubleEndedIterator<Item = Option<Rows>> {
+    let rows = bundles.iter().flat_map(|it| it.times.iter().copied().zip(it.versions.clone()));
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_unstable();
+    rows.dedup_by(|next, kept| {
+        let is_same = next.0 == kept.0 && (!keeps_versions || next.1 == kept.1);
+        *kept = if is_same { *next } else { *kept };
+        is_same
+    });
+    let width: usize = bundles.iter().map(|bundle| bundle.columns.len()).sum();
+    let (mut steps, mut start, mut end) = (Vec::new(), 0, 0);
+    for of_time in rows.chunk_by(|a, b| a.0 == b.0) {
+        if end > start && (end + of_time.len() - start) * width > STEP_CELLS {
+            steps.push(start..end);
+            start = end;
+        }
+        end += of_time.len();
+    }
+    steps.extend((end > start).then_some(start..end));
+    steps.into_iter().map(move |step| join_step(&bundles, &rows[step], keeps_versions))
+}
+
+fn join_step(bundles: &[Rows], rows: &[(i64, Version)], keeps_versions: bool) -> Option<Rows> {
+    let (first, last) = (rows.first()?.0, rows.last()?.0);
+    let within = |bundle: &Rows| {
+        let times = &bundle.times;
+        times.partition_point(|it| *it < first)..times.partition_point(|it| *it <= last)
+    };
+    let used = Vec::from_iter(bundles.iter().filter(|bundle| !within(bundle).is_empty()));
+    if rows.len() * used.iter().map(|bundle| bundle.columns.len()).sum::<usize>() > MAX_CELLS {
+        return None;
+    }
+    let mut joined = Rows::default();
+    (joined.times, joined.versions) = rows.iter().copied().unzip();
+    for bundle in used {
+        let place = |at: usize| {
+            let version = if keeps_versions { bundle.versions[at] } else { Version(0) };
+            (at, rows.partition_point(|row| *row < (bundle.times[at], version)))
+        };
+        let places = Vec::from_iter(within(bundle).map(place));
+        for from in &bundle.columns {
+            let mut column = Column::new(from.field, from.name.clone(), from.kind());
+            for &(at, place) in &places {
+                column.pad(place);
+                column.extend(from, at..at + 1);
+            }
+            column.pad(rows.len());
+            joined.columns.extend(column.present.any().then_some(column));
+        }
+    }
+    Some(joined)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::batch::{Presence, Values};
+
+    fn write(time: i64, version: u64, fields: impl IntoIterator<Item = (u32, i64)>) -> Rows {
+        let column = |(field, value): (u32, i64)| Column {
+            field: FieldId(field),
+            name: format!("f{field}").into(),
+            present: Presence::all(1),
+            values: Values::Integer(vec![value]),
+        };
+        let columns = fields.into_iter().map(column).collect();
+        Rows { times: vec![time], versions: vec![Version(version)], columns }
+    }
+
+    proptest! {
+        #[test]
+        fn bundles_have_the_winners_of_a_merge(
+            writes in prop::collection::vec(
+                (0..6_i64, 1..5_u64, prop::collection::btree_map(1..9_u32, 0..3_i64, 1..4)),
+                1..30,
+            ),
+        ) {
+            let parts = Vec::from_iter(writes.into_iter().map(|it| write(it.0, it.1, it.2)));
+            let (merged, bundles) = (Rows::merge(parts.clone()), bundles(parts));
+            prop_assert_eq!(&Rows::merge(bundles.clone()), &merged);
+            prop_assert_eq!(Vec::from_iter(join(bundles.clone(), true)), [Some(merged.clone())]);
+            prop_assert_eq!(Vec::from_iter(join(bundles, false)), [Some(merged.collapse())]);
+        }
+    }
+
+    #[test]
+    fn a_point_of_many_writes_is_one_row_unless_it_must_keep_its_versions() {
+        let parts = Vec::from_iter((1..=16_384).map(|n| write(5, n.into(), [(n, 1)])));
+        assert!(are_sparse(&parts) && !are_sparse(&parts[..FEW_FIELDS]));
+        let bundles = bundles(parts);
+        let row = join(bundles.clone(), false).next().flatten().unwrap();
+        assert_eq!((row.len(), row.columns.len()), (1, 16_384));
+        assert_eq!(Vec::from_iter(join(bundles, true)), [None]);
+    }
+
+    #[test]
+    fn steps_are_bounded_and_follow_each_other() {
+        let parts = (0..5_000).map(|n| write(n.into(), 1, [(n % 500, 1)]));
+        let steps = Vec::from_iter(join(bundles(parts.collect()), false).flatten());
+        assert!(steps.iter().all(|step| step.len() * step.columns.len() <= STEP_CELLS));
+        assert!(steps.iter().flat_map(|step| step.times.iter().copied()).eq(0..5_000));
+    }
+}
