@@ -28,6 +28,7 @@ mod grants;
 mod hints;
 mod image;
 mod local;
+mod losses;
 mod moves;
 mod reach;
 mod recovery;

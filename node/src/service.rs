@@ -17,6 +17,7 @@ pub(crate) mod image;
 pub(crate) mod moves;
 pub(crate) mod query;
 mod repair;
+pub(crate) mod reports;
 pub(crate) mod schemas;
 mod status;
 mod survey;
@@ -77,6 +78,7 @@ pub(crate) struct Core {
     pub(crate) transfers: image::Transfers,
     pub(crate) growth: health::growth::Growth,
     pub(crate) limit_watch: health::limits::LimitWatch,
+    pub(crate) reports: reports::Reports,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
     pub(crate) sightings: forgetting::search::Sightings,

@@ -25,6 +25,7 @@ mod gather;
 mod grants;
 mod hints;
 mod image;
+mod losses;
 mod meta;
 mod moves;
 pub mod nature;
@@ -68,6 +69,7 @@ pub use self::{
         ImageStamp, ImageWritten, Ingest, Ingested, InstallImage, MetaExport, MetaExported,
         ReadImage, UploadBegun, WriteImage,
     },
+    losses::{LossReported, ReportLoss},
     meta::{Join, Joined, MetaChanged, MetaGet, MetaState, MetaWatch, Propose, Proposed},
     moves::{
         ListMoves, Load, LoadRead, MakeWish, MoveList, MovePlan, MoveProgress, NodeForecast,
@@ -170,6 +172,7 @@ ops! {
     0x0006 ReadTimes => TimesRead: Control, Unused, Once, Everybody, None;
     0x0007 ConfirmTime => TimeConfirmed: Control, Unused, Once, Admins, None;
     0x0008 AcceptVersions => VersionsAccepted: Control, Unused, Once, Admins, None;
+    0x0009 ReportLoss => LossReported: Control, Unused, Once, Writers, None;
     0x0010 Write => Written: Write, Credited, Once, Writers, Shard;
     0x0011 Deliver => Delivered: Drain, Credited, Once, Nodes, None;
     0x0012 Mark => Marked: Control, Unused, Once, Writers, Shard;

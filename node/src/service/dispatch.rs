@@ -16,12 +16,12 @@ use quorate_protocol::{
         Delete, Deliver, DescribeImage, DialBack, Failure, Fence, Grants, HandOn, HintFate,
         HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, KeepTurn,
         ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves, ListNewDeletions,
-        LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync,
-        OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended, RaftInstalled,
-        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion, Recheck, Recover, RecoverStep,
-        Relay, Relayed, Request, SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed,
-        Tokens, Verify, VersionRead, Write, WriteImage,
+        LoadRead, LossReported, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog,
+        MetaSync, OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion, Recheck, Recover,
+        RecoverStep, Relay, Relayed, ReportLoss, Request, SearchFields, ShardList, Shards, Span,
+        Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -73,6 +73,10 @@ pub(super) async fn dispatch(
         AcceptVersions::OP => answer!(AcceptVersions, |_body| async move {
             let entry = Entry::begin(peer, Some("accept disputed versions".to_owned()));
             entry.end_if(work.accept_versions().await, |it| it.version.is_some()).map(bare)
+        }),
+        ReportLoss::OP => answer!(ReportLoss, |body| async move {
+            work.reports.add(peer.identity.name(), &body);
+            Ok(bare(LossReported {}))
         }),
         Write::OP => match frame.message_with_more::<Write, bool>() {
             Ok((body, is_ahead)) => {

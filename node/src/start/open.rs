@@ -292,6 +292,7 @@ fn assemble(
         renewals: Default::default(),
         sightings: tokio::sync::Mutex::default(),
         hashing: Arc::default(),
+        reports: Default::default(),
         measuring: Default::default(),
         transfers,
         data,

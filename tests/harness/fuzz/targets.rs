@@ -116,6 +116,7 @@ macro_rules! messages {
 
 messages! {
     ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted
+    ReportLoss LossReported
     Ping Pong ReadClock ClockRead Write Written Deliver Delivered Mark Marked HintFate HintFated HandOn HandedOn
     MetaSync MetaSynced MetaLog MetaLogEnd
     Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList

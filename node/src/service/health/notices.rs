@@ -45,6 +45,7 @@ impl Core {
         all.extend(self.inventory_notice());
         all.extend(self.job_notices());
         all.extend(self.earlier_runner_notice());
+        all.extend(self.reports.notices());
         all.extend(self.membership.duplicate_notice());
         all.extend(self.membership.old_copy_notice());
         all.extend(self.membership.forgotten_notice());

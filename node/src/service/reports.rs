@@ -1,0 +1,66 @@
+//! Keeps the losses that gateways have reported for their listeners, and shows them as notices.
+//!
+//! Invariant: the number, the length and the age of the reports are bounded. Strangers choose parts of their texts, so no
+//! control character stays in them.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::message::{Notice, ReportLoss};
+use tokio::time::Instant;
+
+use crate::notice::notice;
+
+/// The most reports that are kept. Those that end first make room.
+const MOST: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct Reports(Mutex<Vec<Report>>);
+
+struct Report {
+    /// The name of the reporter's certificate, and the number that it has chosen.
+    source: (String, u64),
+    until: Instant,
+    detail: String,
+}
+
+impl Reports {
+    pub(super) fn add(&self, reporter: &str, report: &ReportLoss) {
+        let source = (reporter.to_owned(), report.source);
+        let time = Duration::from_millis(report.for_ms.min(ReportLoss::MAX_MS).into());
+        let detail = report.detail.chars().take(ReportLoss::MAX_DETAIL);
+        let detail = detail.map(|it| if it.is_control() { ' ' } else { it }).collect();
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|it| it.source != source);
+        all.push(Report { source, until: Instant::now() + time, detail });
+        all.sort_by_key(|it| std::cmp::Reverse(it.until));
+        all.truncate(MOST);
+    }
+
+    pub(super) fn notices(&self) -> Vec<Notice> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let present = all.iter().filter(|it| it.until > Instant::now());
+        let text = |it: &Report| format!("on the gateway {}, {}", it.source.0, it.detail);
+        present.map(|it| notice("listener_loss", false, text(it))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_are_bounded_and_harmless_on_a_terminal() {
+        let (reports, detail) = (Reports::default(), "\x1b\n".repeat(5_000));
+        for source in (0..40).chain([39]) {
+            reports.add("g", &ReportLoss { source, for_ms: u32::MAX, detail: detail.clone() });
+        }
+        let notices = reports.notices();
+        assert_eq!(notices.len(), MOST);
+        assert_eq!(notices[0].detail, format!("on the gateway g, {}", " ".repeat(1_000)));
+        tokio::time::advance(Duration::from_secs(600)).await;
+        assert!(reports.notices().is_empty());
+    }
+}

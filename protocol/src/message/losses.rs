@@ -1,0 +1,29 @@
+//! Tells a node that a gateway has lost data of senders that it cannot answer, so that the node raises a notice.
+//!
+//! Invariant: a node keeps a report only in memory, and for a bounded time. The gateway repeats it while it holds.
+
+use serde::{Deserialize, Serialize};
+
+/// Reports a loss. Op `0x0009`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportLoss {
+    /// A random number. The report replaces an earlier one with this number from the same certificate.
+    pub source: u64,
+    /// How long the notice shall stay.
+    pub for_ms: u32,
+    /// One line for people, with the cause and what to do.
+    pub detail: String,
+}
+
+impl ReportLoss {
+    /// The first minor version that has this op.
+    pub const MINOR: u16 = 6;
+    /// The longest that a node keeps a report.
+    pub const MAX_MS: u32 = 600_000;
+    /// The most characters of `detail` that a node keeps.
+    pub const MAX_DETAIL: usize = 1_000;
+}
+
+/// The answer to [`ReportLoss`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LossReported {}
