@@ -36,6 +36,7 @@ QUERIES = [
     "CREATE DATABASE",
     "",
 ]
+CHUNKED = ["SELECT * FROM n", "SELECT f FROM m GROUP BY h", "SELECT v FROM nothing; SELECT last(f) FROM m", "SHOW TAG VALUES WITH KEY = h"]
 
 
 def send(url: str, path: str, body: bytes | None, **parameters: str) -> tuple[int, str, bytes]:
@@ -56,6 +57,8 @@ def compare(urls: list[str]) -> None:
         assert send(url, "/query", b"", q=f"CREATE DATABASE {DATABASE}")[0] == 200
         assert send(url, "/write", LINES.encode(), db=DATABASE)[0] == 204
     requests = [("/query", None, {"q": q, "db": DATABASE, "epoch": epoch}) for q in QUERIES for epoch in ["", "ns", "s"]]
+    chunked = {"db": DATABASE, "chunked": "true", "chunk_size": "3"}
+    requests += [("/query", None, {"q": q, **chunked}) for q in CHUNKED]
     requests += [("/write", b"m f=1", {"db": "missing"}), ("/write", b"m f=1", {})]
     answers = [(parameters, *[send(url, path, body, **parameters) for url in urls]) for path, body, parameters in requests]
     different = [f"{parameters}\n  {got}\n  {wanted}" for parameters, got, wanted in answers if got != wanted]

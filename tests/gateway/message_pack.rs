@@ -1,4 +1,4 @@
-//! Answers in MessagePack, which the Python package asks for.
+//! Answers in MessagePack, which the Python package and influxdb-java ask for.
 //!
 //! Invariant: the expected bytes are InfluxDB's. `tests/clients/influx_message_pack.py` compares with a running one.
 
@@ -17,6 +17,10 @@ fn packed(text: &str, more: &str) -> Request {
     query("GET", text, more).header("Accept", MESSAGE_PACK)
 }
 
+fn from_python(text: &str, more: &str) -> Request {
+    packed(text, more).header("User-Agent", "python-requests/2.32")
+}
+
 #[test]
 fn floats_times_and_errors_are_packed_as_influxdb_packs_them() {
     simulated(async {
@@ -25,7 +29,23 @@ fn floats_times_and_errors_are_packed_as_influxdb_packs_them() {
         let addr = gateway.addr();
         load(addr).await;
         let start = b"\x81\xa7results\x91\x82\xacstatement_id\0\xa6series";
-        let cases: [(Request, u16, &[&[u8]]); 6] = [
+        let values = b"\xa4name\xa1m\xa7columns\x92\xa4time\xa1v\xa6values";
+        let cases: [(Request, u16, &[&[u8]]); 7] = [
+            (
+                packed("SELECT v FROM m; SELECT v FROM no.m", "&chunked=true&chunk_size=2&epoch=s"),
+                200,
+                &[
+                    b"\x81\xa7results\x91\x83\xacstatement_id\0\xa6series\x91\x84",
+                    values,
+                    b"\x92\x92\0\xcb\x3f\xf0\0\0\0\0\0\0\x92\x01\xcb\x40\x04\0\0\0\0\0\0",
+                    b"\xa7partial\xc3\xa7partial\xc3",
+                    start,
+                    b"\x91\x83",
+                    values,
+                    b"\x91\x92\x02\xcb\x40\x08\0\0\0\0\0\0",
+                    b"\x81\xa7results\x91\x81\xa5error\xberetention policy not found: no",
+                ],
+            ),
             (
                 packed("SELECT v FROM m WHERE h = 'b'", ""),
                 200,
@@ -73,7 +93,8 @@ fn floats_times_and_errors_are_packed_as_influxdb_packs_them() {
             assert_eq!(got, wanted);
         }
         // The package can read chunks only as JSON.
-        let answer = ask(addr, &packed("SELECT v FROM m", "&chunked=true&epoch=s")).await.unwrap();
+        let answer =
+            ask(addr, &from_python("SELECT v FROM m", "&chunked=true&epoch=s")).await.unwrap();
         assert_eq!(answer.header("content-type"), Some("application/json"));
         assert!(answer.text().contains("[[0,1.0],[1,2.5],[2,3.0]]"), "{}", answer.text());
         cluster.finish().await;
@@ -103,12 +124,21 @@ fn a_large_answer_is_complete_in_either_format() {
             )
         };
         let both = format!("{}; {}", windows(280_000), windows(300_001));
-        let answer = ask(addr, &packed(&both, "&epoch=s")).await.unwrap();
+        let answer = ask(addr, &from_python(&both, "&epoch=s")).await.unwrap();
         assert_eq!(answer.header("content-type"), Some("application/json"));
         let results = &answer.json()["results"];
         let rows = results[0]["series"][0]["values"].as_array().unwrap();
         assert!(rows.len() == 280_000 && rows.iter().all(|row| row[1].is_f64()));
         assert!(results[1]["error"].as_str().unwrap().contains("query.max_rows"));
+
+        // Other clients would take JSON for an answer without rows.
+        let many = [&windows(280_000)[..]; 5].join(";");
+        let answer = ask(addr, &packed(&many, "")).await.unwrap();
+        assert_eq!((answer.status, answer.header("content-type")), (400, Some(MESSAGE_PACK)));
+        assert!(answer.text().contains("chunked=true"), "{}", answer.text());
+        // No chunk is held whole, however large the client allows it to be.
+        let answer = ask(addr, &packed(&long(1_000), "&chunked=true")).await.unwrap();
+        assert_eq!(answer.body.windows(7).filter(|it| it == b"results").count(), 4);
 
         // A statement that fails after some rows has only its error.
         let few = Limits { max_rows: 3, ..Limits::default() };

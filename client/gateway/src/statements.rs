@@ -47,7 +47,7 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
         return answer::streamed(kind, reply.into_stream()).await;
     }
     let (format, pieces) = Box::pin(reply.settle()).await;
-    answer::streamed(if format == Format::MessagePack { kind } else { style::JSON }, pieces).await
+    answer::streamed(if format == Format::Json { style::JSON } else { kind }, pieces).await
 }
 
 /// Checks a request, and returns the content type and the source of its answer. This consumes the request, so that a
@@ -91,6 +91,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
     let (kind, style) = style::choose(parameters, &request.headers);
     let options = reply::Options {
         style,
+        takes_json: style::is_python(&request.headers),
         warns: request.method != Method::POST,
         deadline: request.deadline,
         timeout: shared.config.timeout(),

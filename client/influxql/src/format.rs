@@ -1,7 +1,7 @@
 //! Writes the answers to statements as InfluxDB's clients read them: JSON, chunked JSON, CSV and MessagePack.
 //!
 //! Invariants: the encoder holds one chunk and one piece of text at a time, so an answer of any size takes constant
-//! memory. MessagePack is the exception, and [`Encoder::held_bytes`] tells its memory. The text does not depend on where the engine has cut its chunks. A statement that fails says so in every
+//! memory. Unchunked MessagePack is the exception, and [`Encoder::held_bytes`] tells its memory. The text does not depend on where the engine has cut its chunks. A statement that fails says so in every
 //! format, also after rows.
 //!
 //! ```
@@ -27,7 +27,7 @@ use self::{
     backlog::{Backlog, Part},
     csv::Csv,
     json::Json,
-    message_pack::MessagePack,
+    message_pack::{MessagePack, PackedChunks},
     pretty::Indenter,
 };
 pub use self::{
@@ -55,6 +55,8 @@ pub enum Format {
     /// One MessagePack value with the results of all statements. Its lists begin with their lengths, so the encoder holds
     /// the whole answer until [`Encoder::release`] or [`Encoder::finish`].
     MessagePack,
+    /// A MessagePack value for each chunk, which is cut as for [`Self::Chunked`], and also at 256 KiB.
+    PackedChunks(NonZeroUsize),
 }
 
 /// How an answer is written.
@@ -104,6 +106,7 @@ impl Encoder {
             // The writer of MessagePack can be made only when the answer is complete.
             Format::Json | Format::MessagePack => Box::new(Json::new(style, None)),
             Format::Chunked(rows) => Box::new(Json::new(style, Some(rows))),
+            Format::PackedChunks(rows) => Box::new(PackedChunks::new(style.epoch, rows)),
             Format::Csv => Box::new(Csv::new(style.epoch.unwrap_or_default(), false)),
             Format::Spreadsheet => Box::new(Csv::new(style.epoch.unwrap_or_default(), true)),
         };

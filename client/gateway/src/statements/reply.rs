@@ -3,8 +3,9 @@
 //! Invariant: a failure never looks like a complete answer. While the status can still be chosen, it tells the failure
 //! wherever the text alone would not. After that, the text names the error. Clients parse plain JSON as a whole and
 //! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
-//! client does, so in those formats the connection breaks too. MessagePack is sent only when it is complete. It counts as
-//! memory of queries until then, and an answer that outgrows its share is sent as JSON.
+//! client does, so in those formats the connection breaks too. Unchunked MessagePack is sent only when it is complete. It
+//! counts as memory of queries until then. An answer that outgrows its share is sent as JSON if the client reads that, and is
+//! otherwise refused with a status.
 
 use std::{
     mem::{replace, take},
@@ -41,6 +42,8 @@ const LATE: &str = "the cluster took longer than timeout_ms; send the query agai
 /// How the statements of a request are answered.
 pub(super) struct Options {
     pub(super) style: Style,
+    /// Whether the client reads JSON although it has asked for MessagePack.
+    pub(super) takes_json: bool,
     /// Whether a statement that changes something gets a warning, because it did not come by POST.
     pub(super) warns: bool,
     /// When the statements that read no data must have ended.
@@ -130,20 +133,33 @@ impl Reply {
         (self.encoder.format(), stream::iter(first).chain(self.into_stream()))
     }
 
-    /// Counts what the encoder holds back, and lets it go as JSON if that is too much.
-    fn count_held(&mut self) {
-        let Some((held, budget)) = &mut self.held else { return };
+    /// Counts what the encoder holds back. If that is too much, it goes as JSON, or the request fails.
+    fn count_held(&mut self) -> Result<(), Refusal> {
+        let Some((held, budget)) = &mut self.held else { return Ok(()) };
         let bytes = self.encoder.held_bytes();
         let may_be_too_much = self.encoder.is_holding() && bytes > HELD_BYTES.max(held.bytes());
-        if may_be_too_much && (bytes > budget.fair_bytes() || held.set(bytes).is_err()) {
-            self.encoder.release_as_json();
+        if may_be_too_much && self.options.takes_json {
+            if bytes > budget.fair_bytes() || held.set(bytes).is_err() {
+                self.encoder.release_as_json();
+            }
+        } else if may_be_too_much && let Err(error) = held.set(bytes) {
+            let text = format!(
+                "the answer is too large to hold as MessagePack, so ask with chunked=true, or for JSON: {error}"
+            );
+            let may_pass = error.may_pass() && !self.has_written;
+            return Err(if may_pass { Refusal::passing(text) } else { Refusal::invalid(text) });
         }
         held.force(bytes);
+        Ok(())
     }
 
     async fn next(&mut self) -> Option<Result<Bytes, Refusal>> {
         loop {
-            self.count_held();
+            if let Err(refusal) = self.count_held() {
+                self.log(Some(&refusal.text));
+                (self.encoder, self.state) = (Encoder::new(self.options.style), State::Ended);
+                return Some(Err(refusal));
+            }
             let is_running = matches!(self.state, State::Running { .. });
             let text = if is_running { self.encoder.pull_full() } else { self.encoder.pull() };
             if let Some(text) = text {

@@ -4,7 +4,10 @@
 
 use std::num::NonZeroUsize;
 
-use hyper::{HeaderMap, header::ACCEPT};
+use hyper::{
+    HeaderMap,
+    header::{ACCEPT, CONTENT_TYPE, USER_AGENT},
+};
 use quorate_influxql::format::{Epoch, Format, Style};
 
 use crate::{answer::MESSAGE_PACK, parameters::Parameters};
@@ -17,20 +20,26 @@ const CHUNK_ROWS: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static str, Style) {
     let is_set = |name| parameters.get(name) == Some("true");
     let asked = preferred(headers);
-    // The Python package asks for MessagePack, and can read chunks only as JSON.
-    let kind = if asked == MESSAGE_PACK && is_set("chunked") { JSON } else { asked };
+    let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
+    let chunk_rows = is_set("chunked").then(|| rows.unwrap_or(CHUNK_ROWS));
+    let wants_json = asked == MESSAGE_PACK && chunk_rows.is_some() && is_python(headers);
+    let kind = if wants_json { JSON } else { asked };
     let format = if kind == MESSAGE_PACK {
-        Format::MessagePack
+        chunk_rows.map_or(Format::MessagePack, Format::PackedChunks)
     } else if kind != JSON {
         if is_set("spreadsheet") { Format::Spreadsheet } else { Format::Csv }
-    } else if is_set("chunked") {
-        let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
-        Format::Chunked(rows.unwrap_or(CHUNK_ROWS))
     } else {
-        Format::Json
+        chunk_rows.map_or(Format::Json, Format::Chunked)
     };
     let epoch = parameters.get("epoch").map(Epoch::named);
     (kind, Style { format, pretty: is_set("pretty"), epoch, marks_floats: asked == MESSAGE_PACK })
+}
+
+/// Whether the client is the Python package. It asks for MessagePack, but follows the type of the answer, and can read chunks only
+/// as JSON. A program may give it another `User-Agent`, but it also calls the missing body of each query JSON.
+pub(super) fn is_python(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"python-requests/"))
+        || headers.get(CONTENT_TYPE).is_some_and(|it| it == JSON)
 }
 
 /// The first of the client's types that the gateway writes.
@@ -56,9 +65,10 @@ mod tests {
     #[test]
     fn the_format_is_the_first_that_the_client_accepts() {
         let two = Format::Chunked(NonZeroUsize::new(2).unwrap());
+        let packed = Format::PackedChunks(NonZeroUsize::new(2).unwrap());
         for (parameters, accept, wanted) in [
             ("chunk_size=2", MESSAGE_PACK, (MESSAGE_PACK, Format::MessagePack)),
-            ("chunked=true&chunk_size=2", MESSAGE_PACK, (JSON, two)),
+            ("chunked=true&chunk_size=2", MESSAGE_PACK, (MESSAGE_PACK, packed)),
             ("chunked=true&chunk_size=2", "*/*, text/csv", (JSON, two)),
             ("chunked=true&chunk_size=0", "", (JSON, Format::Chunked(CHUNK_ROWS))),
             ("chunked=true", "text/csv;q=1, application/json", ("text/csv", Format::Csv)),

@@ -1,9 +1,9 @@
 //! Answers as MessagePack, byte for byte as InfluxDB writes them.
 //!
-//! Invariants: every list begins with its length, so the writer is made from a complete answer. A statement that has
-//! failed has only its error. Results of writing are ignored here, because writing into a `Vec` cannot fail.
+//! Invariants: every list begins with its length, so a writer needs the complete answer, or holds one chunk of it. The result of a
+//! failure has only its error. Results of writing are ignored here, because writing into a `Vec` cannot fail.
 
-use std::{collections::VecDeque, mem::replace};
+use std::{collections::VecDeque, mem::replace, num::NonZeroUsize};
 
 use quorate_protocol::point::ValueRef;
 use rmp::encode as pack;
@@ -14,6 +14,8 @@ use crate::result::{Chunk, DESTINATIONS, Series};
 /// InfluxDB's extension for times, which has 8 bytes of seconds and 4 of nanoseconds.
 const TIME_EXTENSION: i8 = 5;
 const SECOND: i64 = 1_000_000_000;
+/// A chunk ends with the first row that makes it this long, however many rows the client has allowed.
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The answer to a request that has failed as a whole, in MessagePack.
 #[must_use]
@@ -44,14 +46,12 @@ impl MessagePack {
                 Part::End { error: Some(error), .. } => heads.push_back(message_pack_error(error)),
                 Part::End { warning, error: None } => {
                     let series = lengths.len() - replace(&mut earlier_series, lengths.len());
-                    heads.push_back(head(heads.len(), warning.as_deref(), series));
+                    heads.push_back(head(heads.len(), warning.as_deref(), series, false));
                 }
             }
         }
         let mut start = Vec::new();
-        write_map(&mut start, 1);
-        write_text(&mut start, "results");
-        write_list(&mut start, heads.len());
+        write_results(&mut start, heads.len());
         if let Some(first) = heads.front_mut() {
             first.splice(..0, start);
         }
@@ -79,10 +79,10 @@ fn measure(chunk: &Chunk, lengths: &mut VecDeque<usize>) {
     }
 }
 
-/// The result of a statement that has succeeded, up to its first series.
-fn head(statement: usize, warning: Option<&str>, series: usize) -> Vec<u8> {
+/// The result of a statement that has succeeded, up to its first series. A partial one ends with [`write_partial`].
+fn head(statement: usize, warning: Option<&str>, series: usize, is_partial: bool) -> Vec<u8> {
     let mut out = Vec::new();
-    write_map(&mut out, 2 + usize::from(warning.is_some()));
+    write_map(&mut out, 2 + usize::from(warning.is_some()) + usize::from(is_partial));
     write_text(&mut out, "statement_id");
     write_integer(&mut out, statement as i64);
     if let Some(warning) = warning {
@@ -98,44 +98,11 @@ fn head(statement: usize, warning: Option<&str>, series: usize) -> Vec<u8> {
 impl Writer for MessagePack {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         self.begin_statement(out);
-        let has_tags = !series.tags.is_empty();
-        write_map(out, 2 + usize::from(series.name.is_some()) + usize::from(has_tags));
-        if let Some(name) = &series.name {
-            write_text(out, "name");
-            write_text(out, name);
-        }
-        if has_tags {
-            write_text(out, "tags");
-            write_pairs(out, series.tags.iter().map(|(key, value)| (&key[..], &value[..])));
-        }
-        write_text(out, "columns");
-        write_texts(out, &series.columns);
-        write_text(out, "values");
-        write_list(out, self.lengths.pop_front().unwrap_or(0));
+        write_series(out, series, self.lengths.pop_front().unwrap_or(0), false);
     }
 
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
-        let time = chunk.times.as_ref().and_then(|times| times.get(row));
-        write_list(out, usize::from(time.is_some()) + chunk.columns.len());
-        match (time, self.epoch) {
-            (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
-            (Some(time), None) => {
-                let _ = pack::write_ext_meta(out, 12, TIME_EXTENSION);
-                out.extend(time.div_euclid(SECOND).to_be_bytes());
-                out.extend((time.rem_euclid(SECOND) as u32).to_be_bytes());
-            }
-            (None, _) => {}
-        }
-        let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
-        for (index, column) in chunk.columns.iter().enumerate() {
-            match column.get(row) {
-                Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {
-                    let urls: Vec<String> = serde_json::from_slice(list).unwrap_or_default();
-                    write_texts(out, &urls);
-                }
-                value => write_value(out, value),
-            }
-        }
+        write_row(out, chunk, row, self.epoch);
     }
 
     fn end_statement(&mut self, out: &mut Vec<u8>, _: Option<&str>, _: Option<&str>) {
@@ -144,6 +111,146 @@ impl Writer for MessagePack {
     }
 
     fn finish(&mut self, _: &mut Vec<u8>) {}
+}
+
+/// Writes each chunk as an answer of its own, once it is known whether more follows.
+#[derive(Debug)]
+pub(super) struct PackedChunks {
+    epoch: Option<Epoch>,
+    most_rows: usize,
+    statement: usize,
+    /// The series of the open chunk, the number of its rows, and their bytes.
+    series: Option<Series>,
+    rows: usize,
+    bytes: Vec<u8>,
+}
+
+impl PackedChunks {
+    pub(super) const fn new(epoch: Option<Epoch>, rows: NonZeroUsize) -> Self {
+        Self {
+            epoch,
+            most_rows: rows.get(),
+            statement: 0,
+            series: None,
+            rows: 0,
+            bytes: Vec::new(),
+        }
+    }
+
+    /// Writes the open chunk. The flags say whether its series and its statement go on.
+    fn flush(
+        &mut self,
+        out: &mut Vec<u8>,
+        warning: Option<&str>,
+        [series_goes_on, goes_on]: [bool; 2],
+    ) {
+        write_results(out, 1);
+        out.extend(head(self.statement, warning, self.series.iter().len(), goes_on));
+        if let Some(series) = &self.series {
+            write_series(out, series, replace(&mut self.rows, 0), series_goes_on);
+            out.append(&mut self.bytes);
+            write_partial(out, series_goes_on);
+        }
+        write_partial(out, goes_on);
+    }
+}
+
+impl Writer for PackedChunks {
+    fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
+        if self.series.is_some() {
+            self.flush(out, None, [false, true]);
+        }
+        self.series = Some(series.clone());
+    }
+
+    fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
+        if (chunk.times.is_some() && self.rows >= self.most_rows) || self.bytes.len() >= CHUNK_BYTES
+        {
+            self.flush(out, None, [true, true]);
+        }
+        write_row(&mut self.bytes, chunk, row, self.epoch);
+        self.rows += 1;
+    }
+
+    fn end_statement(&mut self, out: &mut Vec<u8>, warning: Option<&str>, error: Option<&str>) {
+        if self.series.is_some() || error.is_none() {
+            self.flush(out, warning, [error.is_some(); 2]);
+        }
+        if let Some(error) = error {
+            write_results(out, 1);
+            out.extend(message_pack_error(error));
+        }
+        (self.series, self.statement) = (None, self.statement + 1);
+    }
+
+    fn break_off(&mut self, out: &mut Vec<u8>, error: &str) {
+        out.extend(message_pack_error(error));
+    }
+
+    fn finish(&mut self, out: &mut Vec<u8>) {
+        if self.statement == 0 {
+            self.end_statement(out, None, None);
+        }
+    }
+}
+
+/// Writes an answer up to its first result.
+fn write_results(out: &mut Vec<u8>, results: usize) {
+    write_map(out, 1);
+    write_text(out, "results");
+    write_list(out, results);
+}
+
+fn write_partial(out: &mut Vec<u8>, is_partial: bool) {
+    if is_partial {
+        write_text(out, "partial");
+        let _ = pack::write_bool(out, true);
+    }
+}
+
+/// Writes a series up to its first row. A partial one ends with [`write_partial`].
+fn write_series(out: &mut Vec<u8>, series: &Series, rows: usize, is_partial: bool) {
+    let has_tags = !series.tags.is_empty();
+    write_map(
+        out,
+        2 + usize::from(series.name.is_some()) + usize::from(has_tags) + usize::from(is_partial),
+    );
+    if let Some(name) = &series.name {
+        write_text(out, "name");
+        write_text(out, name);
+    }
+    if has_tags {
+        write_text(out, "tags");
+        write_pairs(out, series.tags.iter().map(|(key, value)| (&key[..], &value[..])));
+    }
+    write_text(out, "columns");
+    write_texts(out, &series.columns);
+    write_text(out, "values");
+    write_list(out, rows);
+}
+
+fn write_row(out: &mut Vec<u8>, chunk: &Chunk, row: usize, epoch: Option<Epoch>) {
+    let time = chunk.times.as_ref().and_then(|times| times.get(row));
+    write_list(out, usize::from(time.is_some()) + chunk.columns.len());
+    match (time, epoch) {
+        (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
+        (Some(time), None) => {
+            let _ = pack::write_ext_meta(out, 12, TIME_EXTENSION);
+            out.extend(time.div_euclid(SECOND).to_be_bytes());
+            out.extend((time.rem_euclid(SECOND) as u32).to_be_bytes());
+        }
+        (None, _) => {}
+    }
+    let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
+    for (index, column) in chunk.columns.iter().enumerate() {
+        match column.get(row) {
+            Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {
+                let urls: Vec<String> = serde_json::from_slice(list).unwrap_or_default();
+                write_texts(out, &urls);
+            }
+            value => write_value(out, value),
+        }
+    }
 }
 
 fn write_value(out: &mut Vec<u8>, value: Option<ValueRef<'_>>) {
