@@ -365,7 +365,21 @@ module.exports = {
     const many = Array.from({ length: 300 }, (_, at) => `m${at},id=${at} v=1 ${START}`);
     const hosts = Array.from({ length: 300 }, (_, at) => `cpu,host=h${at} idle=1 ${START}`);
     await write(url, "names", [...many, ...hosts, `disk\\ io,name=it's a"b=1,limit=2,read_bytes=3 ${START}`]);
+    const signs = ["servers.web2.load,host=web-1.lan if-in=1,out=2", "if-octets v=1", "°C v=1", "km/h v=1", "5xx.rate v=1"];
+    await write(url, "names", signs.map((line) => `${line} ${START}`));
     const cases = {
+      "SELECT * FROM servers.web2|": ['SELECT * FROM "servers.web2.load"'],
+      "SELECT * FROM servers.|": ['SELECT * FROM "servers.web2.load"'],
+      "SELECT * FROM cpu,autogen.servers.w|": ['SELECT * FROM cpu,autogen."servers.web2.load"'],
+      "SELECT * FROM autogen.cp|": ["SELECT * FROM autogen.cpu"],
+      "SELECT * FROM if-oct| LIMIT 1": ['SELECT * FROM "if-octets" LIMIT 1'],
+      "SELECT * FROM if-cp|": [],
+      "SELECT * FROM °|": ['SELECT * FROM "°C"'],
+      "SELECT * FROM km/|": ['SELECT * FROM "km/h"'],
+      "SELECT * FROM 5xx.r|": ['SELECT * FROM "5xx.rate"'],
+      'SELECT max(if-i|) FROM "servers.web2.load"': ['SELECT max("if-in") FROM "servers.web2.load"'],
+      'SELECT 1-ou| FROM "servers.web2.load"': ['SELECT 1-out FROM "servers.web2.load"'],
+      'SELECT * FROM "servers.web2.load" WHERE host=web-1|': [`SELECT * FROM "servers.web2.load" WHERE host='web-1.lan'`],
       "SHOW TAG |": ["SHOW TAG KEYS ", "SHOW TAG VALUES "],
       "SHOW MEASUREMENTS ON nam|": ["SHOW MEASUREMENTS ON names"],
       "SHOW TAG VALUES FROM cpu WITH KEY = |": ["SHOW TAG VALUES FROM cpu WITH KEY = host"],
@@ -388,15 +402,14 @@ module.exports = {
       "CREATE USER a WITH PASSWORD 'se|": [],
     };
     const found = await page.evaluate(async (texts) => {
-      const [{ placeOf }, { suggestions }] = await Promise.all([import("./page/syntax.js"), import("./page/suggestions.js")]);
+      const [{ placesOf }, { suggestions }] = await Promise.all([import("./page/syntax.js"), import("./page/suggestions.js")]);
       const completed = async (marked) => {
         const text = marked.replace("|", "");
-        const place = placeOf(text, marked.indexOf("|"));
-        const all = await suggestions(place, { db: "names", m: "", rp: "" });
+        const { place, found: all } = await suggestions(placesOf(text, marked.indexOf("|")), { db: "names", m: "", rp: "" });
         return [marked, all.map(({ insert }) => text.slice(0, place.start) + insert + text.slice(place.end))];
       };
       // No beginning of a statement makes the page fail.
-      for (const text of texts) for (let at = 0; at <= text.length; at++) placeOf(text, at);
+      for (const text of texts) for (let at = 0; at <= text.length; at++) placesOf(text, at);
       const results = [];
       for (const text of texts) results.push(await completed(text));
       return Object.fromEntries(results);

@@ -7,7 +7,7 @@
 import { readAddress } from "./address.js";
 import { byId, element, fill } from "./dom.js";
 import { suggestions } from "./suggestions.js";
-import { placeOf } from "./syntax.js";
+import { placesOf } from "./syntax.js";
 
 /** The pause in typing after which suggestions are looked up, in milliseconds. */
 const PAUSE = 60;
@@ -40,9 +40,9 @@ async function load(isAsked) {
   await new Promise((resolve) => setTimeout(resolve, isAsked ? 0 : PAUSE));
   if (own !== lookups) return;
   if (text.value.length > MAX_LENGTH) return show([]);
-  const place = placeOf(text.value, text.selectionEnd);
-  const isWanted = isAsked || place.typed || place.lists.length;
-  const found = isWanted ? await suggestions(place, readAddress()) : [];
+  const places = placesOf(text.value, text.selectionEnd).filter((it) => isAsked || it.typed || it.lists.length);
+  if (!places.length) return show([]);
+  const { place, found } = await suggestions(places, readAddress());
   if (own !== lookups) return;
   shownFor = place;
   const present = text.value.slice(place.start, place.end).toLowerCase();
@@ -93,10 +93,16 @@ function position(at) {
   ruler.replaceChildren();
 }
 
+/** The place for which the list was made, with what has been typed since. */
+const shownPlace = () => placesOf(text.value, text.selectionEnd).find((place) => place.start === shownFor.start);
+
 /** @param {number} at */
 function accept(at) {
-  if (!shown[at]) return;
-  const [{ insert }, { start, end }] = [shown[at], placeOf(text.value, text.selectionEnd)];
+  const place = shownPlace();
+  if (!shown[at] || !place) return;
+  const [{ insert, label }, { start }] = [shown[at], place];
+  // The caret may be in the middle of a name that lacks only its quotes.
+  const end = Math.max(place.end, text.value.startsWith(label, start) && insert.includes(label) ? start + label.length : 0);
   const hasSpace = insert.endsWith(" ") && text.value[end] === " ";
   text.setSelectionRange(start, end + Number(hasSpace));
   // Only this command keeps the change in the browser's list for Undo.
@@ -107,9 +113,10 @@ function accept(at) {
 
 /** A fast typist means the first match of the whole word, while the list may still be that for a shorter one. */
 function acceptFirst() {
-  const [whole, { start, typed }] = [text.value, placeOf(text.value, text.selectionEnd)];
+  const [whole, place] = [text.value, shownPlace()];
+  const typed = place?.typed ?? "";
   const begins = (/** @type {Suggestion} */ { label }) => label.toLowerCase().startsWith(typed.toLowerCase());
-  const at = start !== shownFor.start ? -1 : typed === shownFor.typed ? 0 : shown.findIndex(begins);
+  const at = !place ? -1 : typed === shownFor.typed ? 0 : shown.findIndex(begins);
   if (at >= 0) accept(at);
   else loading.then(() => text.value === whole && accept(0));
 }

@@ -76,7 +76,7 @@ function fixed(word) {
  * @param {State} state
  * @returns {Promise<Suggestion[]>}
  */
-export async function suggestions(place, state) {
+async function suggestionsAt(place, state) {
   const typed = place.typed.toLowerCase();
   const lists = place.lists.filter((list) => !place.quote || (place.quote === "'") === (list === "values"));
   const found = await Promise.all(lists.map((list) => stored(list, place, state)));
@@ -90,4 +90,17 @@ export async function suggestions(place, state) {
     });
   const words = place.quote ? [] : place.words.filter((word) => word.toLowerCase().startsWith(typed));
   return [...matching((at) => at === 0), ...words.map(fixed), ...matching((at) => at > 0)];
+}
+
+/**
+ * The first of the places that has suggestions, and those.
+ * @param {Place[]} places
+ * @param {State} state
+ */
+export async function suggestions(places, state) {
+  for (const place of places) {
+    const found = await suggestionsAt(place, state);
+    if (found.length) return { place, found };
+  }
+  return { place: places[0], found: [] };
 }

@@ -59,6 +59,8 @@ const TOKEN = new RegExp(
     String.raw`|(?<word>[\p{L}_$][\p{L}\w]*)|(?<number>\d[\p{L}\w.]*)|[=!]~|[!<>]=|<>|::|\S`,
   "gu",
 );
+/** The most beginnings that are tried for a name without quotes. */
+const MAX_READINGS = 12;
 const REGEX = /\/(?:[^/\\]|\\[^]?)*(\/)?/y;
 
 /** Whether a token is one of these keywords or symbols. */
@@ -162,6 +164,7 @@ function expected(before) {
   if (clause === "ORDER") return { words: ["time"] };
   if (clause === "WHERE") return inCondition(before);
   if (is(last, "(")) return { words: ["SELECT"] };
+  if (!is(last, "FROM", "INTO", ",", ".")) return {};
   // In `database.policy.`, and in `database..`, the measurement is one of that database.
   const dots = is(last, ".") ? [-3, -2].find((at) => is(before.at(at), ".")) : undefined;
   return { lists: ["measurements"], ...(dots && { db: before.at(dots - 1)?.value ?? "" }) };
@@ -182,24 +185,13 @@ function inCondition(before) {
 }
 
 /**
+ * Completes a place with what the rest of its statement says.
  * @param {string} text
- * @param {number} caret
+ * @param {Token[]} tokens Those before the place.
+ * @param {Place} place
  * @returns {Place}
  */
-export function placeOf(text, caret) {
-  const [tokens, rest] = [tokensOf(text.slice(0, caret)), text.slice(caret)];
-  /** @type {Place} */
-  const place = { start: caret, end: caret, typed: "", quote: "", words: [], lists: [], source: "", db: "", key: "" };
-  const last = tokens.at(-1);
-  if (last?.end === caret && last.kind !== "symbol") {
-    const isWord = /^[\p{L}_$]/u.test(text.slice(last.start));
-    if (!isWord && last.open !== '"' && last.open !== "'") return place;
-    tokens.pop();
-    // An odd number of quotes behind the caret means that the first of them closes this one.
-    const closing = last.open && rest.split(last.open).length % 2 === 0 ? rest.indexOf(last.open) + 1 : 0;
-    const end = caret + (isWord ? rest.search(/[^\p{L}\w]|$/u) : closing);
-    Object.assign(place, { start: last.start, end, typed: last.value, quote: last.open });
-  }
+function described(text, tokens, place) {
   const before = tokens.slice(tokens.findLastIndex((token) => is(token, ";")) + 1);
   const after = tokensOf(text.slice(place.end));
   const end = after.findIndex((token) => is(token, ";"));
@@ -207,4 +199,37 @@ export function placeOf(text, caret) {
   const select = outwards(before).find((at) => is(before[at], "SELECT")) ?? 0;
   const named = whole.find((token, at) => token.kind === "name" && is(whole[at - 1], "ON"));
   return { ...place, source: sourceOf(whole.slice(select)), db: named?.value ?? "", ...expected(before) };
+}
+
+/**
+ * The ways to read the text at the caret, longest first. `servers.web2` may begin a name that still lacks its quotes, or
+ * be a policy and a measurement, and only the stored names can tell. The last place is that of the grammar.
+ * @param {string} text
+ * @param {number} caret
+ * @returns {Place[]}
+ */
+export function placesOf(text, caret) {
+  const [tokens, rest] = [tokensOf(text.slice(0, caret)), text.slice(caret)];
+  /** @type {Place} */
+  const empty = { start: caret, end: caret, typed: "", quote: "", words: [], lists: [], source: "", db: "", key: "" };
+  const wordEnd = caret + rest.search(/[^\p{L}\w]|$/u);
+  const last = tokens.at(-1);
+  let place = empty;
+  if (last?.end !== caret || last.kind === "symbol") place = described(text, tokens, empty);
+  else {
+    const isWord = /^[\p{L}_$]/u.test(text.slice(last.start));
+    // An odd number of quotes behind the caret means that the first of them closes this one.
+    const closing = last.open && rest.split(last.open).length % 2 === 0 ? rest.indexOf(last.open) + 1 : 0;
+    const own = { ...empty, start: last.start, end: isWord ? wordEnd : caret + closing, typed: last.value, quote: last.open };
+    if (isWord || last.open === '"' || last.open === "'") place = described(text, tokens.slice(0, -1), own);
+  }
+  const unbroken = text.slice(0, caret).split(/[\s"';]/).at(-1) ?? "";
+  const longer = tokens
+    .filter(({ start, kind }) => start >= caret - unbroken.length && start < place.start && kind !== "regex")
+    .slice(0, MAX_READINGS)
+    .map((token) => {
+      const own = { ...empty, start: token.start, end: wordEnd, typed: text.slice(token.start, caret) };
+      return { ...described(text, tokens.slice(0, tokens.indexOf(token)), own), words: [] };
+    });
+  return [...longer.filter((it) => it.lists.length), place];
 }
