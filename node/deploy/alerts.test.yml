@@ -81,6 +81,20 @@ tests:
         eval_time: 30m
         exp_samples: [{ labels: '{alertname="QuoratePointsRefused", instance="n2"}', value: 1 }]
 
+  - name: the first loss of a listener is an alert, and NaN is none
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="n1"}', values: 1+0x30 }
+      - { series: 'quorate_gateway_udp_dropped_total{job="quorate", instance="n1", reason="refused"}', values: _x12 1+0x18 }
+      - { series: 'quorate_gateway_udp_dropped_total{job="quorate", instance="n1", reason="not_finite"}', values: 0+1x30 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="QuorateListenerLosing", instance="n1"}', value: 1 }]
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: []
+
   - name: failed requests count by their share, and the sender's own errors do not
     interval: 1m
     input_series:

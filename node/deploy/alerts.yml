@@ -144,6 +144,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has refused points permanently."
           description: These points are lost. The response to the sender gives the reason.
+      - alert: QuorateListenerLosing
+        # Senders use NaN to say that they have no value. A counter appears with its first loss.
+        expr: |
+          increase(quorate_gateway_udp_dropped_total{reason!="not_finite"}[10m]) > 0
+          or (
+            quorate_gateway_udp_dropped_total{reason!="not_finite"} > 0
+            unless quorate_gateway_udp_dropped_total offset 10m
+            and on (job, instance) up offset 10m == 1
+          )
+        labels: { severity: critical }
+        annotations:
+          summary: "A listener for UDP, Graphite or collectd of {{ $labels.instance }} has dropped data ({{ $labels.reason }})."
+          description: The data is lost, and its senders do not know. `quorate status` and the log name the cause and a sender.
       - alert: QuorateWritesRejected
         expr: rate(quorate_gateway_requests_total{endpoint=~"write.*|prometheus|otlp", status=~"4.."}[5m]) > 0
         for: 10m
