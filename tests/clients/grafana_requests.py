@@ -1,6 +1,9 @@
-"""Sends the requests of Grafana's InfluxDB data source, and reads the answers as it does. Grafana itself is not run."""
+"""Sends the requests of Grafana's InfluxDB data source to `quorate dev`, and reads the answers as it does. Grafana itself is not run."""
 
 import json
+import os
+import subprocess
+import tempfile
 import time
 import urllib.error
 import urllib.parse
@@ -9,6 +12,8 @@ import urllib.request
 from gateway import Gateway
 
 MINUTE_MS = 60_000
+# Grafana's proxy adds these for a data source without a login, and a browser on its own machine.
+HEADERS = {"X-Forwarded-For": "127.0.0.1, 127.0.0.1", "Authorization": "Basic Og==", "Sec-Fetch-Site": "same-origin"}
 
 
 def ask(gateway: Gateway, statement: str, method: str) -> list[dict]:
@@ -16,7 +21,7 @@ def ask(gateway: Gateway, statement: str, method: str) -> list[dict]:
     url = gateway.url(f"/query?db={gateway.database}&epoch=ms")
     form = urllib.parse.urlencode({"q": statement})
     request = (f"{url}&{form}", None) if method == "GET" else (url, form.encode())
-    with urllib.request.urlopen(*request, timeout=30) as response:
+    with urllib.request.urlopen(urllib.request.Request(*request, HEADERS), timeout=30) as response:
         result = json.load(response)["results"][0]
     assert "error" not in result, (statement, result)
     return result.get("series", [])
@@ -62,9 +67,8 @@ def check_panel(gateway: Gateway, method: str, start: int) -> None:
         raise AssertionError("a statement without fields gave an answer")
 
 
-def main() -> None:
+def main(gateway: Gateway) -> None:
     """Writes a few points, and asks for them with both methods."""
-    gateway = Gateway.from_env()
     start = (int(time.time()) // 60 - 5) * MINUTE_MS
     lines = f"""room,floor=1 temperature=20 {start}
 room,floor=1 temperature=21 {start + 1}
@@ -78,4 +82,11 @@ cpu,host=a idle=99 {start}"""
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as directory:
+        command = [os.environ["QUORATE"], "dev", "--dir", directory, "--listen", "127.0.0.1:0", "--json"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as dev:
+            try:
+                host, port = json.loads(dev.stdout.readline())["addr"].split(":")
+                main(Gateway(host, int(port), "metrics", "", ""))
+            finally:
+                dev.terminate()

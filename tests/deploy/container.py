@@ -107,6 +107,28 @@ class Container(unittest.TestCase):
         self.assertIn("THP_enabled:\t0", Path(f"/proc/{process.pid}/status").read_text())
         host.refuses("quorate influxd backup /backup", "quorate backup")
 
+    def test_the_variables_of_listeners(self) -> None:
+        host, command = Host(self, "n1"), [*ENTRYPOINT, *CMD]
+        (host.home / "types.db").write_text("gauge value:GAUGE:U:U\n")
+        variables = OPEN | {f"INFLUXDB_{name}_ENABLED": "true" for name in ["UDP", "GRAPHITE_0", "COLLECTD"]}
+        variables |= {"INFLUXDB_UDP_BIND_ADDRESS": "localhost:8089", "INFLUXDB_UDP_RETENTION_POLICY": "year"}
+        variables |= {"INFLUXDB_GRAPHITE_DATABASE": "nas", "INFLUXDB_GRAPHITE_0_TEMPLATES_0": "measurement.host"}
+        variables |= {"INFLUXDB_COLLECTD_TYPESDB": "types.db", "INFLUXDB_GRAPHITE_1_ENABLED": "true"}
+        for name, value in [("UDP_ENABLED", "yes"), ("UDP_BIND_ADDRESS", "8089"), ("COLLECTD_SECURITY_LEVEL", "encrypt")]:
+            host.refuses(" ".join(command), f"INFLUXDB_{name}", **variables | {f"INFLUXDB_{name}": value})
+        process = host.start(command, **variables)
+        wait_healthy(host, process)
+        self.assertIn("no effect: INFLUXDB_GRAPHITE_1_ENABLED;", host.log())
+        for number, address in enumerate(["127.0.0.1", "::1"]):
+            host.run(f"bash -c 'echo m v=1 {number} > /dev/udp/{address}/8089'")
+            for protocol in ["tcp", "udp"]:
+                host.run(f"bash -c 'echo m.{protocol} 1 {number} > /dev/{protocol}/{address}/2003'")
+        wait_until("both families", lambda: len(host.run("quorate export udp --rp year; quorate export nas").splitlines()) == 6)
+        self.assertIn("collectd", host.run("curl -f localhost:8086/query -d 'q=SHOW DATABASES%3B DROP DATABASE collectd'"))
+        stop(process)
+        wait_healthy(host, host.start(command, **variables))
+        self.assertNotIn("collectd", host.run("curl -f localhost:8086/query -d 'q=SHOW DATABASES'"))
+
     def test_a_single_container_grows_over_ipv6(self) -> None:
         n1, n2 = Host(self, "n1"), Host(self, "n2")
         for number, host in enumerate([n1, n2], 1):

@@ -96,7 +96,7 @@ def main() -> None:
         user = ["--map-root-user"] if os.geteuid() else []
         os.execvp("unshare", ["unshare", *user, "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B", *sys.argv])
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
-    Path("/run/hosts").write_text("127.0.0.1 localhost\n" + "".join(f"10.0.0.{at} {name}\n" for at, name in enumerate(NAMES, 1)))
+    Path("/run/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n" + "".join(f"10.0.0.{at} {name}\n" for at, name in enumerate(NAMES, 1)))
     subprocess.run(["mount", "--bind", "/run/hosts", "/etc/hosts"], check=True)
     ip("link add switch type bridge", "link set switch up")
     unittest.main(warnings="ignore")

@@ -36,7 +36,7 @@ use super::{
     queries::query,
 };
 
-/// A destination, and the first line of each request that it has got.
+/// A destination, and each request that it has got.
 struct Server {
     addr: SocketAddr,
     requests: Arc<Mutex<Vec<String>>>,
@@ -63,7 +63,7 @@ impl Server {
     }
 
     fn first_request(&self) -> Option<String> {
-        self.requests.lock().unwrap().first().cloned()
+        self.requests.lock().unwrap().first()?.lines().next().map(str::to_owned)
     }
 }
 
@@ -73,7 +73,7 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, status: u16) ->
     let answer = format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
     stream.write_all(answer.as_bytes()).await.ok()?;
     stream.shutdown().await.ok()?;
-    String::from_utf8(request).ok()?.lines().next().map(str::to_owned)
+    String::from_utf8(request).ok()
 }
 
 fn create(name: &str, url: &str) -> String {
@@ -96,7 +96,7 @@ fn the_parameters_of_a_url_are_sent_and_its_password_is_hidden() {
         let (client, server) = (cluster.client().await, Server::start(401, None).await);
         let gateway = GatewayProcess::start(&cluster, &[]).await;
         let parameters = "u=relay&db=other&p=hunter2@home&precision=s&extra_label=room=a b";
-        let url = format!("http://{}/relay/?{parameters}", server.addr);
+        let url = format!("http://me@{}/relay/?{parameters}", server.addr);
         let wrong = format!("http://{}99/?{parameters}", server.addr);
         for (url, is_refused) in [(url, false), (wrong, true)] {
             let said = ask(gateway.addr(), &query("POST", &create("s", &url), "")).await.unwrap();
@@ -109,6 +109,8 @@ fn the_parameters_of_a_url_are_sent_and_its_password_is_hidden() {
             server.first_request().unwrap(),
             "POST /relay/write?db=metrics&rp=autogen&precision=ns&u=relay&p=hunter2@home&extra_label=room=a%20b HTTP/1.1"
         );
+        // This is `me:`, a user without a password.
+        assert!(server.requests.lock().unwrap()[0].contains("authorization: Basic bWU6\r\n"));
         assert!(gateway.log().contains("p=[REDACTED]"), "{}", gateway.log());
         for text in [notice().await, gateway.log(), cluster.log(cluster.ids()[0])] {
             assert!(!text.contains("hunter2") && !text.contains("@home"), "{text}");

@@ -3,17 +3,23 @@
 //! Invariant: each test has a loopback address of its own, so that its ports stay free until the gateway takes them.
 
 mod formats;
+mod notices;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
+use quorate_gateway::GatewayConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
-    limit::real,
+    limit::{real, soak_or},
     observe::wait_until,
     process::Processes,
-    ql::{ql, try_ql, try_ql_in},
+    ql::{notices, ql, try_ql, try_ql_in},
 };
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 use self::formats::{TYPES, gauges, names, part};
 use super::{
@@ -90,6 +96,7 @@ fn graphite_and_collectd_are_stored_beside_what_is_refused() {
         let types = cluster.root().join("types");
         std::fs::create_dir(&types).unwrap();
         std::fs::write(types.join("types.db"), TYPES).unwrap();
+        std::os::unix::fs::symlink("gone", types.join("dead.db")).unwrap();
         let settings = format!(
             "graphite = '{graphite}'\ngraphite_database = 'metrics'\ngraphite_retention_policy = 'autogen'\n\
              graphite_templates = ['host.measurement.field']\ncreate_databases = true\n\
@@ -97,6 +104,7 @@ fn graphite_and_collectd_are_stored_beside_what_is_refused() {
         );
         let mut gateway = start(&cluster, &settings).await;
         assert_eq!(gateway.log().matches("without authentication").count(), 2, "{}", gateway.log());
+        assert!(gateway.log().contains("dead.db"), "{}", gateway.log());
 
         // A line may come in pieces, but one that the sender never ends is not taken.
         let mut stream = TcpStream::connect(graphite).await.unwrap();
@@ -136,9 +144,9 @@ fn senders_over_tcp_wait_for_room_and_lose_nothing() {
         let cluster = start_cluster(1).await;
         let client = cluster.client().await;
         let graphite = free("127.0.0.55");
-        // The queue has 64 KiB, and there are places for two connections.
+        // The queue has 64 KiB.
         let settings = format!(
-            "graphite = '{graphite}'\ngraphite_database = 'metrics'\nbuffer_bytes = 1048576\nmax_connections = 8"
+            "graphite = '{graphite}'\ngraphite_database = 'metrics'\nbuffer_bytes = 1048576"
         );
         let gateway = start(&cluster, &settings).await;
         let senders = (0..5).map(async |sender| {
@@ -153,6 +161,49 @@ fn senders_over_tcp_wait_for_room_and_lose_nothing() {
         })
         .await;
         assert!(!gateway.log().contains("has dropped"), "{}", gateway.log());
+    });
+}
+
+#[test]
+fn graphite_reads_all_of_its_connections_and_closes_further_ones() {
+    real(async {
+        // These are the shares of a gateway in a node with the default memory, and with 256 MiB.
+        let (mebibytes, promised) = soak_or((87, 2_000), (490, 10_000));
+        let buffer_bytes = GatewayConfig::for_memory(mebibytes << 20).buffer_bytes;
+        let most = u64::from(buffer_bytes >> 13);
+        assert!(most >= promised);
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        if maximum.is_some_and(|files| files < most + 5_200) {
+            return println!("SKIPPED: a process may open too few files");
+        }
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+        let cluster = start_cluster(1).await;
+        let (client, graphite) = (cluster.client().await, free("127.0.0.57"));
+        let settings = format!(
+            "graphite = '{graphite}'\ngraphite_database = 'metrics'\nbuffer_bytes = {buffer_bytes}"
+        );
+        let gateway = start(&cluster, &settings).await;
+        let mut hosts = Vec::new();
+        for _ in 0..most {
+            hosts.push(TcpStream::connect(graphite).await.unwrap());
+        }
+        let mut further = TcpStream::connect(graphite).await.unwrap();
+        assert_eq!(further.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(dropped(&gateway, "connection").await, 1);
+        // Every connection has an unfinished line at the same time.
+        for host in &mut hosts {
+            host.write_all(b"load 0.5 ").await.unwrap();
+        }
+        let write = Request::new("POST /write?db=metrics").body("small v=1");
+        assert_eq!(ask(gateway.addr(), &write).await.unwrap().status, 204);
+        for (second, host) in hosts.iter_mut().enumerate() {
+            host.write_all(format!("{second}\n").as_bytes()).await.unwrap();
+        }
+        let all = format!("0 {most}");
+        let count = async || try_ql(&client, "SELECT count(value) FROM load").await;
+        wait_until("every host", async || count().await.is_ok_and(|it| it == all)).await;
+        let words = format!("from 127.0.0.1: it serves {most} connections");
+        wait_until(&words, async || notices(&client, "listener_loss").await.contains(&words)).await;
     });
 }
 

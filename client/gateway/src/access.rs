@@ -57,6 +57,8 @@ pub(crate) struct Access {
     open: bool,
     /// Names of this machine beside `localhost`.
     allowed_hosts: Vec<String>,
+    /// Whether proxies that name only loopback addresses count as programs on this machine.
+    trusts_local_proxies: bool,
     /// None before the cluster has told any.
     known: watch::Receiver<Option<Known>>,
     map: watch::Receiver<Arc<ClusterMap>>,
@@ -107,6 +109,7 @@ impl Access {
         Self {
             open,
             allowed_hosts,
+            trusts_local_proxies: config.trusts_local_proxies,
             known,
             map: client.watch(),
             passwords: Some(Passwords::new(client.clone())),
@@ -194,7 +197,8 @@ impl Access {
         headers: &HeaderMap,
     ) -> Result<Caller, Refusal> {
         let is_foreign = is_browser(method, headers) && !self.is_own_origin(headers);
-        if !is_here(peer, headers) || browser::is_from_page(headers) && !self.is_own_origin(headers)
+        if !is_here(peer, headers, self.trusts_local_proxies)
+            || browser::is_from_page(headers) && !self.is_own_origin(headers)
         {
             return Err(Refusal::unauthorised(NO_TOKENS));
         }
@@ -225,11 +229,30 @@ impl Access {
     }
 }
 
-/// Whether a request comes from this machine. What a proxy passes on comes from elsewhere.
-fn is_here(peer: SocketAddr, headers: &HeaderMap) -> bool {
-    let of_proxies = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+/// Whether a request comes from this machine. What a proxy passes on comes from elsewhere, unless proxies are trusted and every
+/// hop that they name is a loopback address. `Via` names no sender.
+fn is_here(peer: SocketAddr, headers: &HeaderMap, trusts_proxies: bool) -> bool {
+    let are_local = |name: &str, is_local: fn(&str) -> bool| {
+        let mut lists = headers.get_all(name).iter();
+        lists.all(|it| trusts_proxies && it.to_str().is_ok_and(|it| it.split(',').all(is_local)))
+    };
+    let is_for_loopback = |hop: &str| {
+        let mut pairs = hop.split(';').filter_map(|pair| pair.trim().split_once('='));
+        pairs.find(|(key, _)| key.eq_ignore_ascii_case("for")).is_some_and(|it| is_loopback(it.1))
+    };
     peer.ip().to_canonical().is_loopback()
-        && !of_proxies.iter().any(|name| headers.contains_key(*name))
+        && are_local("x-forwarded-for", is_loopback)
+        && are_local("x-real-ip", is_loopback)
+        && are_local("forwarded", is_for_loopback)
+        && !headers.contains_key("via")
+}
+
+/// Whether a proxy's text is a loopback address, with or without a port.
+fn is_loopback(hop: &str) -> bool {
+    let hop = hop.trim().trim_matches('"');
+    let ip = hop.parse::<SocketAddr>().map(|addr| addr.ip());
+    let ip = ip.or_else(|_| hop.trim_matches(['[', ']']).parse::<IpAddr>());
+    ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Whether a request shows a secret, valid or not.

@@ -6,7 +6,9 @@ use documented::{Documented, DocumentedFields};
 use quorate_client::ClientConfig;
 use quorate_influxql::Limits;
 use quorate_protocol::consistency::Level;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::address::ListenAddress;
 
 /// Unused. It stays for programs that were written against a release.
 #[doc(hidden)]
@@ -14,7 +16,7 @@ pub const GATEWAY_SOURCE: &str = include_str!("config.rs");
 
 /// Who may send to the gateway, what it does with requests that do not say, and its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default, deny_unknown_fields, remote = "Self")]
 pub struct GatewayConfig {
     /// The certificate for HTTPS: a PEM file with the whole chain, or a directory made by 'quorate certs node --san
     /// HOST', whose ca.crt senders must then trust. None by default: the gateway speaks HTTP without TLS.
@@ -45,7 +47,9 @@ pub struct GatewayConfig {
     /// with a token creates one only if the token is for all databases.
     pub create_databases: bool,
     /// An address at which the gateway takes line protocol over UDP into `udp_database`, as Proxmox VE sends it. None by
-    /// default. UDP has no authentication and no encryption: everybody who reaches the address can write.
+    /// default. UDP has no authentication and no encryption: everybody who reaches the address can write. `:8089`
+    /// means all addresses of IPv4 and IPv6, and a name all of its own.
+    #[serde(skip)]
     pub udp: Option<SocketAddr>,
     /// The database of the lines that come to `udp`. None by default. Until it exists, they are dropped and counted.
     pub udp_database: Option<String>,
@@ -57,8 +61,10 @@ pub struct GatewayConfig {
     /// (`net.core.rmem_max`). Default 4 MiB; 0 keeps the system's default. The datagrams of a burst that do not fit are
     /// dropped and counted.
     pub udp_read_buffer_bytes: u32,
-    /// An address at which the gateway takes Graphite's plain text, over both TCP and UDP. None by default. Graphite has no
-    /// authentication and no encryption: everybody who reaches the address can write.
+    /// An address such as `:2003` at which the gateway takes Graphite's plain text, over both TCP and UDP. None by default.
+    /// Graphite has no authentication and no encryption: everybody who reaches the address can write. It serves one
+    /// connection for each 8 KiB of `buffer_bytes`.
+    #[serde(skip)]
     pub graphite: Option<SocketAddr>,
     /// The database of Graphite's points. Default `graphite`. Until it exists, they are dropped and counted.
     pub graphite_database: String,
@@ -74,6 +80,7 @@ pub struct GatewayConfig {
     /// A UDP address at which the gateway takes the packets of collectd's plugin `network`. None by default. There is no
     /// authentication: everybody who reaches the address can write. Signatures are not checked, and encrypted packets are
     /// dropped and counted.
+    #[serde(skip)]
     pub collectd: Option<SocketAddr>,
     /// The database of collectd's points. Default `collectd`. Until it exists, they are dropped and counted.
     pub collectd_database: String,
@@ -114,7 +121,6 @@ pub struct GatewayConfig {
     /// Connections at the same time. Default: derived from `memory`. A further one takes the place of the one that has
     /// been idle longest, and gets 503 if none is idle. Each adds 11 KiB to the memory, and takes a file descriptor. A
     /// request in progress needs 40 KiB, or 104 KiB with TLS, and borrows what is missing from `buffer_bytes`.
-    /// `graphite` takes a quarter as many besides.
     pub max_connections: u32,
     /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.
     pub max_head_bytes: u32,
@@ -147,6 +153,46 @@ pub struct GatewayConfig {
     pub known_series_wait_ms: u64,
     /// The limits of queries.
     pub query: Limits,
+    /// Not a setting of its own: the address of `udp` in any form. It counts while that field is `None`.
+    #[serde(rename = "udp")]
+    pub udp_name: Option<ListenAddress>,
+    /// Not a setting of its own: the same for `graphite`.
+    #[serde(rename = "graphite")]
+    pub graphite_name: Option<ListenAddress>,
+    /// Not a setting of its own: the same for `collectd`.
+    #[serde(rename = "collectd")]
+    pub collectd_name: Option<ListenAddress>,
+    /// Not a setting: the file descriptors that the program has left for Graphite's connections, if they are limited.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub graphite_files: Option<u32>,
+    /// Not a setting: whether a request counts as local if its proxies name only loopback addresses, as for `quorate dev`.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub trusts_local_proxies: bool,
+}
+
+// The released fields of the listeners' addresses cannot hold a name. These two implementations wrap the derived code, so that a
+// file has one setting for both fields.
+impl Serialize for GatewayConfig {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let [udp_name, graphite_name, collectd_name] = self.listener_addresses();
+        Self::serialize(&Self { udp_name, graphite_name, collectd_name, ..self.clone() }, to)
+    }
+}
+
+impl<'de> Deserialize<'de> for GatewayConfig {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let mut config = Self::deserialize(from)?;
+        for (addr, name) in [
+            (&mut config.udp, &mut config.udp_name),
+            (&mut config.graphite, &mut config.graphite_name),
+            (&mut config.collectd, &mut config.collectd_name),
+        ] {
+            *addr = name.take_if(|it| it.literal().is_some()).and_then(|it| it.literal());
+        }
+        Ok(config)
+    }
 }
 
 impl Default for GatewayConfig {
@@ -196,6 +242,11 @@ impl Default for GatewayConfig {
             known_series_copies: 0,
             known_series_wait_ms: 50,
             query: Limits::default(),
+            udp_name: None,
+            graphite_name: None,
+            collectd_name: None,
+            graphite_files: None,
+            trusts_local_proxies: false,
         }
     }
 }
@@ -205,6 +256,17 @@ impl GatewayConfig {
     #[must_use]
     pub fn client_config(&self) -> ClientConfig {
         ClientConfig { budget_bytes: self.budget_bytes as usize, ..ClientConfig::default() }
+    }
+
+    /// The addresses of the listeners `udp`, `graphite` and `collectd`, where they are turned on.
+    #[must_use]
+    pub fn listener_addresses(&self) -> [Option<ListenAddress>; 3] {
+        [
+            (self.udp, &self.udp_name),
+            (self.graphite, &self.graphite_name),
+            (self.collectd, &self.collectd_name),
+        ]
+        .map(|(addr, name)| addr.map(ListenAddress::from).or_else(|| name.clone()))
     }
 
     pub(crate) const fn timeout(&self) -> Duration {

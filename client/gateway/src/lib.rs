@@ -19,7 +19,7 @@
 //! `quorate node --gateway` runs one in the process of a node.
 //!
 //! Reading order: `server` accepts connections, `tls` protects them, `connection` serves them, `timeouts` limits how slow
-//! they may be, and `reject` answers those that are not served. `memory` divides the gateway's memory.
+//! they may be, and `reject` answers those that are not served. `address` resolves names, and `memory` divides the gateway's memory.
 //! `exchange` takes a request from its headers to its answer: `route`
 //! picks the endpoint, `access` checks the caller, `body` reads the body, and `memory_budget` bounds the memory. Endpoints
 //! get a `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`, `remote_read`,
@@ -34,6 +34,7 @@
 
 mod access;
 mod active_series;
+mod address;
 mod answer;
 mod audit;
 mod batching;
@@ -78,6 +79,7 @@ mod timeouts;
 mod tls;
 mod usage;
 
+pub use address::ListenAddress;
 pub use config::{GATEWAY_SOURCE, GatewayConfig};
 pub use quorate_influxql::{LIMITS_SOURCE, Limits};
 pub use server::{Gateway, GatewayError};

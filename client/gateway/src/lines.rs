@@ -263,34 +263,35 @@ pub(crate) fn names_time(batch: &Batch) -> bool {
     })
 }
 
-/// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
+/// A batch of what [`point_without_time`] keeps.
 pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
     let mut kept = Batch::new();
-    for point in batch.points() {
-        let name = SeriesName::parse(point.key());
-        let measurement = String::from_utf8_lossy(&name.measurement).into_owned();
-        let refused = |what: &str, kind: &str| {
-            format!(
-                "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
-            )
-        };
-        if name.tag(b"time").is_some() {
-            rejected.points += 1;
-            rejected.note(refused("tag key", "tag"));
-        } else if let Some(point) = point_without_time(&name, &point) {
-            kept.push(&point);
-        } else {
-            rejected.points += 1;
-            rejected.note(refused("field name", "field"));
-        }
+    batch.points().filter_map(|it| point_without_time(it, rejected)).for_each(|it| kept.push(&it));
+    kept
+}
+
+/// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
+pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Option<Point> {
+    let has_field = point.fields().iter().any(|(field, _)| field == "time");
+    if !has_field && !point.key().windows(6).any(|it| it == b",time=") {
+        return Some(point);
+    }
+    let name = SeriesName::parse(point.key());
+    let (kept, what, kind) = match name.tag(b"time") {
+        Some(_) => (None, "tag key", "tag"),
+        None => (without_time_field(&name, &point), "field name", "field"),
+    };
+    if kept.is_none() {
+        let measurement = String::from_utf8_lossy(&name.measurement);
+        rejected.points += 1;
+        rejected.note(format!(
+            "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
+        ));
     }
     kept
 }
 
-fn point_without_time(name: &SeriesName, point: &Point) -> Option<Point> {
-    if point.fields().iter().all(|(field, _)| field != "time") {
-        return Some(point.clone());
-    }
+fn without_time_field(name: &SeriesName, point: &Point) -> Option<Point> {
     let mut builder = Point::builder(&name.measurement);
     for (key, value) in &name.tags {
         builder = builder.tag(key, value);

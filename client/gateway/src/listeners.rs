@@ -4,7 +4,7 @@
 //! listener's `queue` as it is. `delivery` takes it out, parses it in the listener's [`Format`], and writes it in batches.
 //!
 //! Invariants: a listener is off unless its address is set, and it says in the log that it has no authentication. Wrong
-//! settings keep the gateway from starting. While the gateway runs, whatever reaches a socket is stored, or counted in
+//! settings keep the gateway from starting. Whatever reaches a socket before the gateway stops is stored, or counted in
 //! `losses`.
 
 use std::{net::SocketAddr, sync::Arc};
@@ -25,6 +25,7 @@ use self::{
     queue::Queue,
 };
 use crate::{
+    address::{ListenAddress, bind_all},
     config::GatewayConfig,
     server::{GatewayError, listen},
     shared::Shared,
@@ -80,7 +81,8 @@ impl Format {
 
 /// A listener whose settings have been checked.
 pub(crate) struct Listener {
-    addr: SocketAddr,
+    address: ListenAddress,
+    addrs: Vec<SocketAddr>,
     format: Format,
     to: Destination,
 }
@@ -88,8 +90,17 @@ pub(crate) struct Listener {
 /// A listener with its sockets.
 pub(crate) struct Bound {
     listener: Listener,
-    udp: UdpSocket,
-    tcp: Option<TcpListener>,
+    /// The first of its addresses.
+    addr: SocketAddr,
+    sockets: Vec<(UdpSocket, Option<TcpListener>)>,
+}
+
+/// What the sockets of a listener share. The queue ends when the last of them has dropped this.
+struct Inlet {
+    queue: Queue,
+    losses: Arc<Losses>,
+    /// After this, each socket reads what the kernel has for it, and closes.
+    stop: CancellationToken,
 }
 
 /// The error of a setting that cannot be used.
@@ -101,30 +112,34 @@ impl Listener {
     /// The listeners that are turned on.
     pub(crate) fn all(config: &GatewayConfig) -> Result<Vec<Self>, GatewayError> {
         let mut all = Vec::new();
-        let mut add = |addr, format, database: &String, policy: &Option<String>| {
-            // InfluxDB's files have an empty name for the default policy.
-            let policy = policy.clone().filter(|name| !name.is_empty());
-            let to = Destination { database: database.clone(), policy, level: config.consistency };
-            all.push(Self { addr, format, to });
-        };
-        match (config.udp, &config.udp_database) {
+        let mut add =
+            |address: ListenAddress, format, database: &String, policy: &Option<String>| {
+                // InfluxDB's files have an empty name for the default policy.
+                let policy = policy.clone().filter(|name| !name.is_empty());
+                let to =
+                    Destination { database: database.clone(), policy, level: config.consistency };
+                all.push(Self { addrs: address.resolve()?, address, format, to });
+                Ok::<_, GatewayError>(())
+            };
+        let [udp, graphite, collectd] = config.listener_addresses();
+        match (udp, &config.udp_database) {
             (Some(addr), Some(database)) => {
                 let precision = match config.udp_precision.as_str() {
                     "" => Precision::Nanoseconds,
                     name => name.parse().map_err(|why| wrong("udp_precision", why))?,
                 };
-                add(addr, Format::Lines(precision), database, &config.udp_retention_policy);
+                add(addr, Format::Lines(precision), database, &config.udp_retention_policy)?;
             }
             (None, None) => {}
             _ => return Err(GatewayError::Contradiction("udp and udp_database need each other")),
         }
-        if let Some(addr) = config.graphite {
+        if let Some(addr) = graphite {
             let format = Format::Graphite(Graphite::new(config)?);
-            add(addr, format, &config.graphite_database, &config.graphite_retention_policy);
+            add(addr, format, &config.graphite_database, &config.graphite_retention_policy)?;
         }
-        if let Some(addr) = config.collectd {
+        if let Some(addr) = collectd {
             let format = Format::Collectd(Collectd::new(config)?);
-            add(addr, format, &config.collectd_database, &config.collectd_retention_policy);
+            add(addr, format, &config.collectd_database, &config.collectd_retention_policy)?;
         }
         all.iter().try_for_each(Self::check_names)?;
         Ok(all)
@@ -138,14 +153,16 @@ impl Listener {
         })
     }
 
-    pub(crate) fn bind(self, config: &GatewayConfig) -> Result<Bound, GatewayError> {
-        let failed = |source| GatewayError::Bind { addr: self.addr, source };
-        let udp = datagrams::bind(self.addr, config.udp_read_buffer_bytes).map_err(failed)?;
-        let addr = udp.local_addr().map_err(failed)?;
+    pub(crate) fn bind(mut self, config: &GatewayConfig) -> Result<Bound, GatewayError> {
         let has_tcp = matches!(self.format, Format::Graphite(_));
-        let tcp = has_tcp.then(|| listen(addr, config.max_connections));
-        let tcp = tcp.transpose().map_err(failed)?;
-        Ok(Bound { listener: Self { addr, ..self }, udp, tcp })
+        let (sockets, addr) = bind_all(&self.addrs, |addr| {
+            let udp = datagrams::bind(addr, config.udp_read_buffer_bytes)?;
+            let addr = udp.local_addr()?;
+            let tcp = has_tcp.then(|| listen(addr, connections::most(config))).transpose()?;
+            Ok(((udp, tcp.map(|(tcp, _)| tcp)), addr))
+        })?;
+        self.address.set_port(addr.port());
+        Ok(Bound { listener: self, addr, sockets })
     }
 }
 
@@ -157,22 +174,21 @@ impl Bound {
         tasks: &TaskTracker,
         (stop, end): (&CancellationToken, &CancellationToken),
     ) {
-        let Listener { addr, format, to } = self.listener;
+        let Listener { address, format, to, .. } = self.listener;
         let (listener, database) = (format.setting(), &to.database);
-        tracing::warn!(listener, %addr, database, "taking points without authentication: everybody who reaches the address can write");
-        let losses = Arc::new(Losses::new(listener));
+        tracing::warn!(listener, addr = %address, database, "taking points without authentication: everybody who reaches the address can write");
+        let losses = Arc::new(Losses::new(listener, address, shared.store.client().clone()));
         let (queue, parcels) = Queue::new(&shared.memory_budget);
-        let stopping = || stop.clone();
-        let watching = datagrams::count_overflows(&self.udp, Arc::clone(&losses));
-        tasks.spawn(stopping().run_until_cancelled_owned(watching));
-        if let Some(tcp) = self.tcp {
-            let most = shared.config.max_connections;
-            let serving = connections::serve(tcp, most, queue.clone(), Arc::clone(&losses));
-            tasks.spawn(stopping().run_until_cancelled_owned(serving));
+        let inlet = Arc::new(Inlet { queue, losses: Arc::clone(&losses), stop: stop.clone() });
+        let mut listeners = Vec::new();
+        for (udp, tcp) in self.sockets {
+            tasks.spawn(datagrams::receive(udp, Arc::clone(&inlet)));
+            listeners.extend(tcp);
         }
-        tasks.spawn(stopping().run_until_cancelled_owned(datagrams::receive(self.udp, queue)));
-        let shared = Arc::clone(shared);
-        let delivery = Delivery { shared, addr, format, to, losses };
+        if !listeners.is_empty() {
+            tasks.spawn(connections::serve(listeners, connections::most(&shared.config), inlet));
+        }
+        let delivery = Delivery { shared: Arc::clone(shared), addr: self.addr, format, to, losses };
         tasks.spawn(delivery.run(parcels, end.clone()));
     }
 }

@@ -6,9 +6,11 @@
 //! subscriptions, and only then hands its turn over.
 
 use std::{
+    future::poll_fn,
     io,
     net::SocketAddr,
     sync::{Arc, OnceLock},
+    task::Poll,
     time::{Duration, SystemTime},
 };
 
@@ -24,6 +26,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::Access,
+    address::{ListenAddress, bind_all},
     config::GatewayConfig,
     connection::{Connection, Connections, Place, Places},
     jobs,
@@ -50,6 +53,9 @@ const RETRY_AFTER_SECONDS: u32 = 2;
 const DISMISSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// How long the listeners may take to count and report their losses, after a stop has run out of time. They wait for
+/// no write then, so they need it only on an overloaded machine.
+const LAST_COUNT: Duration = Duration::from_secs(4);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +89,14 @@ pub enum GatewayError {
         /// What is wrong with it.
         why: String,
     },
+    /// A name to listen on has no usable address.
+    #[error("cannot listen on {address}: {why}; correct the name, or write :{} for all addresses", address.port())]
+    Name {
+        /// The name and its port.
+        address: ListenAddress,
+        /// What is wrong with it.
+        why: String,
+    },
 }
 
 /// A running gateway. Dropping it closes all connections at once; [`Self::stop`] lets requests finish first.
@@ -105,11 +119,22 @@ impl Gateway {
         addr: SocketAddr,
         config: GatewayConfig,
     ) -> Result<Self, GatewayError> {
-        let pair = protection(addr, &config)?;
+        Self::start_at(client, &addr.into(), config).await
+    }
+
+    /// Like [`Self::start`], for an address that may be a name.
+    ///
+    /// # Errors
+    /// See [`GatewayError`].
+    pub async fn start_at(
+        client: Client,
+        address: &ListenAddress,
+        config: GatewayConfig,
+    ) -> Result<Self, GatewayError> {
+        let addrs = address.resolve()?;
+        let pair = protection(&addrs, &config)?;
         let tls = pair.as_ref().map(Tls::new).transpose()?.map(Arc::new);
-        let failed = |source| GatewayError::Bind { addr, source };
-        let listener = listen(addr, config.max_connections).map_err(failed)?;
-        let addr = listener.local_addr().map_err(failed)?;
+        let (listeners, addr) = bind_all(&addrs, |addr| listen(addr, config.max_connections))?;
         let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
         let others = Listener::all(&config)?.into_iter().map(|other| other.bind(&config));
         let others = others.collect::<Result<Vec<_>, _>>()?;
@@ -153,7 +178,7 @@ impl Gateway {
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
-        gateway.connections.spawn(accept_all(listener, service, gateway.connections.clone()));
+        gateway.connections.spawn(accept_all(listeners, service, gateway.connections.clone()));
         Ok(gateway)
     }
 
@@ -162,11 +187,19 @@ impl Gateway {
     /// # Errors
     /// See [`GatewayError`].
     pub fn check(addr: SocketAddr, config: &GatewayConfig) -> Result<(), GatewayError> {
-        Listener::all(config)?;
-        protection(addr, config).map(drop)
+        Self::check_at(&addr.into(), config)
     }
 
-    /// The address on which the gateway listens.
+    /// Like [`Self::check`], for an address that may be a name.
+    ///
+    /// # Errors
+    /// See [`GatewayError`].
+    pub fn check_at(address: &ListenAddress, config: &GatewayConfig) -> Result<(), GatewayError> {
+        Listener::all(config)?;
+        protection(&address.resolve()?, config).map(drop)
+    }
+
+    /// The address on which the gateway listens, or the first of several.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
@@ -207,6 +240,7 @@ impl Gateway {
                 "connections are closed whose requests had not ended within stop_timeout_ms"
             );
             self.service.end.cancel();
+            let _ = timeout(LAST_COUNT, self.connections.wait()).await;
         }
         if let Some((jobs, finish)) = self.jobs.take() {
             // The last writes get some time even if a request has taken all of it.
@@ -238,29 +272,33 @@ impl std::fmt::Debug for Gateway {
 }
 
 /// The certificate for an address; none if the address may be served without TLS and no certificate is set.
-fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
+fn protection(addrs: &[SocketAddr], config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
             Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
         }
         (Some(cert), key) => Ok(Some(Pair::open(cert, key.as_deref())?)),
         (None, Some(_)) => Err(GatewayError::Contradiction("tls_key needs tls_cert beside it")),
-        (None, None) if config.plain || addr.ip().to_canonical().is_loopback() => Ok(None),
-        (None, None) => Err(GatewayError::Unprotected(addr)),
+        (None, None) if config.plain => Ok(None),
+        (None, None) => {
+            let reached = addrs.iter().find(|addr| !addr.ip().to_canonical().is_loopback());
+            reached.map_or(Ok(None), |addr| Err(GatewayError::Unprotected(*addr)))
+        }
     }
 }
 
 /// Listens with a backlog of `waiting` connections. With a smaller backlog, the kernel resets some connections of a
 /// burst.
-pub(crate) fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
+pub(crate) fn listen(addr: SocketAddr, waiting: u32) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // A restarted gateway need not wait until the kernel has forgotten the old connections.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
-    socket.listen(waiting.max(1))
+    let local = socket.local_addr()?;
+    Ok((socket.listen(waiting.max(1))?, local))
 }
 
-async fn accept_all(listener: TcpListener, service: Service, connections: TaskTracker) {
+async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
     let (mut places, dismissals) = (
         Places::new(slots, service.stop.clone()),
@@ -268,7 +306,7 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
     );
     let accepting = async {
         loop {
-            let Some((stream, peer)) = accept(&listener).await else { continue };
+            let Some((stream, peer)) = accept(&mut listeners).await else { continue };
             let service = service.clone();
             let Shared { connections: memory, memory_budget, .. } = &*service.shared;
             let slot = places.take().await;
@@ -299,8 +337,13 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
     service.stop.run_until_cancelled(accepting).await;
 }
 
-pub(crate) async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
-    match listener.accept().await {
+/// The next connection at any of the sockets, which take turns.
+pub(crate) async fn accept(listeners: &mut [TcpListener]) -> Option<(TcpStream, SocketAddr)> {
+    listeners.rotate_left(listeners.len().min(1));
+    let next = poll_fn(|cx| {
+        listeners.iter().map(|it| it.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    });
+    match next.await {
         Ok((stream, peer)) => {
             // Answers are small, and senders wait for them.
             let _ = stream.set_nodelay(true);

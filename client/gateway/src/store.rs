@@ -14,7 +14,7 @@ use std::{
 
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, Version,
-    WriteError, WriteOptions, Writer, WriterConfig,
+    WriteError, WriteOptions, Writer, WriterConfig, error::RowId,
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -70,6 +70,8 @@ pub(crate) struct Written {
     /// Points that have reached the level.
     pub(crate) stored: usize,
     pub(crate) rejected: Rejected,
+    /// The row of the failure of [`Store::alone`], or else of its first reason.
+    pub(crate) failed_row: Option<RowId>,
 }
 
 impl Written {
@@ -175,6 +177,8 @@ impl Store {
         let outcome = self.client.write(&to.database, batch, &options).await;
         written.add(batch.rows(), &outcome);
         let Err(error) = outcome else { return Ok(()) };
+        let first = error.failed.iter().min_by_key(|it| crate::refusal::stays(it.code));
+        written.failed_row = first.and_then(|it| it.rows.first().copied());
         passing(&error)?;
         for failed in &error.failed {
             // With any other code all rows have the same reason, so only the first row is named.

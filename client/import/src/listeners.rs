@@ -34,7 +34,8 @@ const KINDS: [Kind; 4] = [
         database: "collectd",
         further: Some(
             ", and take collectd_typesdb and collectd_parse_multivalue_plugin from InfluxDB's \
-             configuration",
+             configuration. Quorate drops encrypted packets, so set the SecurityLevel of such \
+             senders to Sign or None first; it does not check signatures",
         ),
     },
     Kind { section: "opentsdb", address: ":4242", database: "opentsdb", further: None },
@@ -97,9 +98,8 @@ impl Kind {
         };
         let schema = plan.schemas.iter().find(|it| it.source == database);
         let database = schema.map_or(&database, |it| &it.name);
-        let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-        let mut settings =
-            format!("{section} = \"{host}{address}\", {section}_database = {database:?}");
+        let address = same_address(&address);
+        let mut settings = format!("{section} = \"{address}\", {section}_database = {database:?}");
         for (column, setting) in
             [("retention-policy", "retention_policy"), ("precision", "precision")]
         {
@@ -109,5 +109,19 @@ impl Kind {
         }
         let gateway = if is_further { "a further gateway" } else { "the gateway" };
         format!("{head}; at the switch, give {gateway} the settings {settings}{further}")
+    }
+}
+
+/// An address of InfluxDB as the gateway needs it. In InfluxDB, either wildcard takes both families.
+fn same_address(address: &str) -> &str {
+    ["0.0.0.0", "[::]"].iter().find_map(|any| address.strip_prefix(any)).unwrap_or(address)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_wildcard_of_influxdb_stands_for_both_families() {
+        let named = [":1", "0.0.0.0:1", "[::]:1", "localhost:1"].map(super::same_address);
+        assert_eq!(named, [":1", ":1", ":1", "localhost:1"]);
     }
 }

@@ -97,7 +97,9 @@ impl Dev {
     fn gateway_config(&self) -> Result<GatewayConfig, Fail> {
         let mut config = GatewayConfig::default();
         (config.create_databases, config.open, config.plain) = (true, self.open, self.open);
-        config.max_connections = files::connections(config.max_connections);
+        // Grafana's proxy on this machine names the browser's address.
+        config.trusts_local_proxies = true;
+        files::limit_connections(&mut config);
         Gateway::check(self.listen, &config).map_err(explain)?;
         Ok(config)
     }

@@ -1,8 +1,9 @@
 //! The limit on open files of this process.
 //!
-//! Most shells set a soft limit of 1,024, far below the hard limit, and each HTTP connection takes one file descriptor.
+//! Most shells set a soft limit of 1,024, far below the hard limit, and each connection takes one file descriptor.
 //! Invariant: a gateway leaves descriptors for the rest of its process, because a node without any can store nothing.
 
+use quorate_gateway::GatewayConfig;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors that are reserved for the process itself: sockets, segments, and the files of shards.
@@ -19,10 +20,12 @@ pub(crate) fn raise() {
     }
 }
 
-/// Reduces the wanted number of gateway connections to what the limit allows, with a warning.
-pub(crate) fn connections(wanted: u32) -> u32 {
-    let limit = getrlimit(Resource::Nofile).current;
-    let allowed = within(limit, wanted);
+/// Reduces the connections of a gateway to what the limit allows, with a warning for those of HTTP.
+pub(crate) fn limit_connections(config: &mut GatewayConfig) {
+    let (limit, wanted) = (getrlimit(Resource::Nofile).current, config.max_connections);
+    let [_, graphite, _] = config.listener_addresses();
+    let (allowed, for_graphite) = divide(room(limit), wanted, graphite.is_some());
+    (config.max_connections, config.graphite_files) = (allowed, Some(for_graphite));
     if allowed < wanted {
         let limit = limit.unwrap_or_default();
         tracing::warn!(
@@ -30,13 +33,18 @@ pub(crate) fn connections(wanted: u32) -> u32 {
              (max_connections); raise the limit with 'ulimit -n', or LimitNOFILE= of systemd"
         );
     }
-    allowed
 }
 
-fn within(limit: Option<u64>, wanted: u32) -> u32 {
-    let Some(limit) = limit else { return wanted };
-    let room = limit.saturating_sub(OWN).max(limit / 2);
-    u32::try_from(room).map_or(wanted, |room| wanted.min(room))
+/// The descriptors of HTTP and of Graphite. HTTP comes first, but leaves Graphite half.
+fn divide(room: u32, for_http: u32, has_graphite: bool) -> (u32, u32) {
+    let for_http = for_http.min(if has_graphite { room / 2 } else { room });
+    (for_http, room - for_http)
+}
+
+/// The descriptors that all connections may take.
+fn room(limit: Option<u64>) -> u32 {
+    let room = limit.map(|limit| limit.saturating_sub(OWN).max(limit / 2));
+    room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -53,8 +61,10 @@ mod tests {
             (Some(1_024), 4_096, 512),
             (Some(1_024), 100, 100),
         ] {
-            assert_eq!(within(limit, wanted), allowed, "{limit:?}");
+            assert_eq!(divide(room(limit), wanted, false).0, allowed, "{limit:?}");
         }
+        assert_eq!(divide(room(Some(16_384)), 4_096, true), (4_096, 11_264));
+        assert_eq!(divide(room(Some(4_096)), 4_096, true), (1_536, 1_536));
     }
 
     #[test]

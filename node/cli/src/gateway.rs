@@ -7,7 +7,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use quorate_client::{Client, Env, Level};
-use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
+use quorate_gateway::{Gateway, GatewayConfig, GatewayError, ListenAddress};
 use quorate_memory::Machine;
 use quorate_node::config::HttpConfig;
 use serde_json::json;
@@ -80,9 +80,9 @@ Changed certificates take effect without a restart: on SIGHUP, or within 30 s.";
 pub(crate) struct GatewayArgs {
     #[command(flatten)]
     cluster: Seeds,
-    /// TCP address to listen on; port 0 takes a free port
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8086")]
-    listen: SocketAddr,
+    /// TCP address to listen on; :PORT means all addresses, and port 0 takes a free port
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8086")]
+    listen: ListenAddress,
     /// Certificate for HTTPS: a PEM file with the chain, or a directory made with 'quorate certs node'
     #[arg(long, value_name = "PATH")]
     tls_cert: Option<PathBuf>,
@@ -195,8 +195,8 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
         return out.flush();
     }
     files::raise();
-    config.max_connections = files::connections(config.max_connections);
-    Gateway::check(args.listen, &config).map_err(refused)?;
+    files::limit_connections(&mut config);
+    Gateway::check_at(&args.listen, &config).map_err(refused)?;
     args.http.map_or(Ok(()), http::check)?;
     memory.install(None, Some(&config));
     let hangups = signal(SignalKind::hangup());
@@ -211,7 +211,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     http.watch(Subject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();
-    let gateway = Gateway::start(client.clone(), args.listen, config).await.map_err(refused)?;
+    let gateway = Gateway::start_at(client.clone(), &args.listen, config).await.map_err(refused)?;
     http.share_with(&gateway);
     let mut ready = json!({ "ready": true, "addr": gateway.addr().to_string(), "tls": is_tls });
     if let Some(addr) = http.addr() {
@@ -326,7 +326,7 @@ mod tests {
     fn an_address_that_others_reach_needs_tls_or_a_word() {
         let check = |words: &[&str]| {
             let args = args(&[&["--listen", "0.0.0.0:8086"], words].concat()).unwrap();
-            Gateway::check(args.listen, &args.settings().unwrap().0).map_err(refused)
+            Gateway::check_at(&args.listen, &args.settings().unwrap().0).map_err(refused)
         };
         let Err(Fail::Usage(why)) = check(&[]) else { panic!("it was taken") };
         assert!(why.contains("--tls-cert") && why.contains("--plain"), "{why}");

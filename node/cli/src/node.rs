@@ -31,7 +31,7 @@ use crate::{
     serving::Serving,
     writers::Clients,
 };
-use quorate_gateway::Gateway;
+use quorate_gateway::{Gateway, ListenAddress};
 use quorate_memory::Machine;
 use quorate_node::{Node, NodeEnv, StartMode, tools::CLUSTER_FILE};
 use settings::Settings;
@@ -104,9 +104,9 @@ pub(crate) struct NodeArgs {
     /// Loopback address for /metrics (Prometheus) and /health over HTTP; port 0 takes a free port
     #[arg(long, value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// TCP address of a gateway for HTTP writes in this process; port 0 takes a free port
-    #[arg(long, value_name = "IP:PORT")]
-    gateway: Option<SocketAddr>,
+    /// TCP address of a gateway for HTTP writes in this process; :PORT means all addresses, and port 0 takes a free port
+    #[arg(long, value_name = "HOST:PORT")]
+    gateway: Option<ListenAddress>,
     /// Failure domain, such as a rack; the replicas of a shard are spread over zones
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
@@ -169,7 +169,7 @@ impl NodeArgs {
         }
         config.http = self.http.or(config.http);
         config.http.map_or(Ok(()), http::check)?;
-        hosted.gateway = self.gateway.or(hosted.gateway);
+        hosted.gateway = self.gateway.clone().or(hosted.gateway);
         Ok(Settings { node: config, hosted, memory })
     }
 
@@ -198,7 +198,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     files::raise();
     settings.hosted.check()?;
     settings.hosted.try_port()?;
-    let gateway = settings.hosted.gateway.map(|_| &settings.hosted.gateway_settings);
+    let gateway = settings.hosted.gateway.as_ref().map(|_| &settings.hosted.gateway_settings);
     settings.memory.install(Some(&settings.node), gateway);
     let limit = STOP_TIME + Duration::from_millis(settings.hosted.gateway_settings.stop_timeout_ms);
     let limit = limit.saturating_add(settings.node.transport.drain_timeout);
@@ -214,7 +214,10 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
         run_once(&args, &settings, http.as_ref(), (&stop, &mut hangups), is_first).await?
     {
         // A restart keeps the ports that peers and senders know, also if the flags said port 0.
-        (settings.node.listen, settings.hosted.gateway) = (again.node, again.gateway);
+        settings.node.listen = again.node;
+        if let (Some(address), Some(bound)) = (&mut settings.hosted.gateway, again.gateway) {
+            address.set_port(bound.port());
+        }
         is_first = false;
     }
     Ok(())

@@ -44,6 +44,7 @@ fn access(open: bool, known: Option<Vec<Token>>) -> Access {
     Access {
         open,
         allowed_hosts: vec!["Gateway.lan".to_owned()],
+        trusts_local_proxies: false,
         known: watch::channel(known).1,
         map,
         passwords: None,
@@ -82,6 +83,27 @@ fn may(caller: &Caller) -> [bool; 7] {
         caller.may_see(new),
         caller.may_create().is_ok(),
     ]
+}
+
+#[test]
+fn only_the_gateway_of_dev_takes_a_chain_of_proxies_that_is_all_loopback() {
+    let strict = access(false, Some(vec![]));
+    let dev = Access { trusts_local_proxies: true, ..access(false, Some(vec![])) };
+    for (name, value, is_local) in [
+        ("x-forwarded-for", "127.0.0.1, ::1, [::1]:9, ::ffff:127.0.0.1", true),
+        ("x-real-ip", "127.0.0.1", true),
+        ("forwarded", "proto=http; For=\"[::1]\", for=127.0.0.1", true),
+        ("x-forwarded-for", "127.0.0.1, 10.0.0.1", false),
+        ("x-forwarded-for", "10.0.0.1, 127.0.0.1", false),
+        ("x-forwarded-for", "unknown", false),
+        ("x-forwarded-for", "", false),
+        ("forwarded", "for=127.0.0.1, by=127.0.0.1", false),
+        ("via", "1.1 127.0.0.1", false),
+    ] {
+        assert_eq!(admit(&dev, HERE, Some((name, value))).is_ok(), is_local, "{name}: {value}");
+        assert!(admit(&dev, ELSEWHERE, Some((name, value))).is_err());
+        assert!(admit(&strict, HERE, Some((name, value))).is_err());
+    }
 }
 
 #[test]

@@ -5,7 +5,6 @@
 
 use std::{
     error::Error,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -25,13 +24,14 @@ use quorate_influxql::admin::DestinationUrl;
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UdpSocket, lookup_host},
+    net::{TcpStream, lookup_host},
     time::timeout,
 };
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Place;
+use crate::address::DatagramSender;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines are joined into datagrams of up to this size, which pass an Ethernet whole.
@@ -59,12 +59,13 @@ pub(super) struct Destination {
     /// The path and the parameters of a write.
     target: String,
     connection: Option<Connection>,
+    udp: DatagramSender,
 }
 
 impl Destination {
     pub(super) fn new(url: &str, place: &Place) -> Self {
         let target = DestinationUrl::parse(url).map(|url| target(&url, place)).unwrap_or_default();
-        Self { url: url.to_owned(), target, connection: None }
+        Self { url: url.to_owned(), target, connection: None, udp: DatagramSender::default() }
     }
 
     pub(super) async fn send(&mut self, lines: Bytes) -> Result<(), Failure> {
@@ -75,7 +76,8 @@ impl Destination {
             status: None,
         })?;
         let passing = |why| Failure { why, may_pass: true, status: None };
-        let sent = timeout(TIMEOUT, attempt(url, &self.target, &mut self.connection, lines))
+        let kept = (&mut self.connection, &mut self.udp);
+        let sent = timeout(TIMEOUT, attempt(url, &self.target, kept, lines))
             .await
             .map_err(|_| passing("it does not answer".to_owned()))?;
         match sent.map_err(|error| passing(error.to_string()))? {
@@ -116,18 +118,21 @@ fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
 async fn attempt(
     url: DestinationUrl<'_>,
     target: &str,
-    kept: &mut Option<Connection>,
+    (kept, udp): (&mut Option<Connection>, &mut DatagramSender),
     lines: Bytes,
 ) -> Outcome<StatusCode> {
     let address = (url.host, url.port);
     if url.scheme == "udp" {
-        return send_datagrams(address, &lines).await;
+        return send_datagrams(udp, address, &lines).await;
     }
     let mut request = Request::post(target)
         .header(HOST, url.authority)
         .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
     if !url.login.is_empty() {
-        let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(url.login)));
+        // Basic authentication has the colon also without a password.
+        let colon = (!url.login.contains(':')).then_some(b':');
+        let login = Vec::from_iter(percent_decode_str(url.login).chain(colon));
+        let login = BASE64_STANDARD.encode(login);
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
     }
     let mut connection = match kept.take().filter(|(sender, _)| !sender.is_closed()) {
@@ -175,11 +180,12 @@ async fn speak_http(stream: Box<dyn Stream>) -> Outcome<Connection> {
     Ok((sender, AbortOnDropHandle::new(tokio::spawn(driver))))
 }
 
-async fn send_datagrams(address: (&str, u16), mut lines: &[u8]) -> Outcome<StatusCode> {
-    let to = lookup_host(address).await?.next().ok_or("the name has no address")?;
-    let any =
-        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+async fn send_datagrams(
+    udp: &mut DatagramSender,
+    address: (&str, u16),
+    mut lines: &[u8],
+) -> Outcome<StatusCode> {
+    let found = Vec::from_iter(lookup_host(address).await?);
     let mut status = StatusCode::NO_CONTENT;
     while !lines.is_empty() {
         let (first, rest) = datagram(lines);
@@ -187,7 +193,7 @@ async fn send_datagrams(address: (&str, u16), mut lines: &[u8]) -> Outcome<Statu
         if first.len() > MAX_DATAGRAM_BYTES {
             status = StatusCode::PAYLOAD_TOO_LARGE;
         } else {
-            socket.send_to(first, to).await?;
+            udp.send(&found, first).await?;
         }
         lines = rest;
     }

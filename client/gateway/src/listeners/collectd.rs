@@ -7,7 +7,11 @@
 use quorate_client::Point;
 
 use self::types::Types;
-use super::{Sink, losses::Dropped, wrong};
+use super::{
+    Sink,
+    losses::{Dropped, Loss},
+    wrong,
+};
 use crate::{config::GatewayConfig, server::GatewayError};
 
 mod types;
@@ -105,9 +109,10 @@ impl Collectd {
                     sink(Err(dropped));
                 }
             }
-            ENCRYPTED => sink(Err(Dropped::refused(
-                "a packet is encrypted; set the sender's SecurityLevel to None or Sign",
-            ))),
+            ENCRYPTED => sink(Err(Dropped {
+                loss: Loss::Encrypted,
+                why: "a packet is encrypted; set the sender's SecurityLevel to None or Sign".into(),
+            })),
             _ => {}
         }
         Some(rest)
@@ -124,25 +129,30 @@ impl Collectd {
             ("type_instance", text(subject.type_instance)?),
         ];
         let names = self.types.names(kind).filter(|names| names.len() == values.len());
-        let names = names.ok_or_else(|| {
-            Dropped::refused(format!(
+        let names = names.ok_or_else(|| Dropped {
+            loss: Loss::UnknownType,
+            why: format!(
                 "collectd_typesdb has no type {kind:?} with {} values; add the sender's types.db",
                 values.len()
-            ))
+            ),
         })?;
-        let mut add = |measurement: &str, fields: &mut dyn Iterator<Item = (&str, f64)>| {
+        let mut add = |measurement: &str, names: &[&str], values: &[f64]| {
             let present = tags.iter().filter(|(_, value)| !value.is_empty());
             let point =
                 present.fold(Point::builder(measurement), |it, (key, value)| it.tag(key, value));
-            let point = fields.fold(point, |it, (name, value)| it.field(name, value));
-            sink(point.at(subject.time).map_err(|error| Dropped::invalid(measurement, &error)));
+            let fields = names.iter().zip(values);
+            let point = fields.fold(point, |it, (name, value)| it.field(*name, *value));
+            sink(
+                point
+                    .at(subject.time)
+                    .map_err(|error| Dropped::invalid(measurement, values, &error)),
+            );
         };
-        let mut fields = names.iter().map(String::as_str).zip(values.iter().copied());
         if self.joins {
-            add(plugin, &mut fields);
+            add(plugin, &Vec::from_iter(names.iter().map(String::as_str)), values);
         } else {
-            for (name, value) in fields {
-                add(&format!("{plugin}_{name}"), &mut [("value", value)].into_iter());
+            for (name, value) in names.iter().zip(values) {
+                add(&format!("{plugin}_{name}"), &["value"], &[*value]);
             }
         }
         Ok(())

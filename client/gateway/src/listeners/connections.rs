@@ -2,82 +2,148 @@
 //!
 //! Invariants: only whole lines go into the queue, because a line that was cut short may still parse, with a wrong value.
 //! A connection is read only when the queue has room, and keeps no more than one unfinished line. An idle connection stays
-//! open, because its sender would lose the first lines that it writes after a close.
+//! open, because its sender would lose the first lines that it writes after a close. A connection beyond the limit is closed
+//! and counted, because senders never hang up to make room.
 
-use std::{io::ErrorKind, mem::take, sync::Arc, time::Duration};
+use std::{
+    io::{ErrorKind, Read},
+    mem::take,
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
+    io::Interest,
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
 
-use super::{
-    losses::{Loss, Losses, is_time_to_warn},
-    queue::{Queue, reserve},
+use super::{Inlet, losses::Loss, queue::reserve};
+use crate::{
+    config::GatewayConfig,
+    memory_budget::{MemoryBudget, Share},
+    server::accept,
 };
-use crate::{refusal::Refusal, server::accept};
 
 /// The longest line, and the most bytes that are read at once.
 pub(super) const LINE_BYTES: usize = 4 << 10;
 pub(super) const TOO_LONG: &str = "a line is longer than 4 KiB";
 const READ_BYTES: usize = 16 << 10;
-/// What the task of a connection takes.
-const TASK_BYTES: usize = 2 << 10;
+/// What an idle connection takes.
+const TASK_BYTES: u32 = 2 << 10;
 /// After this much silence, the kernel asks whether a sender still exists.
 const PROBE_AFTER: Duration = Duration::from_secs(60);
 
-/// Serves a quarter of `max_connections` at a time, until it is dropped. They take no places from HTTP.
-pub(super) async fn serve(
-    listener: TcpListener,
-    max_connections: u32,
-    queue: Queue,
-    losses: Arc<Losses>,
-) {
-    // Connections that took all of `buffer_bytes` would leave no room to read them.
-    let affordable = queue.memory_budget.total() / (TASK_BYTES + LINE_BYTES);
-    let most = (affordable.min(max_connections as usize) / 4).max(1);
-    let (mut open, mut warned) = (JoinSet::new(), None);
+/// The most connections. They take a quarter of `buffer_bytes` at most, and no places from HTTP.
+pub(super) fn most(config: &GatewayConfig) -> u32 {
+    (config.buffer_bytes / 4 / TASK_BYTES).min(config.graphite_files.unwrap_or(u32::MAX)).max(1)
+}
+
+/// Serves connections until the gateway stops, and then reads what they have sent.
+pub(super) async fn serve(mut listeners: Vec<TcpListener>, most: u32, inlet: Arc<Inlet>) {
+    let budget = &inlet.queue.memory_budget;
+    // Unfinished lines that took all of `buffer_bytes` would leave no room to read their ends.
+    let for_lines = MemoryBudget::new((budget.total() / 8).max(LINE_BYTES) as u32);
+    let advice = match most < budget.total() as u32 / 4 / TASK_BYTES {
+        true => "raise the limit on open files with 'ulimit -n', or LimitNOFILE= of systemd",
+        false => "raise `memory`",
+    };
+    let full = format!("it serves {most} connections, and has closed a further one; {advice}");
+    let (mut open, mut waiting) = (JoinSet::new(), Vec::new());
     loop {
-        let Some((stream, _)) = accept(&listener).await else { continue };
-        while open.try_join_next().is_some() {}
-        if open.len() >= most {
-            let why =
-                Refusal::busy("too many connections of Graphite (a quarter of max_connections)");
-            if is_time_to_warn(&mut warned) {
-                tracing::warn!(most, %why, "further senders wait until a connection is closed");
+        let (stream, sender) = match inlet.stop.run_until_cancelled(accept(&mut listeners)).await {
+            Some(Some((stream, peer))) => (stream, peer.ip()),
+            Some(None) => continue,
+            None => {
+                waiting
+                    .extend(listeners.drain(..).filter_map(|it| Some((it.into_std().ok()?, most))));
+                let Some(next) = next_waiting(&mut waiting) else { break };
+                next
             }
-            open.join_next().await;
+        };
+        while open.try_join_next().is_some() {}
+        if open.len() >= most as usize {
+            inlet.losses.count(Loss::Connection, 1, sender, &full);
+            continue;
         }
         let _ =
             SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_AFTER));
-        let share = reserve(&queue.memory_budget, TASK_BYTES + LINE_BYTES).await;
-        let (queue, losses) = (queue.clone(), Arc::clone(&losses));
+        let share = reserve(budget, TASK_BYTES as usize).await;
+        let (inlet, for_lines) = (Arc::clone(&inlet), for_lines.clone());
         open.spawn(async move {
-            read(&stream, &queue, &losses).await;
+            read(&stream, sender, &inlet, &for_lines).await;
             drop(share);
         });
     }
+    while open.join_next().await.is_some() {}
 }
 
-async fn read(stream: &TcpStream, queue: &Queue, losses: &Losses) {
-    let mut lines = Lines::default();
-    while stream.readable().await.is_ok() {
+/// A connection that the kernel has accepted before the stop. Each socket comes with the most connections that it may still have.
+fn next_waiting(sockets: &mut Vec<(std::net::TcpListener, u32)>) -> Option<(TcpStream, IpAddr)> {
+    loop {
+        let (socket, left) = sockets.last_mut()?;
+        if *left > 0
+            && let Ok((stream, peer)) = socket.accept()
+            && let Ok(stream) =
+                stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
+        {
+            *left -= 1;
+            return Some((stream, peer.ip().to_canonical()));
+        }
+        sockets.pop();
+    }
+}
+
+async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &MemoryBudget) {
+    let Inlet { queue, losses, stop } = inlet;
+    let (mut lines, mut held) = (Lines::default(), Vec::<Share>::new());
+    // After a stop, only what the kernel can have kept is read, so that a sender that goes on does not hold the gateway up.
+    let mut left = None;
+    while left != Some(0) {
+        if left.is_none() && stop.run_until_cancelled(stream.readable()).await.is_none() {
+            left = Some(SockRef::from(stream).recv_buffer_size().unwrap_or(0));
+        }
         let room = queue.room(LINE_BYTES + READ_BYTES).await;
         let mut buffer = vec![0; READ_BYTES];
-        let length = match stream.try_read(&mut buffer) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
+        let mut receive = || (&*SockRef::from(stream)).read(&mut buffer);
+        // Tokio may not know yet what has arrived before a stop.
+        let got =
+            if left.is_some() { receive() } else { stream.try_io(Interest::READABLE, receive) };
+        let length = match got {
+            Err(error) if error.kind() == ErrorKind::WouldBlock && left.is_none() => continue,
             Ok(0) | Err(_) => break,
             Ok(length) => length,
         };
+        left = left.map(|left: usize| left.saturating_sub(length));
         let (whole, is_too_long) = lines.add(&buffer[..length]);
-        losses.count(Loss::Malformed, is_too_long.into(), TOO_LONG);
+        losses.count(Loss::Malformed, is_too_long.into(), sender, TOO_LONG);
+        held.clear();
+        if let bytes @ 1.. = lines.unfinished.len() {
+            if let Some(share) = for_lines.take_within(bytes, for_lines.total()) {
+                held = vec![share, reserve(&queue.memory_budget, bytes).await];
+            } else {
+                lines = Lines { unfinished: Vec::new(), is_skipping: true };
+                losses.count(
+                    Loss::Busy,
+                    1,
+                    sender,
+                    "unfinished lines have no memory left; raise `memory`",
+                );
+            }
+        }
         if !whole.is_empty() {
-            queue.push(room, whole.into());
+            queue.push(room, whole.into(), sender);
         }
     }
     let is_cut = !lines.unfinished.trim_ascii().is_empty();
-    losses.count(Loss::Malformed, is_cut.into(), "a connection has ended without a final newline");
+    losses.count(
+        Loss::Malformed,
+        is_cut.into(),
+        sender,
+        "a connection has ended without a final newline",
+    );
 }
 
 /// Cuts a stream behind its newlines.

@@ -2,19 +2,26 @@
 //!
 //! Invariant: a datagram goes into the queue, or the kernel has dropped it and it is counted. Only Linux tells that count.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use socket2::SockRef;
-use tokio::{net::UdpSocket, time::sleep};
+use tokio::{net::UdpSocket, sync::watch, time::sleep};
 
 use super::{
+    Inlet,
     losses::{Loss, Losses},
-    queue::Queue,
 };
 
 /// How often the kernel is asked what it has dropped.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
-const OVERFLOW: &str = "the kernel had no room for datagrams; if the cluster is taking writes, raise \
+/// The least that a datagram takes of the kernel's buffer beside its bytes.
+const KERNEL_BYTES: usize = 256;
+const OVERFLOW: &str = "the kernel had no room for datagrams of this or other senders; if the cluster is taking writes, raise \
                         udp_read_buffer_bytes and the system's net.core.rmem_max";
 
 /// Binds a socket that asks for a receive buffer of `buffer_bytes`. With 0, it keeps the system's default.
@@ -33,40 +40,79 @@ pub(super) fn bind(addr: SocketAddr, buffer_bytes: u32) -> io::Result<UdpSocket>
     UdpSocket::from_std(socket)
 }
 
-/// Receives until it is dropped.
-pub(super) async fn receive(socket: UdpSocket, queue: Queue) {
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        if let Ok(length) = socket.recv(&mut buffer).await {
-            let room = queue.room(length).await;
-            queue.push(room, buffer[..length].into());
+/// Receives until the gateway stops, and then empties the kernel's buffer.
+pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
+    let local = socket.local_addr().map_or(IpAddr::from([0; 4]), |addr| addr.ip());
+    let (latest, mut buffer) = (watch::Sender::new(local), vec![0; 1 << 16]);
+    let mut overflows = Overflows::of(&socket);
+    let receiving = async {
+        while let Some(got) = inlet.stop.run_until_cancelled(socket.recv_from(&mut buffer)).await {
+            if let Ok((length, from)) = got {
+                push(&inlet, &buffer[..length], from, &latest).await;
+            }
         }
-    }
+        // Tokio may not know yet what has arrived. Senders that go on must not keep the gateway from stopping.
+        let mut left = SockRef::from(&socket).recv_buffer_size().unwrap_or(0);
+        let socket = socket.into_std().ok()?;
+        while left > 0
+            && let Ok((length, from)) = socket.recv_from(&mut buffer)
+        {
+            left = left.saturating_sub(length + KERNEL_BYTES);
+            push(&inlet, &buffer[..length], from, &latest).await;
+        }
+        Some(socket)
+    };
+    let watching = async {
+        loop {
+            sleep(COUNT_EVERY).await;
+            let sender = *latest.borrow();
+            overflows.count(&inlet.losses, sender).await;
+        }
+    };
+    // The kernel tells its count only while the socket is open.
+    let _open = tokio::select! {
+        socket = receiving => socket,
+        () = watching => None,
+    };
+    let sender = *latest.borrow();
+    overflows.count(&inlet.losses, sender).await;
 }
 
-/// Counts the datagrams that the kernel drops for a socket, until the future is dropped.
-pub(super) fn count_overflows(
-    socket: &UdpSocket,
-    losses: Arc<Losses>,
-) -> impl Future<Output = ()> + use<> {
-    let is_ipv6 = socket.local_addr().is_ok_and(|addr| addr.is_ipv6());
-    let (path, inode) = (if is_ipv6 { "/proc/net/udp6" } else { "/proc/net/udp" }, inode(socket));
-    async move {
-        let Some(inode) = inode.filter(|_| std::path::Path::new(path).exists()) else {
+async fn push(inlet: &Inlet, datagram: &[u8], from: SocketAddr, latest: &watch::Sender<IpAddr>) {
+    let sender = from.ip().to_canonical();
+    latest.send_replace(sender);
+    inlet.queue.push(inlet.queue.room(datagram.len()).await, datagram.into(), sender);
+}
+
+/// Counts the datagrams that the kernel drops for a socket.
+struct Overflows {
+    /// The kernel's table, and the socket's number in it.
+    path: &'static str,
+    inode: Option<u64>,
+    counted: u32,
+}
+
+impl Overflows {
+    fn of(socket: &UdpSocket) -> Self {
+        let is_ipv6 = socket.local_addr().is_ok_and(|addr| addr.is_ipv6());
+        let path = if is_ipv6 { "/proc/net/udp6" } else { "/proc/net/udp" };
+        let inode = inode(socket).filter(|_| std::path::Path::new(path).exists());
+        if inode.is_none() {
             tracing::warn!(
                 "datagrams that the kernel drops are not counted, because there is no {path}"
             );
-            return;
-        };
-        let mut counted = 0_u32;
-        loop {
-            sleep(COUNT_EVERY).await;
-            // A socket can be missing from a table that changes while it is read.
-            let table = tokio::fs::read_to_string(path).await.unwrap_or_default();
-            if let Some(drops) = drops(&table, inode) {
-                losses.count(Loss::Overflow, drops.wrapping_sub(counted).into(), OVERFLOW);
-                counted = drops;
-            }
+        }
+        Self { path, inode, counted: 0 }
+    }
+
+    /// The kernel does not say whose datagrams it has dropped, so `sender` is that of the latest one that it has kept.
+    async fn count(&mut self, losses: &Losses, sender: IpAddr) {
+        let Some(inode) = self.inode else { return };
+        // A socket can be missing from a table that changes while it is read.
+        let table = tokio::fs::read_to_string(self.path).await.unwrap_or_default();
+        if let Some(drops) = drops(&table, inode) {
+            losses.count(Loss::Overflow, drops.wrapping_sub(self.counted).into(), sender, OVERFLOW);
+            self.counted = drops;
         }
     }
 }

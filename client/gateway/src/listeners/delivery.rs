@@ -5,13 +5,14 @@
 
 use std::{
     mem::{replace, take},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
+use hyper::StatusCode;
 use quorate_client::{Batch, Point};
-use quorate_protocol::point::Value;
+use quorate_protocol::{name::shell_word, point::Value};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -23,14 +24,14 @@ use super::{
 use crate::{
     access::Caller,
     audit::Author,
-    lines::{names_time, without_time},
+    lines::point_without_time,
     refusal::Refusal,
     shared::Shared,
     store::{self, Destination, Rejected, Written},
 };
 
-/// How long a batch waits for more points.
-const LINGER: Duration = Duration::from_millis(50);
+/// How long a batch waits for more points. No sender waits for it, and each batch costs the nodes a sync.
+const LINGER: Duration = Duration::from_secs(1);
 /// A batch ends at any of these sizes. Each of Graphite's names may be a column of its own.
 const BATCH_POINTS: usize = 5_000;
 const BATCH_COLUMNS: usize = 500;
@@ -50,62 +51,65 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Runs until the sockets are closed and the queue is empty. At `end`, it counts what is left as lost.
     pub(super) async fn run(self, mut parcels: Parcels, end: CancellationToken) {
-        let mut unwritten = 0;
-        if end.run_until_cancelled(self.deliver(&mut parcels, &mut unwritten)).await.is_none() {
-            while let Ok(parcel) = parcels.receiver.try_recv() {
-                unwritten += self.parse(&parcel).len();
-            }
+        let working = async {
+            let mut unwritten = None;
+            end.run_until_cancelled(self.deliver(&mut parcels, &mut unwritten)).await;
             let why = "the cluster has not confirmed them within stop_timeout_ms";
-            self.losses.count(Loss::Busy, unwritten as u64, why);
+            if let Some((sender, points)) = unwritten {
+                self.losses.count(Loss::Busy, points as u64, sender, why);
+            }
+            while let Some(parcel) = parcels.receiver.recv().await {
+                self.losses.count(Loss::Busy, self.parse(&parcel).len() as u64, parcel.sender, why);
+            }
+        };
+        tokio::select! {
+            () = working => {}
+            () = self.losses.keep_reporting() => {}
         }
+        self.losses.report(Duration::ZERO).await;
     }
 
-    /// Keeps the number of points that are parsed, but neither stored nor counted as lost, in `unwritten`.
-    async fn deliver(&self, parcels: &mut Parcels, unwritten: &mut usize) {
+    /// `unwritten` has the sender and the number of the points that are parsed, but neither stored nor counted as lost.
+    async fn deliver(&self, parcels: &mut Parcels, unwritten: &mut Option<(IpAddr, usize)>) {
         while let Some(first) = parcels.receiver.recv().await {
-            let (mut batch, mut size) = (Batch::new(), Size::default());
+            let mut gathered = Gathered::default();
             let (mut next, due) = (Some(first), Instant::now() + LINGER);
             while let Some(parcel) = next {
                 let points = self.parse(&parcel);
-                *unwritten += points.len();
+                let count = gathered.points + points.len();
+                let (_, count) = unwritten.insert((parcel.sender, count));
                 for point in points {
-                    size.push(&mut batch, &point);
-                    if size.is_full() {
-                        self.write(take(&mut batch), parcels).await;
-                        *unwritten -= take(&mut size).points;
+                    gathered.push(&point, parcel.sender);
+                    if gathered.is_full() {
+                        self.write(&gathered, parcels).await;
+                        *count -= take(&mut gathered).points;
                     }
                 }
                 drop(parcel);
                 next = timeout_at(due, parcels.receiver.recv()).await.ok().flatten();
             }
-            self.write(batch, parcels).await;
-            *unwritten -= size.points;
+            self.write(&gathered, parcels).await;
+            *unwritten = None;
         }
     }
 
     fn parse(&self, parcel: &Parcel) -> Vec<Point> {
-        let mut points = Vec::new();
+        let (mut points, mut rejected) = (Vec::new(), Rejected::default());
         self.format.parse(&parcel.bytes, parcel.arrived, &mut |parsed| match parsed {
-            Ok(point) => points.push(point),
-            Err(dropped) => self.losses.count(dropped.loss, 1, &dropped.why),
+            Ok(point) => points.extend(point_without_time(point, &mut rejected)),
+            Err(dropped) => self.losses.count(dropped.loss, 1, parcel.sender, &dropped.why),
         });
+        self.count_rejected(&rejected, parcel.sender);
         points
     }
 
-    async fn write(&self, mut batch: Batch, parcels: &Parcels) {
-        if names_time(&batch) {
-            let mut rejected = Rejected::default();
-            batch = without_time(&batch, &mut rejected);
-            self.count_rejected(&rejected);
-        }
-        if batch.is_empty() {
-            return;
-        }
-        let _share = reserve(&self.shared.memory_budget, store::memory(&batch)).await;
+    async fn write(&self, gathered: &Gathered, parcels: &Parcels) {
+        let (batch, Some((_, of_oldest))) = (&gathered.batch, gathered.oldest) else { return };
+        let _share = reserve(&self.shared.memory_budget, store::memory(batch)).await;
         let give_up = Instant::now() + RETRY_FOR;
         loop {
             let mut written = Written::default();
-            let failure = self.attempt(&batch, &mut written).await.err();
+            let failure = self.attempt(batch, &mut written).await.err();
             let is_temporary = failure.as_ref().is_some_and(|it| it.retry_after().is_some());
             // Shards that are down must not crowd out the points of those that are up.
             let is_in_the_way = written.stored > 0 && parcels.is_crowded();
@@ -114,11 +118,16 @@ impl Delivery {
                 continue;
             }
             self.shared.senders.count(None, written.stored);
-            self.count_rejected(&written.rejected);
+            // If no row has failed, the oldest point is among those that have expired, or the whole batch has failed.
+            let row = written
+                .failed_row
+                .and_then(|it| gathered.senders.get(it.measurement as usize)?.get(it.row as usize));
+            let sender = row.copied().unwrap_or(of_oldest);
+            self.count_rejected(&written.rejected, sender);
             if let Some(failure) = failure {
                 let left = batch.rows().saturating_sub(written.stored + written.rejected.points);
                 let loss = if is_temporary { Loss::Busy } else { Loss::Refused };
-                self.losses.count(loss, left as u64, &failure.text);
+                self.losses.count(loss, left as u64, sender, &self.explain(&failure));
             }
             return;
         }
@@ -132,28 +141,58 @@ impl Delivery {
         store.alone(&to, batch, None, deadline, written).await
     }
 
-    fn count_rejected(&self, rejected: &Rejected) {
+    /// The cause of a failure, and the command that ends it. A stray packet must not get in the way of a restore, so a listener
+    /// creates its database only with `create_databases`.
+    fn explain(&self, failure: &Refusal) -> String {
+        let Destination { database, policy, .. } = &self.to;
+        let has_database = self.shared.store.client().map().database_named(database).is_some();
+        let (why, database) = (&failure.text, shell_word(database));
+        match policy {
+            _ if failure.status != StatusCode::NOT_FOUND => why.clone(),
+            Some(policy) if has_database => {
+                format!(
+                    "{why}; create it with: quorate rp create {database} {}",
+                    shell_word(policy)
+                )
+            }
+            _ => format!("{why}; create it with: quorate db create {database}"),
+        }
+    }
+
+    /// `sender` is that of the first reason.
+    fn count_rejected(&self, rejected: &Rejected, sender: IpAddr) {
         if !rejected.is_empty() {
-            self.losses.count(Loss::Refused, rejected.points as u64, &rejected.reasons());
+            let reasons = rejected.reasons();
+            let why = format!("{}{}", reasons.lines().next().unwrap_or_default(), rejected.hint());
+            self.losses.count(Loss::Refused, rejected.points as u64, sender, &why);
         }
     }
 }
 
-/// The size of a batch, which would take long to compute after each point.
+/// A batch with its senders, and its size, which would take long to compute after each point.
 #[derive(Default)]
-struct Size {
+struct Gathered {
+    batch: Batch,
+    /// The sender of each row of each measurement.
+    senders: Vec<Vec<IpAddr>>,
+    /// The time and the sender of the oldest point.
+    oldest: Option<(i64, IpAddr)>,
     points: usize,
     /// The number of columns of each measurement, and their sum.
     columns: (Vec<usize>, usize),
     bytes: usize,
 }
 
-impl Size {
-    fn push(&mut self, batch: &mut Batch, point: &Point) {
-        let (at, _) = batch.push_row(point);
+impl Gathered {
+    fn push(&mut self, point: &Point, sender: IpAddr) {
+        let (at, _) = self.batch.push_row(point);
+        let measurements = self.batch.measurements();
+        self.senders.resize_with(measurements.len(), Vec::new);
+        self.senders[at].push(sender);
+        self.oldest = self.oldest.into_iter().chain([(point.time(), sender)]).min();
         let (each, sum) = &mut self.columns;
-        each.resize(batch.measurements().len(), 0);
-        let columns = batch.measurements()[at].columns().len();
+        each.resize(measurements.len(), 0);
+        let columns = measurements[at].columns().len();
         *sum += columns - replace(&mut each[at], columns);
         let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
         let fields = point.fields().iter().map(|(name, value)| name.len() + text(value));

@@ -63,7 +63,10 @@ impl Graphite {
         for (key, value) in tags.filter(|(_, value)| !value.is_empty()) {
             point = point.tag(key, value);
         }
-        point.field(&named.field, value).at(time).map_err(|error| Dropped::invalid(name, &error))
+        point
+            .field(&named.field, value)
+            .at(time)
+            .map_err(|error| Dropped::invalid(name, &[value], &error))
     }
 }
 

@@ -1,41 +1,69 @@
-//! Counts what a listener does not store, and tells the log why, because the senders cannot be told.
+//! Counts what a listener does not store, and tells the log and the nodes why, because the senders cannot be told.
 //!
-//! Invariant: every loss is counted at once. The log gets at most one line a minute for each listener and reason,
-//! with the number of losses since the last line, and a last line when the listener ends.
+//! Invariants: every loss is counted at once. The log gets at most one line a minute for each listener and kind of loss,
+//! with the number of losses since the last line, and a last line when the listener ends. Each kind is a notice of its own,
+//! so that a frequent loss hides no other.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    net::IpAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use quorate_protocol::{point::PointError, text::abridged};
-use tokio::time::Instant;
+use futures_util::future::join_all;
+use quorate_client::Client;
+use quorate_protocol::{message::ReportLoss, point::PointError, text::abridged};
+use tokio::time::{Instant, sleep};
+
+use crate::address::ListenAddress;
 
 const WARN_EVERY: Duration = Duration::from_secs(60);
+/// How long a loss stays a notice, how often the nodes are told meanwhile, and how long they have to answer.
+const SHOWN_FOR: Duration = Duration::from_millis(ReportLoss::MAX_MS as u64);
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The reason of a loss.
+/// The kind of a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     /// A line, or the rest of a packet, cannot be parsed.
     Malformed,
-    /// A value is NaN or infinite. Senders say so when they have no value, so the log is silent about it.
+    /// A point has nothing but NaN. Senders say so when they have no value, so it is only counted.
+    NoValue,
+    /// A point has a value that is infinite, or NaN beside other values.
     NotFinite,
-    /// The gateway or the cluster will never take it.
+    /// A packet is encrypted.
+    Encrypted,
+    /// The names of a packet's values are unknown.
+    UnknownType,
+    /// The cluster will never take a point.
     Refused,
     /// The cluster has not taken a point in time.
     Busy,
     /// The kernel had no room for a datagram.
     Overflow,
+    /// A connection was closed, because there are too many.
+    Connection,
 }
 
 impl Loss {
+    const KINDS: usize = Self::Connection as usize + 1;
+
     const fn label(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
-            Self::NotFinite => "not_finite",
-            Self::Refused => "refused",
+            Self::NoValue | Self::NotFinite => "not_finite",
+            Self::Encrypted | Self::UnknownType | Self::Refused => "refused",
             Self::Busy => "busy",
             Self::Overflow => "overflow",
+            Self::Connection => "connection",
+        }
+    }
+
+    const fn advice(self) -> &'static str {
+        match self {
+            Self::Malformed | Self::NotFinite => "; correct that sender",
+            _ => "",
         }
     }
 }
@@ -52,13 +80,13 @@ impl Dropped {
         Self { loss: Loss::Malformed, why: why.into() }
     }
 
-    pub(super) fn refused(why: impl Into<String>) -> Self {
-        Self { loss: Loss::Refused, why: why.into() }
-    }
-
-    /// The point of the metric `name` is not valid.
-    pub(super) fn invalid(name: &str, error: &PointError) -> Self {
-        let loss = if *error == PointError::NotFinite { Loss::NotFinite } else { Loss::Malformed };
+    /// The point of the metric `name` with these values is not valid.
+    pub(super) fn invalid(name: &str, values: &[f64], error: &PointError) -> Self {
+        let loss = match error {
+            PointError::NotFinite if values.iter().all(|it| it.is_nan()) => Loss::NoValue,
+            PointError::NotFinite => Loss::NotFinite,
+            _ => Loss::Malformed,
+        };
         Self { loss, why: format!("{error}: {}", abridged(name)) }
     }
 }
@@ -66,60 +94,97 @@ impl Dropped {
 /// The losses of one listener.
 pub(super) struct Losses {
     listener: &'static str,
-    told: Mutex<[Told; 5]>,
+    address: ListenAddress,
+    client: Client,
+    /// Tells this listener's reports from those of others.
+    source: u64,
+    kinds: Mutex<[Option<Latest>; Loss::KINDS]>,
 }
 
-/// What the log has said about one reason.
-#[derive(Default)]
-struct Told {
-    at: Option<Instant>,
-    /// The losses since then, and the cause of the latest.
-    untold: Option<(Loss, u64, String)>,
+/// The latest loss of one kind.
+struct Latest {
+    loss: Loss,
+    at: Instant,
+    sender: IpAddr,
+    why: String,
+    /// The number of losses since the notice began.
+    total: u64,
+    /// When the log was last told, and the number of losses since then.
+    logged: Option<Instant>,
+    unlogged: u64,
 }
 
-impl Told {
-    fn tell(&mut self, listener: &str) {
-        if let Some((loss, dropped, why)) = self.untold.take() {
+impl Latest {
+    fn log(&mut self, listener: &str) {
+        let Self { loss, sender, why, unlogged: dropped, .. } = &*self;
+        if *dropped > 0 {
             let reason = loss.label();
-            tracing::warn!(listener, reason, dropped, why, "a listener has dropped data");
+            tracing::warn!(listener, reason, dropped, %sender, why, "a listener has dropped data");
+            (self.logged, self.unlogged) = (Some(Instant::now()), 0);
         }
     }
 }
 
-impl Drop for Losses {
-    fn drop(&mut self) {
-        let all = self.told.get_mut().unwrap_or_else(PoisonError::into_inner);
-        all.iter_mut().for_each(|told| told.tell(self.listener));
-    }
-}
-
 impl Losses {
-    pub(super) fn new(listener: &'static str) -> Self {
-        Self { listener, told: Mutex::default() }
+    pub(super) fn new(listener: &'static str, address: ListenAddress, client: Client) -> Self {
+        let source = client.env().next_u128() as u64;
+        Self { listener, address, client, source, kinds: Mutex::default() }
     }
 
-    pub(super) fn count(&self, loss: Loss, dropped: u64, why: &str) {
+    fn kinds(&self) -> MutexGuard<'_, [Option<Latest>; Loss::KINDS]> {
+        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn count(&self, loss: Loss, dropped: u64, sender: IpAddr, why: &str) {
         if dropped == 0 {
             return;
         }
         metrics::counter!("quorate_gateway_udp_dropped_total", "reason" => loss.label())
             .increment(dropped);
-        if loss != Loss::NotFinite {
-            let told = &mut self.told.lock().unwrap_or_else(PoisonError::into_inner)[loss as usize];
-            let earlier = told.untold.as_ref().map_or(0, |(_, dropped, _)| *dropped);
-            told.untold = Some((loss, earlier + dropped, abridged(why).into_owned()));
-            if is_time_to_warn(&mut told.at) {
-                told.tell(self.listener);
-            }
+        if loss == Loss::NoValue {
+            return;
+        }
+        let slot = &mut self.kinds()[loss as usize];
+        let earlier = slot.take().filter(|it| it.at.elapsed() < SHOWN_FOR);
+        let (total, logged, unlogged) =
+            earlier.map_or((0, None, 0), |it| (it.total, it.logged, it.unlogged));
+        let (total, unlogged) = (total + dropped, unlogged + dropped);
+        let (at, why) = (Instant::now(), abridged(why).into_owned());
+        let latest = slot.insert(Latest { loss, at, sender, why, total, logged, unlogged });
+        if logged.is_none() {
+            latest.log(self.listener);
         }
     }
-}
 
-/// Whether a warning that was last given at `warned` is due again. If so, it counts as given.
-pub(super) fn is_time_to_warn(warned: &mut Option<Instant>) -> bool {
-    let is_due = warned.is_none_or(|at| at.elapsed() >= WARN_EVERY);
-    if is_due {
-        *warned = Some(Instant::now());
+    /// Keeps the log and the nodes informed until it is dropped.
+    pub(super) async fn keep_reporting(&self) {
+        loop {
+            sleep(REPORT_EVERY).await;
+            self.report(WARN_EVERY).await;
+        }
     }
-    is_due
+
+    /// Tells the nodes of the recent losses, and logs those whose last line is at least `quiet` old.
+    pub(super) async fn report(&self, quiet: Duration) {
+        let mut reports = Vec::new();
+        for latest in self.kinds().iter_mut().flatten() {
+            if latest.logged.is_none_or(|at| at.elapsed() >= quiet) {
+                latest.log(self.listener);
+            }
+            let Latest { loss, at, sender, why, total, .. } = &*latest;
+            let Some(left) = SHOWN_FOR.checked_sub(at.elapsed()) else { continue };
+            let (listener, address, reason) = (self.listener, &self.address, loss.label());
+            let detail = format!(
+                "the listener {listener} = \"{address}\" has dropped data ({total} {reason}), most recently from {sender}: {why}{}",
+                loss.advice()
+            );
+            reports.push(ReportLoss {
+                source: self.source.wrapping_add(*loss as u64),
+                for_ms: left.as_millis() as u32,
+                detail: detail.chars().take(ReportLoss::MAX_DETAIL).collect(),
+            });
+        }
+        let admin = self.client.admin();
+        join_all(reports.iter().map(|report| admin.report_loss(report, REPORT_TIMEOUT))).await;
+    }
 }

@@ -3,7 +3,7 @@
 //! Invariants: the queue is bounded in bytes, which also count towards `buffer_bytes`. It drops nothing: a socket waits for
 //! room, and meanwhile the kernel holds senders of TCP back, and keeps or drops datagrams.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{
@@ -44,6 +44,7 @@ pub(super) struct Parcels {
 /// A datagram, or some whole lines.
 pub(super) struct Parcel {
     pub(super) bytes: Box<[u8]>,
+    pub(super) sender: IpAddr,
     /// The time of points that have none, in nanoseconds since the Unix epoch.
     pub(super) arrived: i64,
     _room: Room,
@@ -71,14 +72,14 @@ impl Queue {
         Room { permit, share: reserve(&self.memory_budget, cost).await }
     }
 
-    pub(super) fn push(&self, mut room: Room, bytes: Box<[u8]>) {
+    pub(super) fn push(&self, mut room: Room, bytes: Box<[u8]>, sender: IpAddr) {
         let cost = bytes.len() + PARCEL_BYTES;
         room.share.shrink_to(cost);
         if let Some(permit) = &mut room.permit {
             drop(permit.split(permit.num_permits().saturating_sub(cost)));
         }
-        // The other end is dropped only when the gateway ends.
-        let _ = self.parcels.send(Parcel { bytes, arrived: now(), _room: room });
+        // The other end outlives all sockets.
+        let _ = self.parcels.send(Parcel { bytes, sender, arrived: now(), _room: room });
     }
 }
 

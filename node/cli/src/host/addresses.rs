@@ -75,8 +75,13 @@ impl Advertised {
     /// The IP address to listen on. It is a wildcard, unless the host is given as a loopback address.
     fn listen_ip(&self) -> Result<IpAddr, Fail> {
         let found = self.resolve();
+        let is_public_ipv6 = |ip: &IpAddr| ip.is_ipv6() && !ip.is_loopback() && is_own(*ip);
         match found.iter().copied().filter(|ip| is_own(*ip)).min_by_key(IpAddr::is_ipv6) {
             Some(ip) if ip.is_loopback() && self.is_loopback() => Ok(ip),
+            // Others may reach a name with both families by either, and the wildcard of IPv6 takes both.
+            Some(_) if found.iter().any(is_public_ipv6) && !are_families_apart() => {
+                Ok(Ipv6Addr::UNSPECIFIED.into())
+            }
             Some(IpAddr::V4(_)) => Ok(Ipv4Addr::UNSPECIFIED.into()),
             Some(IpAddr::V6(_)) => Ok(Ipv6Addr::UNSPECIFIED.into()),
             None if found.is_empty() => Err(Fail::failed(format!(
@@ -95,6 +100,11 @@ impl Advertised {
 /// Whether this machine has the address.
 pub(super) fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Whether the system keeps IPv4 from a socket that listens on the wildcard of IPv6.
+pub(super) fn are_families_apart() -> bool {
+    std::fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it.starts_with(b"1"))
 }
 
 /// The flags that `init` and `join` share.

@@ -6,11 +6,12 @@
 mod earlier_cluster;
 mod first_start;
 mod influxd;
+mod listeners;
 mod variables;
 mod volume;
 
 use std::{
-    env, fs,
+    env,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
@@ -26,7 +27,7 @@ pub(crate) use self::influxd::command_line;
 use self::variables::Variables;
 use super::{
     DIR_VARIABLE, Host, Record,
-    addresses::{Advertised, GATEWAY_PORT, is_own},
+    addresses::{Advertised, GATEWAY_PORT, are_families_apart, is_own},
     init,
     join::Invited,
     unusable,
@@ -47,6 +48,8 @@ The first start creates what the variables of InfluxDB's image ask for, and runs
   INFLUXDB_READ_USER, INFLUXDB_READ_USER_PASSWORD      a user that reads it
   INFLUXDB_WRITE_USER, INFLUXDB_WRITE_USER_PASSWORD    a user that writes it
   INFLUXDB_HTTP_AUTH_ENABLED=false                     everybody who reaches the port may do everything
+  INFLUXDB_GRAPHITE_ENABLED=true                       a listener and its database; also _UDP_ and _COLLECTD_,
+                                                       and their other settings, such as _DATABASE
 With _FILE after its name, a variable names a file with the value. A missing password is generated and printed.
 
 The gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings.
@@ -182,7 +185,13 @@ async fn found(
         return Err(variables::nobody_can_log_in());
     }
     init::certify(host, (DEFAULT_CLUSTER, &record.name), &advertised.names(&[]), env.unix_time())?;
-    first_start::run((host, &mut record), (node, is_open), (variables, &scripts), env).await?;
+    first_start::run(
+        (host, &mut record),
+        (node, &hosted.gateway_settings),
+        (variables, &scripts),
+        env,
+    )
+    .await?;
     if is_open || record.is_closed { Ok(record) } else { Err(variables::nobody_can_log_in()) }
 }
 
@@ -190,9 +199,10 @@ fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Res
     let (listen, gateway) = wildcards(advertised);
     host.configure(Some(format!(
         "# Each start writes this file again. Variables such as QUORATE__MEMORY override it.\n{}\
-         http = \"127.0.0.1:7180\"\ngateway_settings.plain = true\ngateway_settings.open = {}\n",
+         http = \"127.0.0.1:7180\"\ngateway_settings.plain = true\ngateway_settings.open = {}\n{}",
         host.common_settings(advertised, listen, gateway),
-        variables.is_open
+        variables.is_open,
+        variables.listeners.settings
     )))
 }
 
@@ -212,7 +222,6 @@ fn wildcards(advertised: &Advertised) -> (SocketAddr, SocketAddr) {
     // The gateway dials a node that listens on IPv6 at ::1, which Docker may have turned off.
     let node = (found.is_empty() || found.iter().any(IpAddr::is_ipv6))
         && is_own(Ipv6Addr::LOCALHOST.into());
-    let are_apart = fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|it| it.starts_with(b"1"));
-    let gateway = if are_apart { node } else { UdpSocket::bind(any(true, 0)).is_ok() };
+    let gateway = if are_families_apart() { node } else { UdpSocket::bind(any(true, 0)).is_ok() };
     (any(node, advertised.port), any(gateway, GATEWAY_PORT))
 }

@@ -13,6 +13,7 @@ use std::{
 
 use quorate_certs::files::CA_CERT;
 use quorate_client::Client;
+use quorate_gateway::ListenAddress;
 use quorate_protocol::name::shell_word;
 use quorate_status::Survey;
 use tokio::time::{Instant, sleep, timeout};
@@ -91,7 +92,7 @@ impl Host {
         };
         let serves = async {
             wait_for_member(client, &record.name).await?;
-            let gateway = self.setting("gateway").and_then(|it| it.parse().ok()).map(local_address);
+            let gateway = self.gateway().and_then(|it| it.resolve().ok()?.pop()).map(local_address);
             let opened = async {
                 while gateway.is_some_and(|addr| TcpStream::connect_timeout(&addr, POLL).is_err()) {
                     sleep(POLL / 4).await;
@@ -169,6 +170,10 @@ impl Host {
         Ok(Some(child))
     }
 
+    fn gateway(&self) -> Option<ListenAddress> {
+        self.setting("gateway")?.parse().ok()
+    }
+
     /// The file of the CA that senders on this host can read.
     pub(super) fn trusted_ca(&self) -> PathBuf {
         if self.is_system() { PUBLIC_CA.into() } else { self.certs().join(CA_CERT) }
@@ -176,7 +181,7 @@ impl Host {
 
     /// The lines that say where the page is, and how to reach and control the node.
     pub(super) fn summary(&self, advertised: &Advertised) -> String {
-        let port = self.setting("gateway").and_then(|it| it.parse::<SocketAddr>().ok());
+        let port = self.gateway();
         let page = port.map(|it| format!("  page      https://{}/\n", advertised.at(it.port())));
         let ca = self.trusted_ca();
         let mut text = format!(

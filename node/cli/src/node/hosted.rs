@@ -12,7 +12,7 @@ use std::{
 
 use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
-use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
+use quorate_gateway::{Gateway, GatewayConfig, GatewayError, ListenAddress};
 use quorate_node::Node;
 use quorate_transport::env::Env;
 use serde::{Deserialize, Serialize};
@@ -30,8 +30,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Hosted {
     /// The address of a gateway in this node's process: HTTP for Telegraf, Prometheus and others, see 'quorate gateway
-    /// --help'. None by default. Port 0 takes a free port.
-    pub(crate) gateway: Option<SocketAddr>,
+    /// --help'. None by default. `:8086` means all addresses, and port 0 takes a free port.
+    pub(crate) gateway: Option<ListenAddress>,
     /// What that gateway does and takes.
     pub(crate) gateway_settings: GatewayConfig,
 }
@@ -42,20 +42,24 @@ impl Hosted {
 
     /// Checks the gateway's settings before the node starts.
     pub(super) fn check(&self) -> Result<(), Fail> {
-        let Some(addr) = self.gateway else { return Ok(()) };
-        Gateway::check(addr, &self.gateway_settings).map_err(refused)
+        let Some(addr) = &self.gateway else { return Ok(()) };
+        Gateway::check_at(addr, &self.gateway_settings).map_err(refused)
     }
 
     /// Checks that the gateway's ports are free, so that a node does not join its cluster and then exit because of a port.
     pub(super) fn try_port(&self) -> Result<(), Fail> {
-        let Some(addr) = self.gateway else { return Ok(()) };
-        let GatewayConfig { udp, graphite, collectd, .. } = self.gateway_settings;
+        let Some(http) = &self.gateway else { return Ok(()) };
+        let [udp, graphite, collectd] = self.gateway_settings.listener_addresses();
         let taken = |addr| move |source| refused(GatewayError::Bind { addr, source });
-        for addr in [Some(addr), graphite].into_iter().flatten() {
-            TcpListener::bind(addr).map_err(taken(addr))?;
+        for address in graphite.iter().chain([http]) {
+            for addr in address.resolve().map_err(refused)? {
+                TcpListener::bind(addr).map_err(taken(addr))?;
+            }
         }
-        for addr in [udp, graphite, collectd].into_iter().flatten() {
-            UdpSocket::bind(addr).map_err(taken(addr))?;
+        for address in [udp, graphite, collectd].iter().flatten() {
+            for addr in address.resolve().map_err(refused)? {
+                UdpSocket::bind(addr).map_err(taken(addr))?;
+            }
         }
         Ok(())
     }
@@ -80,9 +84,9 @@ impl Hosted {
         env: Env,
         plain_cubic: bool,
     ) -> Result<Option<Gateway>, Fail> {
-        let Some(addr) = self.gateway else { return Ok(None) };
+        let Some(addr) = &self.gateway else { return Ok(None) };
         let mut config = self.gateway_settings.clone();
-        config.max_connections = files::connections(config.max_connections);
+        files::limit_connections(&mut config);
         let mut client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
         client.transport.plain_cubic = plain_cubic;
         let client = Client::builder().seed(local_address(node.addr()).to_string()).config(client);
@@ -90,7 +94,7 @@ impl Hosted {
         let client = client.certificates(certs).env(env).connect_lazy()?;
         let watched = client.clone();
         node.host_gateway(move |id| watched.admin().peer(id));
-        let gateway = Gateway::start(client, addr, config).await.map_err(refused)?;
+        let gateway = Gateway::start_at(client, addr, config).await.map_err(refused)?;
         let view = node.view();
         gateway.report_host(move || view.withdrawn_for());
         Ok(Some(gateway))
@@ -135,7 +139,8 @@ mod tests {
     #[test]
     fn a_taken_port_is_told_before_the_node_starts() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let hosted = Hosted { gateway: taken.local_addr().ok(), ..Hosted::default() };
+        let hosted =
+            Hosted { gateway: taken.local_addr().ok().map(Into::into), ..Hosted::default() };
         let Err(Fail::Failed(why)) = hosted.try_port() else { panic!("it was taken") };
         assert!(why.contains("choose another address"), "{why}");
         drop(taken);

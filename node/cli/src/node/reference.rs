@@ -29,6 +29,7 @@ impl Section {
     fn of<T: Documented + DocumentedFields>(table: &'static str) -> Self {
         let dot = if table.is_empty() { "" } else { "." };
         let fields = T::FIELD_NAMES.iter().zip(T::FIELD_DOCS);
+        let fields = fields.filter(|(_, docs)| !docs.starts_with("Not a setting"));
         let settings = fields.map(|(name, docs)| (format!("{table}{dot}{name}"), unlinked(docs)));
         Self { table, about: unlinked(T::DOCS), settings: settings.collect() }
     }

@@ -28,7 +28,15 @@ impl Types {
         let entries = fs::read_dir(path)?.map(|entry| entry.map(|it| it.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
         paths.sort();
-        paths.iter().try_for_each(|path| self.add_files(path))
+        for path in paths {
+            // Packages leave such links behind, and the other files may have every type that is sent.
+            if path.is_symlink() && !path.exists() {
+                tracing::warn!(path = %path.display(), "collectd_typesdb has a link that leads nowhere, so it is skipped");
+            } else {
+                self.add_files(&path)?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds lines such as `if_octets  rx:DERIVE:0:U, tx:DERIVE:0:U`.

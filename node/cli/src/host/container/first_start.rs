@@ -12,7 +12,8 @@ use std::{
 };
 
 use quorate_certs::Credentials;
-use quorate_client::{Access, Client, Code, Env};
+use quorate_client::{Access, Client, Code, Env, admin::PolicyOptions};
+use quorate_gateway::GatewayConfig;
 use quorate_node::{Node, NodeConfig, NodeEnv, StartMode};
 use quorate_protocol::definition::Edit;
 
@@ -48,7 +49,7 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
 
 pub(super) async fn run(
     (host, record): (&Host, &mut Record),
-    (config, is_open): (NodeConfig, bool),
+    (config, gateway): (NodeConfig, &GatewayConfig),
     (variables, scripts): (&Variables, &[PathBuf]),
     env: &Env,
 ) -> Result<(), Fail> {
@@ -68,11 +69,17 @@ pub(super) async fn run(
             generated = create(&client, variables).await?;
         }
         for script in scripts {
-            run_script(host, script, variables.database.as_deref(), is_open).await?;
+            run_script(host, script, variables.database.as_deref(), gateway.open).await?;
             record
                 .scripts
                 .extend(script.file_name().map(|name| name.to_string_lossy().into_owned()));
             host.save(record)?;
+        }
+        // The scripts come first, because they may create these with other settings.
+        if !record.is_finished {
+            for (database, policy) in variables.listeners.places(gateway) {
+                create_place(&client, database, policy).await?;
+            }
         }
         for note in &generated {
             tell(note);
@@ -84,6 +91,15 @@ pub(super) async fn run(
     client.close().await;
     node.shutdown().await;
     ended
+}
+
+/// Creates the database and the policy of a listener, unless they exist. `autogen` stands for the default policy.
+async fn create_place(client: &Client, database: &str, policy: Option<&str>) -> Result<(), Fail> {
+    client.admin().create_database(database).await?;
+    if let Some(policy) = policy.filter(|name| !["", "autogen"].contains(name)) {
+        client.admin().create_policy(database, policy, &PolicyOptions::default()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the notes that tell the generated passwords.

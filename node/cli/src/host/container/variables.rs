@@ -7,7 +7,7 @@ use std::{env, path::Path};
 
 use quorate_client::Access;
 
-use super::volume;
+use super::{listeners::Listeners, volume};
 use crate::{fail::Fail, secret, tell};
 
 const DATABASE: &str = "INFLUXDB_DB";
@@ -24,6 +24,7 @@ pub(super) struct Variables {
     pub(super) database: Option<String>,
     pub(super) users: Vec<User>,
     pub(super) is_open: bool,
+    pub(super) listeners: Listeners,
 }
 
 pub(super) struct User {
@@ -46,15 +47,8 @@ impl Variables {
                 });
             }
         }
-        let is_open = match secret::from_env(AUTHENTICATION)?.map(|it| it.to_lowercase()).as_deref()
-        {
-            Some("false" | "f" | "0") => true,
-            Some("true" | "t" | "1") => false,
-            Some(other) => {
-                return Err(Fail::usage(format!(
-                    "{AUTHENTICATION} is {other:?}; set it to true or false"
-                )));
-            }
+        let is_open = match secret::from_env(AUTHENTICATION)? {
+            Some(value) => !switch(AUTHENTICATION, &value)?,
             None if users.is_empty() => false,
             None => {
                 tell(&format!(
@@ -63,13 +57,12 @@ impl Variables {
                 false
             }
         };
-        let known = USERS
-            .iter()
-            .flat_map(|(name, password, _)| [*name, *password])
-            .chain([DATABASE, AUTHENTICATION]);
+        let listeners = Listeners::read()?;
+        let known = USERS.iter().flat_map(|(name, password, _)| [*name, *password]);
+        let known = known.chain([DATABASE, AUTHENTICATION]);
+        let known = Vec::from_iter(known.chain(listeners.known.iter().map(String::as_str)));
         let is_ignored = |name: &String| {
-            name.starts_with("INFLUXDB_")
-                && !known.clone().any(|known| known == name.trim_end_matches("_FILE"))
+            name.starts_with("INFLUXDB_") && !known.contains(&name.trim_end_matches("_FILE"))
         };
         let ignored = Vec::from_iter(
             env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ignored),
@@ -88,7 +81,7 @@ impl Variables {
             let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
             inner.map(str::to_owned).unwrap_or(name)
         };
-        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users, is_open })
+        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users, is_open, listeners })
     }
 
     /// Says why this start creates nothing that the variables name.
@@ -99,6 +92,15 @@ impl Variables {
                  CREATE USER or SET PASSWORD in 'quorate ql'"
             ));
         }
+    }
+}
+
+/// Reads the value of a variable that is true or false.
+pub(super) fn switch(name: &str, value: &str) -> Result<bool, Fail> {
+    match value.to_lowercase().as_str() {
+        "false" | "f" | "0" => Ok(false),
+        "true" | "t" | "1" => Ok(true),
+        other => Err(Fail::usage(format!("{name} is {other:?}; set it to true or false"))),
     }
 }
 

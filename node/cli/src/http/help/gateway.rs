@@ -131,6 +131,6 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_gateway_udp_dropped_total",
         Counter,
-        "Points, lines and datagrams that the listeners for UDP, Graphite and collectd have not stored, by reason.",
+        "Points, lines, datagrams and connections that the listeners for UDP, Graphite and collectd have not stored, by reason.",
     ),
 ];
