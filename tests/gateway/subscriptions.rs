@@ -56,6 +56,7 @@ fn writes_are_forwarded_and_repeated_and_what_is_dropped_is_a_notice() {
             UdpSocket::bind("127.0.0.1:0").await.unwrap(),
             TcpListener::bind("127.0.0.1:0").await.unwrap(),
         );
+        let flaky = flaky.replace("//", "//token@");
         let [udp, slow] = [datagrams.local_addr().unwrap(), silent.local_addr().unwrap()];
         let moved = moved.replace("//", "//me:hunter2@");
         let all = format!(
@@ -80,6 +81,8 @@ fn writes_are_forwarded_and_repeated_and_what_is_dropped_is_a_notice() {
             first == second && first.starts_with("POST /write?db=metrics&rp=default"),
             "{first}"
         );
+        // That is "token:", with the colon that basic authentication needs.
+        assert!(first.contains("Basic dG9rZW46\r\n"), "{first}");
         wait_until("a notice", async || {
             notices(&client, "subscription").await.contains("has dropped")
         })

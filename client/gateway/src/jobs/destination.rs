@@ -112,6 +112,13 @@ fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
     utf8_percent_encode(&target, UNSENDABLE).to_string()
 }
 
+/// The header for a login. Basic authentication needs the colon even if there is no password.
+fn basic(login: &str) -> String {
+    let colon = (!login.contains(':')).then_some(b':');
+    let login = Vec::from_iter(percent_decode_str(login).chain(colon));
+    format!("Basic {}", BASE64_STANDARD.encode(login))
+}
+
 /// Sends lines once. `kept` holds the connection from one attempt to the next.
 async fn attempt(
     url: DestinationUrl<'_>,
@@ -127,8 +134,7 @@ async fn attempt(
         .header(HOST, url.authority)
         .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
     if !url.login.is_empty() {
-        let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(url.login)));
-        request = request.header(AUTHORIZATION, format!("Basic {login}"));
+        request = request.header(AUTHORIZATION, basic(url.login));
     }
     let mut connection = match kept.take().filter(|(sender, _)| !sender.is_closed()) {
         Some(open) => open,
