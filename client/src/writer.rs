@@ -19,6 +19,7 @@ mod shard_queue;
 mod spooled;
 mod state;
 mod stats;
+mod together;
 mod writable;
 
 use std::{
@@ -45,10 +46,11 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, timeout_at},
 };
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 pub use writable::Writable;
 
 use self::{
+    key::Key,
     open::{Opening, linger, open},
     send::{Points, Push},
     shard_queue::ShardQueue,
@@ -302,6 +304,18 @@ impl fmt::Debug for Writer {
     }
 }
 
+/// A point, the receiver of its result, and its share of the budget.
+type NewPoint<'p> = (&'p Point, oneshot::Sender<Result<Pushed, PushError>>, OwnedSemaphorePermit);
+
+/// What is left to do after points were added to a batch.
+struct Added {
+    count: usize,
+    jobs: Vec<Job>,
+    must_open: bool,
+    /// The batch, if it is new and waits for more points.
+    waiting: Option<(Key, u64, CancellationToken)>,
+}
+
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, ShardQueues> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -334,26 +348,45 @@ impl Shared {
         }
         // Read the map under the lock, so that a later push never uses an older map than an earlier push.
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
+        let added = self.enqueue(&mut state, key, begun, std::iter::once((point, done, share)));
+        drop(state);
+        self.go_on(added);
+        Ok(Pending(outcome))
+    }
+
+    /// Puts points into one batch. The caller releases the lock, and then calls [`Self::go_on`].
+    fn enqueue<'p>(
+        self: &Arc<Self>,
+        state: &mut ShardQueues,
+        key: Key,
+        begun: Instant,
+        new_points: impl ExactSizeIterator<Item = NewPoint<'p>>,
+    ) -> Added {
         let new = || Points::new(Batch::new(), self.core.versions.begin_batch(), begun);
-        let (points, number) = state.fill(key, new);
-        let (measurement, row) = points.batch.push_row(point);
-        let row = RowId { measurement: measurement as u32, row };
-        points.pushes.push(Push { row, time: point.time(), done, share, is_doubtful: false });
+        let count = new_points.len();
+        let (points, number) = state.fill(key, count, new);
+        for (point, done, share) in new_points {
+            let (measurement, row) = points.batch.push_row(point);
+            let row = RowId { measurement: measurement as u32, row };
+            points.pushes.push(Push { row, time: point.time(), done, share, is_doubtful: false });
+        }
         state.filled(key, self.config.max_rows);
         let jobs = state.send(self, key);
         let must_open = state.must_open();
         let waiting = number.filter(|number| state.is_filling(key, *number));
-        let waiting = waiting.and_then(|number| Some((number, state.end(key, number)?)));
-        drop(state);
+        let waiting = waiting.and_then(|number| Some((key, number, state.end(key, number)?)));
+        Added { count, jobs, must_open, waiting }
+    }
+
+    fn go_on(self: &Arc<Self>, Added { count, jobs, must_open, waiting }: Added) {
         self.start(jobs);
         if must_open {
             self.spawn(open(Opening(Arc::clone(self))));
         }
-        if let Some((number, end)) = waiting {
+        if let Some((key, number, end)) = waiting {
             self.spawn(linger(Arc::clone(self), key, number, end));
         }
-        Counters::add(&self.counters.pushed, "quorate_client_writer_points_total", 1);
-        Ok(Pending(outcome))
+        Counters::add(&self.counters.pushed, "quorate_client_writer_points_total", count as u64);
     }
 
     /// Closes the writer and gives up all waiting points, because no batch can be sent any more. `lost` counts the

@@ -201,19 +201,15 @@ impl Store {
         written: &mut Written,
     ) -> Result<(), Refusal> {
         let points: Vec<Point> = batch.points().collect();
-        let mut pending = Vec::with_capacity(points.len());
-        let pushing = async {
-            for point in &points {
-                pending.push(writer.push(point).await);
-            }
-        };
-        let mut result = timeout_at(deadline, pushing).await.map_err(|_| late());
-        let mut over = pin!(sleep_until(deadline));
+        let pending =
+            timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| late())?;
+        let pending = pending.map_err(|error| Refusal::passing(error.to_string()))?;
+        let (mut result, mut over) = (Ok(()), pin!(sleep_until(deadline)));
         // One late point does not end this loop: later points may be stored, and must be counted.
         for (point, pushed) in points.iter().zip(pending) {
             let outcome = tokio::select! {
                 biased;
-                outcome = async { pushed?.await } => Some(outcome),
+                outcome = pushed => Some(outcome),
                 () = &mut over => None,
             };
             match outcome {

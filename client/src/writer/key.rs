@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 /// What the points of a batch have in common.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     /// The points go to this shard.
     Shard(ShardId),

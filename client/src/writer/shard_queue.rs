@@ -36,8 +36,8 @@ impl<B> Default for ShardQueue<B> {
 }
 
 impl<B> ShardQueue<B> {
-    /// Returns the batch that takes the next row, and its number if the batch is new.
-    pub(super) fn fill(&mut self, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
+    /// Returns the batch that takes so many more rows, and its number if the batch is new.
+    pub(super) fn fill(&mut self, rows: usize, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
             self.last += 1;
             self.last
@@ -49,7 +49,7 @@ impl<B> ShardQueue<B> {
             rows: 0,
             due: false,
         });
-        filling.rows += 1;
+        filling.rows += rows;
         (&mut filling.batch, begun)
     }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     fn push(shard_queue: &mut ShardQueue<Vec<u32>>, row: u32, max_rows: usize) -> Option<u64> {
-        let (batch, begun) = shard_queue.fill(Vec::new);
+        let (batch, begun) = shard_queue.fill(1, Vec::new);
         batch.push(row);
         shard_queue.filled(max_rows);
         begun

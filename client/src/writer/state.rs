@@ -97,10 +97,11 @@ impl ShardQueues {
         })
     }
 
-    /// Returns the batch that takes a point with this key, and its number if `new` has just created it.
+    /// Returns the batch that takes so many points with this key, and its number if `new` has just created it.
     pub(super) fn fill(
         &mut self,
         key: Key,
+        rows: usize,
         new: impl FnOnce() -> Points,
     ) -> (&mut Points, Option<u64>) {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key)
@@ -119,7 +120,7 @@ impl ShardQueues {
                 self.shard_queues.iter_mut().filter(|(of, _)| of.is_known() != key.is_known());
             others.for_each(|(_, shard_queue)| shard_queue.freeze());
         }
-        let (points, begun) = self.shard_queues.entry(key).or_default().fill(new);
+        let (points, begun) = self.shard_queues.entry(key).or_default().fill(rows, new);
         if let Some(number) = begun {
             self.ends.insert((key, number), CancellationToken::new());
         }
@@ -279,7 +280,7 @@ mod tests {
     ) -> (Key, u64) {
         let key = state.key(map, "db", None, point, 0);
         let new = || Points::new(Batch::new(), clock.begin_batch(), Instant::now());
-        let (points, _) = state.fill(key, new);
+        let (points, _) = state.fill(key, 1, new);
         (key, points.ticket.version().0)
     }
 

@@ -1,0 +1,60 @@
+//! Pushes the points of one request together.
+//!
+//! Invariant: the points that go to one shard share a batch and its version, so that they are forwarded in their order.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use quorate_protocol::{hash::series_hash, point::Point};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time::{Instant, timeout_at},
+};
+
+use super::{NewPoint, Pending, PushError, Writer, full, key::Key};
+
+impl Writer {
+    /// Like [`Self::push`], for all of these points or none. The results are in the order of the points.
+    #[doc(hidden)]
+    pub async fn push_together(&self, points: &[Point]) -> Result<Vec<Pending>, PushError> {
+        let (shared, begun) = (&self.shared, Instant::now());
+        let all = shared.config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
+        let cost = points.iter().fold(0, |sum: u32, point| sum.saturating_add(shared.cost(point)));
+        let cost = cost.min(u32::try_from(all).unwrap_or(u32::MAX));
+        let wanted = Arc::clone(&shared.budget).acquire_many_owned(cost);
+        let shares = timeout_at(begun + shared.config.options.timeout, wanted).await;
+        let mut shares = shares.map_err(|_| full())?.map_err(|_| PushError::closed())?;
+
+        let mut state = shared.lock();
+        if state.closed {
+            return Err(PushError::closed());
+        }
+        // Read the map under the lock, so that a later push never uses an older map than an earlier push.
+        let (map, policy) =
+            (shared.core.topology.map(), shared.config.options.retention_policy.as_deref());
+        let keys = Vec::from_iter(points.iter().map(|point| {
+            state.key(&map, &shared.target.database, policy, point, series_hash(point.key()))
+        }));
+        let (mut batches, mut results) = (BTreeMap::<Key, Vec<NewPoint<'_>>>::new(), Vec::new());
+        for key in keys.iter().filter(|key| !key.is_known()) {
+            batches.entry(*key).or_default();
+        }
+        for (point, key) in points.iter().zip(keys) {
+            // A point with a new field is stored later. In one batch, it still has the version of the others.
+            let key =
+                key.shard().map(Key::Fields).filter(|it| batches.contains_key(it)).unwrap_or(key);
+            let bytes = shares.num_permits().min(shared.cost(point) as usize);
+            let ((done, result), share) =
+                (oneshot::channel(), shares.split(bytes).ok_or_else(full)?);
+            batches.entry(key).or_default().push((point, done, share));
+            results.push(Pending(result));
+        }
+        let added = Vec::from_iter(
+            batches
+                .into_iter()
+                .map(|(key, new)| shared.enqueue(&mut state, key, begun, new.into_iter())),
+        );
+        drop(state);
+        added.into_iter().for_each(|added| shared.go_on(added));
+        Ok(results)
+    }
+}
