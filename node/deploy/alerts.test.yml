@@ -63,6 +63,24 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{alertname="QuorateHintsNotDelivered", instance="n2"}', value: 1 }]
 
+  - name: the first write that was not forwarded is an alert, and earlier ones are none
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="n1"}', values: 1+0x30 }
+      - { series: 'quorate_gateway_subscription_gaps_total{job="quorate", instance="n1"}', values: _x12 1+0x18 }
+      - { series: 'up{job="quorate", instance="n2"}', values: 1+0x30 }
+      - { series: 'quorate_gateway_subscription_dropped_total{job="quorate", instance="n2"}', values: 5+0x26 6+0x3 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="QuorateWritesNotForwarded", instance="n1"}', value: 1 }]
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="QuorateWritesNotForwarded", instance="n2"}', value: 1 }]
+
   - name: the first refused point is an alert, and points refused long ago are none
     interval: 1m
     input_series:

@@ -131,6 +131,19 @@ groups:
         annotations:
           summary: "The continuous query {{ $labels.name }} of {{ $labels.database }} fails or is behind."
           description: Run `quorate cq ls` for its error. Its missed runs are made up for while their source lasts.
+      - alert: QuorateWritesNotForwarded
+        # The counters appear with the first loss, which `increase` alone would miss.
+        expr: |
+          increase(quorate_gateway_subscription_dropped_total[10m]) > 0
+          or increase(quorate_gateway_subscription_gaps_total[10m]) > 0
+          or (
+            quorate_gateway_subscription_dropped_total > 0 unless quorate_gateway_subscription_dropped_total offset 10m
+            or quorate_gateway_subscription_gaps_total > 0 unless quorate_gateway_subscription_gaps_total offset 10m
+          ) and up offset 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A subscription on {{ $labels.instance }} has missed writes, or may have."
+          description: The writes are stored, but stream tasks have not seen them. The notice in `quorate status` gives the cause.
       - alert: QuoratePointsRefused
         # The counter appears with the first refused point, which `increase` alone would miss.
         expr: |
