@@ -68,8 +68,8 @@
 //! queries. Each one gets its own copy of a batch, so tasks that follow the same policy should share a subscription.
 //!
 //! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one call per node, and `assign` reacts
-//! to changes of the map and the connections. `catch_up` waits for what the owners have. None of them ever waits for the
-//! consumer.
+//! to changes of the map and the connections. `catch_up` waits for what the owners have. None of them waits for the
+//! consumer, except in the subscriptions of a gateway, which `forwarding` describes.
 
 mod assign;
 mod batch;
@@ -77,6 +77,7 @@ mod catch_up;
 mod deduplicate;
 mod events;
 mod filter;
+mod forwarding;
 mod shards;
 mod stream;
 
@@ -101,11 +102,13 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+#[doc(hidden)]
+pub use self::forwarding::Position;
 pub use self::{
     batch::StoredBatch,
     events::{Event, Gap, GapReason},
 };
-use self::{deduplicate::Seen, events::Events, filter::Filter, shards::Shards};
+use self::{deduplicate::Seen, events::Events, filter::Filter, forwarding::Kind, shards::Shards};
 use crate::{
     Client, cluster,
     config::{bound, deadline_in, setters},
@@ -205,7 +208,7 @@ impl Group {
         database: &str,
         policy: Option<&str>,
     ) -> Result<Subscription, Error> {
-        start(self, database, policy).await
+        start(self, database, policy, Kind::Plain).await
     }
 }
 
@@ -303,6 +306,7 @@ struct Shared {
     names: (String, String),
     options: SubscribeOptions,
     filter: Filter,
+    is_forwarding: bool,
     shards: Mutex<Shards>,
     events: Mutex<Events>,
     /// Notified when the choice of sources must be made again.
@@ -311,6 +315,8 @@ struct Shared {
     progress: Notify,
     /// Notified when an owner has named a batch without sending it.
     named: Notify,
+    /// Notified when a batch is held back.
+    held: Notify,
 }
 
 impl Shared {
@@ -343,7 +349,12 @@ impl std::fmt::Debug for Shared {
 }
 
 /// Starts a subscription, and returns when every shard is followed.
-async fn start(group: &Group, database: &str, policy: Option<&str>) -> Result<Subscription, Error> {
+async fn start(
+    group: &Group,
+    database: &str,
+    policy: Option<&str>,
+    kind: Kind<'_>,
+) -> Result<Subscription, Error> {
     let (core, options) = (&group.client.core, group.options.clone());
     if core.cancel.is_cancelled() {
         return Err(Error::Closed);
@@ -361,18 +372,26 @@ async fn start(group: &Group, database: &str, policy: Option<&str>) -> Result<Su
         let detail = format!("{policy:?} in database {database:?}");
         Error::refused(Code::PolicyNotFound, detail)
     })?;
+    let (mut shards, mut limit) = (Shards::new(&options, group.seen.join()), options.buffer_bytes);
+    if let Kind::Forwarding(position) = kind {
+        shards.forward_from(position);
+        // The sources pause instead.
+        limit = usize::MAX;
+    }
     let shared = Arc::new(Shared {
         core: Arc::clone(core),
         database: found.id,
         policy: policy.id,
         names: (found.name.clone(), policy.name.clone()),
-        shards: Mutex::new(Shards::new(&options, group.seen.join())),
-        events: Mutex::new(Events::new(options.buffer_bytes)),
+        is_forwarding: matches!(kind, Kind::Forwarding(_)),
+        shards: Mutex::new(shards),
+        events: Mutex::new(Events::new(limit)),
         filter: Filter::of(&options.measurements),
         options,
         changed: Notify::new(),
         progress: Notify::new(),
         named: Notify::new(),
+        held: Notify::new(),
     });
     let stop = core.cancel.child_token();
     let subscription = Subscription {
@@ -397,6 +416,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         biased;
         () = stop.cancelled() => {}
         () = assign::run(&shared, &stop) => {}
+        () = forwarding::run(&shared), if shared.is_forwarding => {}
     }
     // An error that was recorded earlier is kept.
     shared.end(None);

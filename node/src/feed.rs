@@ -1,4 +1,4 @@
-//! Feeds: the newest batches of shards that have followers.
+//! Feeds: the newest batches of shards that have followers, or whose writes are forwarded.
 //!
 //! Invariants: for a shard without followers, a write costs one look into a map. With followers, the cost does
 //! not depend on their number and speed, except for waking them. The batches that are kept are bounded in bytes,
@@ -10,7 +10,7 @@ mod ring;
 
 use std::{
     cmp::Reverse,
-    collections::{BinaryHeap, HashMap},
+    collections::{BinaryHeap, HashMap, HashSet},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -36,6 +36,8 @@ const BYTES: &str = "quorate_feed_kept_bytes";
 const FOLLOWER_BYTES: (u64, u64) = (4 << 10, 128);
 /// Followers may take this many bytes, however small `total_bytes` is.
 const LEAST_FOR_FOLLOWERS: u64 = 1 << 20;
+/// The bytes that a feed may keep however old they are. More would only let a quiet node's memory rise.
+const OLD_BYTES: u64 = 8 << 20;
 
 type ByShard = HashMap<ShardId, Arc<Feed>>;
 
@@ -44,8 +46,10 @@ pub(crate) struct Feeds {
     config: FeedConfig,
     shards: ShardStore,
     by_shard: RwLock<ByShard>,
-    /// Held while feeds are added or removed.
-    guard: Mutex<()>,
+    /// The shards that have a feed even without followers. This is held while feeds are added or removed.
+    kept: Mutex<HashSet<ShardId>>,
+    /// A time, and the last synced record at that time.
+    aging: Mutex<(Instant, Sequence)>,
     /// The feeds that have got a batch since the last sync.
     stirred: Mutex<Vec<Arc<Feed>>>,
     /// The last synced record of the journal.
@@ -140,7 +144,8 @@ impl Feeds {
             config,
             shards,
             by_shard: RwLock::default(),
-            guard: Mutex::default(),
+            kept: Mutex::default(),
+            aging: Mutex::new((Instant::now(), Sequence(0))),
             stirred: Mutex::default(),
             durable: AtomicU64::new(0),
             distrusted: AtomicU64::new(0),
@@ -157,6 +162,10 @@ impl Feeds {
 
     fn by_shard_mut(&self) -> RwLockWriteGuard<'_, ByShard> {
         self.by_shard.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn kept(&self) -> MutexGuard<'_, HashSet<ShardId>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn feed(&self, shard: ShardId) -> Option<Arc<Feed>> {
@@ -277,7 +286,7 @@ impl Feeds {
         wake: &Arc<Wake>,
         index: usize,
     ) -> Joined {
-        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.kept();
         let durable = self.durable();
         let feed = self.feed(shard).unwrap_or_else(|| self.make(shard));
         let mut inner = feed.lock();
@@ -324,24 +333,39 @@ impl Feeds {
 
     /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
-        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.kept();
         let removed = self.by_shard_mut().remove(&shard);
         drop(removed);
     }
 
-    /// Removes the feeds that have had no follower for `keep_ms`.
+    /// Makes these the shards that have a feed even without followers.
+    pub(crate) fn keep(&self, shards: HashSet<ShardId>) {
+        let mut kept = self.kept();
+        for shard in shards.iter().filter(|shard| self.feed(**shard).is_none()) {
+            self.make(*shard);
+        }
+        *kept = shards;
+    }
+
+    /// Removes the feeds that have had no follower for `keep_ms`, and most batches that are older than that.
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
-        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept();
         let unused = |(shard, feed): (&ShardId, &Arc<Feed>)| {
             let inner = feed.lock();
-            (inner.followers.is_empty() && inner.idle.elapsed() >= keep).then_some(*shard)
+            let is_unused = inner.followers.is_empty() && !kept.contains(shard);
+            (is_unused && inner.idle.elapsed() >= keep).then_some(*shard)
         };
         let unused = Vec::from_iter(self.by_shard().iter().filter_map(unused));
         for shard in unused {
             // The batches are freed outside the lock, which writes need.
             let removed = self.by_shard_mut().remove(&shard);
             drop(removed);
+        }
+        let mut aging = self.aging.lock().unwrap_or_else(PoisonError::into_inner);
+        if aging.0.elapsed() >= keep {
+            let (_, old) = std::mem::replace(&mut *aging, (Instant::now(), self.durable()));
+            self.by_shard().values().for_each(|feed| feed.lock().ring.expire(old, OLD_BYTES));
         }
     }
 

@@ -10,7 +10,7 @@ pub(crate) mod strays;
 pub(crate) mod truncate;
 pub(crate) mod verify;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::batch::EncodedBatch;
@@ -46,6 +46,27 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
             biased;
             changed = watch.changed() => if changed.is_err() { return },
             () = sleep(LINGER), if lingering => {}
+        }
+    }
+}
+
+/// Keeps a feed for each shard whose writes are forwarded, so that a gateway finds them even if it follows the shard late.
+pub(crate) async fn follow_subscriptions(replicas: Arc<Replicas>) {
+    let mut changes = replicas.cx.routing.changes();
+    loop {
+        let map = Arc::clone(&replicas.cx.routing.current().map);
+        let subscriptions = map.definitions.iter().filter_map(|it| it.as_subscription());
+        let policies: HashSet<_> = subscriptions.map(|it| (it.database, it.policy)).collect();
+        let groups = policies
+            .into_iter()
+            .filter_map(|(database, policy)| map.database(database)?.policy(policy))
+            .flat_map(|policy| &policy.groups);
+        let shards = groups.flat_map(|group| &group.shards);
+        let own = shards.filter(|it| it.owners.contains(&replicas.cx.node));
+        replicas.feeds.keep(own.map(|it| it.id).collect());
+        drop(map);
+        if changes.changed().await.is_err() {
+            return;
         }
     }
 }

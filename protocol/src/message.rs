@@ -95,8 +95,9 @@ pub use self::{
     times::{AcceptVersions, ConfirmTime, ReadTimes, TimeConfirmed, TimesRead, VersionsAccepted},
     tokens::{TokenList, Tokens},
     turn::{
-        ArrivedTimes, ArrivedTimesList, CheckpointRead, KeepTurn, ListArrivedTimes, ReadCheckpoint,
-        TurnKept,
+        ArrivedTimes, ArrivedTimesList, BatchName, CheckpointRead, ForwardedPolicy,
+        ForwardingQueue, Handover, HandoverRead, KeepTurn, ListArrivedTimes, ReadCheckpoint,
+        ReadHandover, ShardPosition, TurnKept,
     },
     usage::{Measure, Measured, Measures},
     vitals::{ReadVitals, Vitals},
@@ -236,6 +237,7 @@ ops! {
     0x0083 Relay => Relayed: Control, Long, Once, Nodes, None;
     0x0084 Probe => Probed: Control, Unused, Once, Users, None;
     0x0085 DialBack => DialledBack: Control, Unused, Once, Nodes, None;
+    0x0086 ReadHandover => HandoverRead: Control, Unused, Once, Admins, None;
     0x0090 SearchFields => FieldsSearched: Repair, Counted, Queried, Nodes, None;
 }
 

@@ -47,6 +47,7 @@ messages! {
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
+    ReadHandover HandoverRead
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
@@ -70,6 +71,7 @@ fn types() -> Types {
     types.add::<Lacking>();
     types.add::<Arrival>();
     types.add::<ArrivedTimes>();
+    types.add::<Handover>();
     types.add::<Comparisons>();
     types.add::<Standing>();
     types.add::<Measures>();

@@ -3,6 +3,7 @@
 //! Invariant: the writes come from a native client, which no gateway sees.
 
 mod delivery;
+mod takeover;
 
 use std::{
     sync::{Arc, Mutex},

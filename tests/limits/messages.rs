@@ -23,7 +23,7 @@ use quorate_tests::harness::{
     raw::{Raw, create_groups, encode},
 };
 
-use super::peers::{ALONE, NODE, Scene, WITH_GATEWAY, works};
+use super::peers::{NODE, Scene, WITH_GATEWAY, works};
 
 const VERSION: Version = Version(EPOCH as u64);
 
@@ -117,10 +117,9 @@ fn a_follow_has_2048_shards() {
 #[test]
 fn a_node_has_8192_followers_or_as_many_as_its_memory_holds() {
     let stated = [
-        (WITH_GATEWAY, 2_200..2_300, "raise its `memory`"),
-        (ALONE, 3_800..3_900, "raise its `memory`"),
-        // The budgets of a node with 3 GiB.
-        (2_848 << 20, 8_192..8_193, "feed.max_followers"),
+        // The budgets of a node with a gateway and 256 MiB.
+        (120 << 20, 540..570, "raise its `memory`"),
+        (WITH_GATEWAY, 8_192..8_193, "feed.max_followers"),
     ];
     let small = [(WITH_GATEWAY, 64..65, "feed.max_followers")];
     for (bytes, most, told) in soak_or(&small[..], &stated) {

@@ -2,16 +2,16 @@
 //!
 //! Invariant: a call to all nodes ends within its timeout, and leaves out the nodes that are silent or of an earlier version.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     definition::{Checkpoint, Cursor, Progress, Runs},
-    id::NodeId,
+    id::{NodeId, Sequence},
     message::{
-        ArrivedTimes, ArrivedTimesList, KeepTurn, ListArrivedTimes, ReadCheckpoint, Request,
-        TurnKept,
+        ArrivedTimes, ArrivedTimesList, Handover, KeepTurn, ListArrivedTimes, ReadCheckpoint,
+        ReadHandover, Request, TurnKept,
     },
 };
 
@@ -28,8 +28,38 @@ impl Admin<'_> {
         progress: &[Progress],
         timeout: Duration,
     ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
-        let payload = postcard::to_allocvec(progress).unwrap_or_default().into();
-        self.ask_all(|_| KeepTurn { runner }, &payload, timeout).map(|(node, kept, _)| (node, kept))
+        self.keep_turn_with(runner, (progress, &BTreeMap::new()), timeout)
+    }
+
+    /// Like [`Self::keep_turn`], and leaves a handover with each of these nodes.
+    #[doc(hidden)]
+    pub fn keep_turn_with(
+        self,
+        runner: u128,
+        (progress, handovers): (&[Progress], &BTreeMap<NodeId, Handover>),
+        timeout: Duration,
+    ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
+        let request = |node| {
+            let payload = match handovers.get(&node) {
+                Some(handover) => postcard::to_allocvec(&(progress, handover)),
+                None => postcard::to_allocvec(progress),
+            };
+            (KeepTurn { runner }, payload.unwrap_or_default().into())
+        };
+        self.ask_all(request, KeepTurn::MINOR, timeout).map(|(node, kept, _)| (node, kept))
+    }
+
+    /// The handover that each node has, which may be empty, and the node's last record when that came.
+    #[doc(hidden)]
+    pub fn handovers(
+        self,
+        timeout: Duration,
+    ) -> impl Stream<Item = (NodeId, Sequence, Handover)> + Unpin + use<> {
+        let answers =
+            self.ask_all(|_| (ReadHandover {}, Bytes::new()), ReadHandover::MINOR, timeout);
+        answers.map(|(node, read, payload)| {
+            (node, read.sequence, postcard::from_bytes(&payload).unwrap_or_default())
+        })
     }
 
     /// The stored progress and the state of the continuous queries, as each node has them.
@@ -39,7 +69,11 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> impl Stream<Item = (Runs, Checkpoint)> + Unpin + use<> {
         let meta_index = self.core.topology.map().index;
-        let answers = self.ask_all(|_| ReadCheckpoint { meta_index }, &Bytes::new(), timeout);
+        let answers = self.ask_all(
+            |_| (ReadCheckpoint { meta_index }, Bytes::new()),
+            KeepTurn::MINOR,
+            timeout,
+        );
         answers
             .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
     }
@@ -51,18 +85,19 @@ impl Admin<'_> {
         cursors: &[Cursor],
         timeout: Duration,
     ) -> impl Stream<Item = (NodeId, ArrivedTimesList, Vec<ArrivedTimes>)> + Unpin + use<> {
-        let request = |node| ListArrivedTimes {
-            after: cursors.iter().find(|it| it.node == node).map(|it| it.position),
+        let request = |node| {
+            let after = cursors.iter().find(|it| it.node == node).map(|it| it.position);
+            (ListArrivedTimes { after }, Bytes::new())
         };
-        self.ask_all(request, &Bytes::new(), timeout).filter_map(|(node, list, payload)| {
+        self.ask_all(request, KeepTurn::MINOR, timeout).filter_map(|(node, list, payload)| {
             std::future::ready(postcard::from_bytes(&payload).ok().map(|times| (node, list, times)))
         })
     }
 
     fn ask_all<R>(
         self,
-        request: impl Fn(NodeId) -> R,
-        payload: &Bytes,
+        request: impl Fn(NodeId) -> (R, Bytes),
+        minor: u16,
         timeout: Duration,
     ) -> futures_util::stream::BoxStream<'static, (NodeId, R::Reply, Bytes)>
     where
@@ -70,8 +105,8 @@ impl Admin<'_> {
     {
         let deadline = deadline_in(timeout);
         let nodes = self.core.pool.up().into_iter();
-        let calls = nodes.filter(|it| it.welcome().minor >= KeepTurn::MINOR).map(|connection| {
-            let (request, payload) = (request(connection.node()), payload.clone());
+        let calls = nodes.filter(|it| it.welcome().minor >= minor).map(|connection| {
+            let (request, payload) = request(connection.node());
             async move {
                 let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
                 answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::{BatchHeader, DecodeError, EncodedBatch},
     id::{BatchId, NodeId, Sequence, ShardId, Version},
+    message::BatchName,
     point::text::write_line,
     rows::Rows,
 };
@@ -62,6 +63,15 @@ impl StoredBatch {
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         self.encoded.bytes()
+    }
+
+    /// The name that all owners give the batch.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name(&self) -> BatchName {
+        // A batch fits into a frame.
+        let length = u32::try_from(self.bytes().len()).unwrap_or(u32::MAX);
+        BatchName { batch: self.id(), checksum: self.encoded.checksum(), length }
     }
 
     /// Whether the batch has a measurement that passes the filter.

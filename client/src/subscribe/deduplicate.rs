@@ -9,10 +9,16 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use quorate_protocol::{id::BatchId, message::Followed};
+use quorate_protocol::{
+    id::BatchId,
+    message::{BatchName, Followed},
+};
+
+/// The member whose names count for all subscriptions.
+const ALL: u32 = u32::MAX;
 
 /// Identifies a batch across its owners.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Name {
     batch: BatchId,
     checksum: u32,
@@ -24,6 +30,12 @@ pub(super) struct Name {
 impl From<&Followed> for Name {
     fn from(notice: &Followed) -> Self {
         Self { batch: notice.batch, checksum: notice.checksum, length: notice.length, member: 0 }
+    }
+}
+
+impl From<BatchName> for Name {
+    fn from(BatchName { batch, checksum, length }: BatchName) -> Self {
+        Self { batch, checksum, length, member: 0 }
     }
 }
 
@@ -50,8 +62,13 @@ impl Seen {
     /// The view of another subscription, which has seen nothing.
     pub(super) fn join(&self) -> Self {
         let mut set = self.set();
-        set.members = set.members.wrapping_add(1);
+        set.members = (set.members + 1) % ALL;
         Self { set: Arc::clone(&self.set), member: set.members }
+    }
+
+    /// A view whose names count as seen for all subscriptions.
+    pub(super) fn of_all(&self) -> Self {
+        Self { set: Arc::clone(&self.set), member: ALL }
     }
 
     fn set(&self) -> MutexGuard<'_, Set> {
@@ -61,7 +78,7 @@ impl Seen {
     /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: Name) -> bool {
         let (mut set, name) = (self.set(), Name { member: self.member, ..name });
-        if !set.names.insert(name) {
+        if set.names.contains(&Name { member: ALL, ..name }) || !set.names.insert(name) {
             return false;
         }
         set.order.push_back(name);
@@ -74,7 +91,8 @@ impl Seen {
     }
 
     pub(super) fn contains(&self, name: &Name) -> bool {
-        self.set().names.contains(&Name { member: self.member, ..*name })
+        let set = self.set();
+        [self.member, ALL].into_iter().any(|member| set.names.contains(&Name { member, ..*name }))
     }
 }
 

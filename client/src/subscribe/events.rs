@@ -125,6 +125,18 @@ impl Events {
         self.waiting.push_back(Event::Batch(batch));
     }
 
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The number of events that the consumer must take to have all that were recorded so far.
+    pub(super) fn count(&mut self) -> usize {
+        while let Some(shard) = self.lost.keys().next().copied() {
+            self.queue_gaps(shard);
+        }
+        self.waiting.len()
+    }
+
     fn queue_gaps(&mut self, shard: ShardId) {
         let Some(lost) = self.lost.remove(&shard) else { return };
         for gap in lost.gaps(shard) {
@@ -194,6 +206,6 @@ impl Events {
     }
 }
 
-fn cost(batch: &StoredBatch) -> usize {
+pub(super) fn cost(batch: &StoredBatch) -> usize {
     batch.bytes().len() + OVERHEAD
 }

@@ -8,17 +8,24 @@
 //!   The next request to that owner starts after its floor.
 //! - An owner is `unproven` while the previous rule cannot be verified. A gap is reported when it becomes the source.
 //! - An owner becomes the source if it has a batch that the current source does not send in time.
+//!
+//! A subscription [for forwarding](super::forwarding) has two more parts. `order` holds its batches back until they are in
+//! order, and `resume` hands its floors on, and reports a gap only if no owner is proven.
+
+mod order;
+mod resume;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_protocol::{
     code::{Class, Code},
-    id::{NodeId, Sequence, ShardId},
+    id::{NodeId, Sequence, ShardId, Version},
     message::{Bodies, FollowShard, Followed},
 };
 use quorate_transport::backoff::Backoff;
 use tokio::time::{Duration, Instant};
 
+use self::order::Held;
 use super::{
     Gap, GapReason, SubscribeOptions,
     deduplicate::{Name, Seen},
@@ -41,6 +48,10 @@ pub(super) struct Shards {
     starting: bool,
     /// Whether `plan` has run at least once.
     planned: bool,
+    /// The batches that wait for their turn, if the subscription is for forwarding.
+    held: Option<Held>,
+    /// When a source last waited for the consumer. That time does not count against it.
+    paused: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -57,8 +68,12 @@ struct Owner {
     /// `None` until the owner has answered for the first time.
     floor: Option<Sequence>,
     /// Batches after the floor that this owner has named and no source has sent, with the time of naming.
-    pending: VecDeque<(Sequence, Name, Instant)>,
+    pending: VecDeque<(Sequence, Name, Instant, Version)>,
     unproven: bool,
+    /// Whether a proof is under way that began after the owner last became unproven.
+    on_trial: bool,
+    /// Whether the latest plan asks the owner.
+    usable: bool,
     /// Whether the owner has started to answer the current request.
     begun: bool,
     /// Whether the current request asks for whole batches instead of names.
@@ -106,16 +121,24 @@ impl Owner {
         self.unproven || (self.floor.is_none() && !from_start)
     }
 
+    const fn doubt(&mut self) {
+        (self.unproven, self.on_trial) = (true, false);
+    }
+
     fn restart(&mut self) {
         *self = Self { floor: Some(Sequence(0)), unproven: true, ..Self::default() };
     }
 
     fn drop_seen(&mut self, seen: &Seen) {
-        while let Some((sequence, name, _)) = self.pending.front()
+        while let Some((sequence, name, ..)) = self.pending.front()
             && seen.contains(name)
         {
             self.floor = self.floor.max(Some(*sequence));
             self.pending.pop_front();
+        }
+        // A backlog may have left much room behind.
+        if self.pending.len() < self.pending.capacity() / 64 {
+            self.pending.shrink_to(self.pending.capacity() / 4);
         }
     }
 
@@ -125,7 +148,7 @@ impl Owner {
             && let Some((sequence, ..)) = self.pending.pop_front()
         {
             self.floor = self.floor.max(Some(sequence));
-            self.unproven = true;
+            self.doubt();
         }
     }
 }
@@ -140,6 +163,8 @@ impl Shards {
             lag_timeout: options.patience,
             starting: true,
             planned: false,
+            held: None,
+            paused: None,
         }
     }
 
@@ -163,7 +188,7 @@ impl Shards {
                 .unwrap_or_else(|| Shard { is_new: !self.starting, ..Shard::default() });
             shard.owners.retain(|node, _| owners.contains(node));
             for node in owners {
-                shard.owners.entry(*node).or_default();
+                shard.owners.entry(*node).or_default().usable = usable(node);
             }
             let from_start = self.starting || shard.is_new;
             if !shard.source.is_some_and(|node| owners.contains(&node) && usable(&node)) {
@@ -179,8 +204,9 @@ impl Shards {
             // An owner becomes the source if it has a batch that the current source has lacked for too long.
             let waiting = owners.iter().filter(|node| usable(node)).filter_map(|node| {
                 let owner = shard.owners.get(node)?;
-                let (_, _, since) = owner.pending.front()?;
-                (!owner.whole && *since + self.lag_timeout <= now).then_some((*since, *node))
+                let (_, _, named, _) = owner.pending.front()?;
+                let since = self.paused.map_or(*named, |paused| paused.max(*named));
+                (!owner.whole && since + self.lag_timeout <= now).then_some((*named, *node))
             });
             if let Some((_, ahead)) = waiting.min() {
                 shard.source = Some(ahead);
@@ -237,11 +263,15 @@ impl Shards {
             let first = owner.floor.is_none();
             // A gap before the start of the subscription does not matter.
             let gap = notice.gap && (!first || shard.is_new);
-            owner.unproven |= gap || (first && !from_start);
+            if gap || (first && !from_start) {
+                owner.doubt();
+            }
+            // Rows that have come without a batch are always a gap. For the rest, see `gaps`.
+            let is_due = self.held.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
             (owner.begun, taken.begun) = (true, true);
             self.failed.remove(&node);
-            if owner.whole && owner.unproven {
+            if owner.whole && owner.unproven && is_due {
                 let (shard_id, reason) = (notice.shard, GapReason::Unknown);
                 taken.gap = Some(Gap { shard: shard_id, reason, missed: None });
                 // This gap also covers the batches that other owners may have had until now.
@@ -258,10 +288,13 @@ impl Shards {
             taken.gap = Some(Gap { shard: notice.shard, reason, missed });
         }
         let name = Name::from(notice);
-        if owner.whole {
+        if owner.whole && body && self.held.is_some() {
+            // The batch stays pending until it is released.
+            taken.deliver = !self.seen.contains(&name);
+        } else if owner.whole {
             taken.deliver = self.seen.insert(name) && body;
         }
-        owner.pending.push_back((notice.sequence, name, now));
+        owner.pending.push_back((notice.sequence, name, now, notice.version));
         for owner in shard.owners.values_mut() {
             owner.drop_seen(&self.seen);
             owner.limit(self.pending);

@@ -1,7 +1,7 @@
 //! One node's call of a subscription. The calls of all subscriptions share one stream to that node.
 //!
 //! Invariants: the request always matches what [`super::assign`] currently wants from the node. Every answer is
-//! verified before it is accepted. Nothing here waits for the consumer.
+//! verified before it is accepted. Only a subscription for forwarding waits for the consumer, by ending its request.
 
 use std::{
     ops::{ControlFlow, Range},
@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{Shared, StoredBatch, catch_up::positions, shards::Wanted};
+use super::{Shared, StoredBatch, catch_up::positions, forwarding, shards::Wanted};
 use crate::connection::{Connection, NotSent, RequestError};
 
 /// Follows a node until the subscription ends.
@@ -32,6 +32,9 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
         let following = async {
             if now.is_empty() {
                 return std::future::pending().await;
+            }
+            if now.iter().any(|(_, is_source)| *is_source) {
+                forwarding::wait_for_consumer(&shared).await;
             }
             let reloads = shared.core.topology.reloads();
             if reloads != checked && Box::pin(check_journal(&shared, node, &now)).await {
@@ -170,16 +173,29 @@ fn take(
         false => Some(parse(shared, node, notice, Bytes::copy_from_slice(body))?),
     };
     let mut shards = shared.shards();
-    let taken = shards.take(node, notice, batch.is_some(), Instant::now());
     // Queue the events under the lock of `shards`, so that batches from two nodes keep the order of their acceptance.
     let mut events = shared.events();
+    let is_full = events.bytes() + shards.held_bytes() > shared.options.buffer_bytes;
+    if shared.is_forwarding && batch.is_some() && is_full {
+        return Ok(true);
+    }
+    let now = Instant::now();
+    let taken = shards.take(node, notice, batch.is_some(), now);
     if let Some(gap) = taken.gap {
         events.gap(gap, times_of(shared, gap.shard));
     }
-    if let Some(batch) = batch.filter(|batch| taken.deliver && batch.is_wanted()) {
+    let batch = batch.filter(|_| taken.deliver).and_then(|batch| shards.hold(batch, now));
+    if let Some(batch) = batch.filter(StoredBatch::is_wanted) {
         events.batch(batch);
     }
+    let held = shards.held_bytes();
     drop((events, shards));
+    if held > shared.options.buffer_bytes / 2 {
+        forwarding::release(shared);
+    }
+    if taken.deliver {
+        shared.held.notify_one();
+    }
     if taken.gap.is_some() || taken.deliver {
         shared.wake_consumer();
     }
@@ -193,7 +209,7 @@ fn take(
 }
 
 /// The times that a shard can have. A node may know a shard before the client's map does.
-fn times_of(shared: &Shared, shard: ShardId) -> Range<i64> {
+pub(super) fn times_of(shared: &Shared, shard: ShardId) -> Range<i64> {
     let map = shared.core.topology.map();
     map.shard(shard).map_or(i64::MIN..i64::MAX, |place| place.group.start..place.group.end)
 }

@@ -24,7 +24,7 @@ type Plan = [u64; 3];
 
 const SIZES: Plan = [49_152, 122_880, 692_224];
 const READS: Plan = [8_800, 22_100, 124_600];
-const FRESH: Plan = [6_144, 20_480, 180_224];
+const FRESH: Plan = [6_144, 20_480, 131_072];
 const FOLDS: Plan = [4_608, 14_336, 138_240];
 const COMPACTION: Plan = [8_192, 32_768, 57_344];
 const SERIES_IDS: Plan = [1_536, 3_072, 57_344];
@@ -34,7 +34,8 @@ const REQUESTS: Plan = [4_400, 5_120, 24_576];
 const ANSWERS: Plan = [4_200, 4_200, 12_288];
 const WINDOWS: Plan = [2_048, 4_096, 20_480];
 const HINTS: Plan = [1_600, 2_240, 8_192];
-const FEEDS: Plan = [1_024, 3_072, 12_288];
+/// The last size holds 30 seconds of 10,000 points a second, which a gateway needs to go on after another one has died.
+const FEEDS: Plan = [1_024, 3_072, 61_440];
 const REPAIRS: Plan = [3_200, 6_144, 32_000];
 
 /// The bytes of a budget in a node with `bytes`: on a straight line between the nearest sizes, and in proportion beyond.

@@ -79,6 +79,13 @@ impl Ring {
         first.cost()
     }
 
+    /// Removes entries up to `through`, while the ring has more than so many bytes.
+    pub(super) fn expire(&mut self, through: Sequence, bytes: u64) {
+        while self.bytes > bytes && self.first().is_some_and(|first| first <= through) {
+            self.evict();
+        }
+    }
+
     /// Puts earlier entries in front of those that have arrived since the ring was created.
     pub(super) fn begin_with(&mut self, mut before: Self) {
         // If entries were evicted already, it is unknown which records lie between the two parts.
@@ -206,6 +213,16 @@ mod tests {
         [5, 6, 7].into_iter().for_each(|sequence| since.push(entry(sequence)));
         since.begin_with(Ring::new(Sequence(3), cost * 10));
         assert!(since.start(Some(Sequence(3))).gap && !since.start(Some(Sequence(5))).gap);
+    }
+
+    #[test]
+    fn only_old_entries_expire_and_some_of_them_stay() {
+        let mut ring = Ring::new(Sequence(0), 1 << 20);
+        (1..=9).for_each(|sequence| ring.push(entry(sequence)));
+        ring.expire(Sequence(3), 0);
+        assert_eq!(ring.first(), Some(Sequence(4)));
+        ring.expire(Sequence(9), entry(1).cost() * 2);
+        assert_eq!(ring.first(), Some(Sequence(8)));
     }
 
     #[test]

@@ -19,9 +19,9 @@ use quorate_protocol::{
         LoadRead, MakeWish, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync,
         OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended, RaftInstalled,
         RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadCheckpoint, ReadClock, ReadLoad, ReadTimes, ReadVersion, Recheck, Recover, RecoverStep,
-        Relay, Relayed, Request, SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed,
-        Tokens, Verify, VersionRead, Write, WriteImage,
+        ReadCheckpoint, ReadClock, ReadHandover, ReadLoad, ReadTimes, ReadVersion, Recheck,
+        Recover, RecoverStep, Relay, Relayed, Request, SearchFields, ShardList, Shards, Span,
+        Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 
@@ -162,6 +162,7 @@ pub(super) async fn dispatch(
             )
         }
         ReadCheckpoint::OP => answer!(ReadCheckpoint, |body| work.read_checkpoint(body)),
+        ReadHandover::OP => answer!(ReadHandover, |_body| async move { Ok(work.read_handover()) }),
         ListArrivedTimes::OP => {
             answer!(ListArrivedTimes, |body| async move { work.arrived_times(body) })
         }

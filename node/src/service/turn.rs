@@ -2,7 +2,8 @@
 //! write to a disk.
 //!
 //! The metadata says which gateway has the turn. That gateway renews it on every node, and goes on while a majority answers.
-//! Another gateway takes it when at least half of the nodes say that it has ended.
+//! Another gateway takes it when at least half of the nodes say that it has ended. Each renewal also brings a *handover*, which
+//! says how far this node's writes were forwarded. Only a clean stop writes that to a file.
 //!
 //! Invariants: a node says that a turn has ended only a whole lease after the last renewal that it has answered. It may have
 //! answered one just before it started, so its start counts as a renewal.
@@ -17,20 +18,24 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     definition::{Progress, Runs},
+    id::Sequence,
     map::ClusterMap,
     message::{
-        ArrivedTimes, ArrivedTimesList, CheckpointRead, Failure, KeepTurn, ListArrivedTimes,
-        Notice, RaftRole, ReadCheckpoint, TurnKept,
+        ArrivedTimes, ArrivedTimesList, CheckpointRead, Failure, HandoverRead, KeepTurn,
+        ListArrivedTimes, Notice, RaftRole, ReadCheckpoint, TurnKept,
     },
 };
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Core;
-use crate::notice::notice;
+use crate::{data::DataDir, notice::notice};
 
 const LEASE: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
 /// The most ranges of one policy in an answer to [`ListArrivedTimes`].
 const RANGES: usize = 64;
+/// The file that keeps the handover from a clean stop to the next start.
+const FILE: &str = "handover";
 
 /// What this node has heard from gateways since it started.
 pub(crate) struct Renewals(Mutex<Heard>);
@@ -42,17 +47,27 @@ struct Heard {
     at: Instant,
     /// Its records that were newer than the stored ones.
     progress: Vec<Progress>,
+    /// Its handover, and the last synced record when that came.
+    handover: (Bytes, Sequence),
     /// When any gateway last used [`KeepTurn`], which earlier versions do not know.
     asked: Option<Instant>,
 }
 
-impl Default for Renewals {
-    fn default() -> Self {
-        Self(Mutex::new(Heard { runner: 0, at: Instant::now(), progress: Vec::new(), asked: None }))
-    }
-}
-
 impl Renewals {
+    /// Takes the handover of a clean stop. The file goes, because it would be outdated after a crash. If it cannot be read,
+    /// the next gateway reports a gap.
+    pub(crate) fn open(data: &DataDir) -> Self {
+        let file = data.read(&data.join(FILE)).ok().flatten();
+        if let Some(Err(error)) = file.as_ref().map(|_| data.remove(FILE)) {
+            tracing::warn!(%error, "the position of forwarding could not be removed");
+        }
+        let parts = file.as_ref().and_then(|it| it.split_first_chunk());
+        let saved = parts.filter(|(sum, rest)| u64::from_le_bytes(**sum) == xxh3_64(rest));
+        let saved = saved.map(|(_, rest)| Bytes::copy_from_slice(rest)).unwrap_or_default();
+        let (at, handover) = (Instant::now(), (saved, Sequence(0)));
+        Self(Mutex::new(Heard { runner: 0, at, progress: Vec::new(), handover, asked: None }))
+    }
+
     fn lock(&self) -> MutexGuard<'_, Heard> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -97,7 +112,7 @@ impl Core {
     }
 
     pub(super) fn keep_turn(&self, request: KeepTurn, payload: &[u8]) -> Result<TurnKept, Failure> {
-        let progress = postcard::from_bytes(payload)
+        let (progress, handover) = postcard::take_from_bytes(payload)
             .map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
         let (map, now_ns, mut heard) =
             (self.cx.meta.map(), self.cx.clocks.now(), self.renewals.lock());
@@ -105,6 +120,7 @@ impl Core {
         let is_renewed = renewing(&map) == Some(request.runner);
         if is_renewed {
             (heard.runner, heard.at, heard.progress) = (request.runner, Instant::now(), progress);
+            heard.handover = (Bytes::copy_from_slice(handover), self.feeds.durable());
         }
         heard.asked = is_in_use.then(Instant::now);
         let until_ns = heard.until_ns(&map, now_ns);
@@ -114,6 +130,23 @@ impl Core {
             None => until_ns,
         };
         Ok(TurnKept { is_in_use, is_renewed, has_ended: until_ns <= now_ns, until_ns, heard_ns })
+    }
+
+    pub(super) fn read_handover(&self) -> (HandoverRead, Bytes) {
+        let (handover, sequence) = self.renewals.lock().handover.clone();
+        (HandoverRead { sequence }, handover)
+    }
+
+    /// Keeps the handover for the next start. Without it, a restart of all nodes would look like a gap in forwarding.
+    pub(crate) async fn save_handover(&self) {
+        let (handover, map) = (self.read_handover().1, self.cx.meta.map());
+        if handover.is_empty() || !map.definitions.iter().any(|it| it.as_subscription().is_some()) {
+            return;
+        }
+        let file = [&xxh3_64(&handover).to_le_bytes(), &handover[..]].concat();
+        if let Err(error) = self.data.run(move |data| data.replace(&data.join(FILE), &file)).await {
+            tracing::warn!(%error, "the position of forwarding could not be saved");
+        }
     }
 
     /// Refuses the turn to a gateway of an earlier version, while a newer one has it or asks for it.

@@ -289,7 +289,7 @@ fn assemble(
         growth: Default::default(),
         limit_watch: Default::default(),
         withdrawal: Default::default(),
-        renewals: Default::default(),
+        renewals: crate::service::turn::Renewals::open(&data),
         sightings: tokio::sync::Mutex::default(),
         hashing: Arc::default(),
         measuring: Default::default(),

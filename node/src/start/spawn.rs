@@ -24,6 +24,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(tasks::follow_space(Arc::clone(&core.data)));
     cx.spawn(tasks::save_trusted_time(Arc::clone(cx), Arc::clone(&core.data)));
     cx.spawn(tasks::follow_floor(Arc::clone(replicas)));
+    cx.spawn(tasks::follow_subscriptions(Arc::clone(replicas)));
     cx.spawn(tasks::housekeeping(Arc::clone(replicas)));
     cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
     cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));

@@ -46,6 +46,7 @@ impl Node {
         wait_for("the files of the data directory", async {
             core.data.settle().await;
             core.membership.save_extents().await;
+            core.save_handover().await;
             if let Err(error) = core.replicas.save_versions().await {
                 tracing::warn!(%error, "the highest version could not be saved");
             }

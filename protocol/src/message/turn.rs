@@ -4,10 +4,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{MetaIndex, PolicyId};
+use crate::id::{BatchId, MetaIndex, PolicyId, Sequence, ShardId};
 
 /// Renews a turn in the memory of one node, or asks whether it has ended. Op `0x0080`, on its own stream. The payload is the
-/// postcard of a list of [`Progress`](crate::definition::Progress), with the records that differ from the stored ones.
+/// postcard of a list of [`Progress`](crate::definition::Progress), with the records that differ from the stored ones. Since
+/// minor 6, the postcard of a [`Handover`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepTurn {
     /// The number that the gateway has drawn.
@@ -76,4 +77,71 @@ pub struct ArrivedTimes {
     pub to: i64,
     /// The last of the rows arrived at least so many ms ago.
     pub age_ms: u32,
+}
+
+/// Asks how far the writes of a node were forwarded. Op `0x0086`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadHandover {}
+
+impl ReadHandover {
+    /// The minor version that this op came with.
+    pub const MINOR: u16 = 6;
+}
+
+/// The answer to [`ReadHandover`]. The payload is the [`Handover`] of the latest renewal, if that had one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandoverRead {
+    /// The node's last synced record at that renewal, or 0 if there was none since the node started.
+    pub sequence: Sequence,
+}
+
+/// What the gateway that has the turn leaves with one node, so that its successor can go on from there.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The policies that have subscriptions.
+    pub policies: Vec<ForwardedPolicy>,
+    /// Batches that were forwarded, although an owner may have them behind its position.
+    pub batches: Vec<BatchName>,
+}
+
+/// How far the writes of one policy were forwarded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardedPolicy {
+    /// The policy.
+    pub policy: PolicyId,
+    /// The queues that have reached these positions.
+    pub queues: Vec<ForwardingQueue>,
+    /// The positions in this node's journal.
+    pub shards: Vec<ShardPosition>,
+}
+
+/// One queue of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ForwardingQueue {
+    /// The subscription.
+    pub subscription: u64,
+    /// The number of the queue's first destination, from 0.
+    pub destination: u32,
+}
+
+/// How far a follower has got with one owner of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardPosition {
+    /// The shard.
+    pub shard: ShardId,
+    /// The record of the owner's journal after which the follower goes on.
+    pub sequence: Sequence,
+    /// Whether the follower is sure to have heard of all earlier batches of this owner.
+    pub is_proven: bool,
+}
+
+/// Identifies a batch across its owners, as [`Followed`](super::Followed) does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BatchName {
+    /// Its id.
+    pub batch: BatchId,
+    /// The checksum in its header.
+    pub checksum: u32,
+    /// Its length in bytes.
+    pub length: u32,
 }

@@ -1,16 +1,19 @@
 //! The messages of the ops for users, continuous queries and subscriptions.
 
 use quorate_protocol::{
-    id::MetaIndex,
+    id::{MetaIndex, Sequence},
     message::{
-        ArrivedTimesList, CheckPassword, CheckpointRead, DefinitionList, KeepTurn,
-        ListArrivedTimes, ListDefinitions, PasswordChecked, ReadCheckpoint, TurnKept,
+        ArrivedTimesList, CheckPassword, CheckpointRead, DefinitionList, HandoverRead, KeepTurn,
+        ListArrivedTimes, ListDefinitions, PasswordChecked, ReadCheckpoint, ReadHandover, TurnKept,
     },
 };
 
 use super::{Case, case};
 
-pub(super) fn cases() -> [Case; 10] {
+/// Policy 2 with the first queue of subscription 5 and shard 7 at record 300, and one batch.
+const HANDOVER: &[u8] = b"\x01\x02\x01\x05\0\x01\x07\xac\x02\x01\x01\x11\x09\x64";
+
+pub(super) fn cases() -> [Case; 12] {
     let meta_index = MetaIndex(12);
     let list = DefinitionList { index: meta_index, edition: 301, now_ns: 7, is_admin: true };
     let kept = TurnKept {
@@ -36,5 +39,7 @@ pub(super) fn cases() -> [Case; 10] {
             ArrivedTimesList { position: 301, is_complete: true },
             b"\0",
         ),
+        case("read-handover", 63, ReadHandover {}, b""),
+        case("handover-read", 63, HandoverRead { sequence: Sequence(301) }, HANDOVER),
     ]
 }

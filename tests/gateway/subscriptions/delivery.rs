@@ -20,17 +20,17 @@ use crate::gateway::http::Request;
 
 /// A destination that refuses whole requests, as Kapacitor does.
 #[derive(Default)]
-struct Receiver {
+pub struct Receiver {
     /// The path and the body of each request that it has accepted.
     accepted: Mutex<Vec<(String, String)>>,
     /// It answers 400 to a body with one of these texts.
     refuses: &'static [&'static str],
     /// It answers only while this is not held.
-    gate: tokio::sync::Mutex<()>,
+    pub gate: tokio::sync::Mutex<()>,
 }
 
 impl Receiver {
-    async fn start(refuses: &'static [&'static str]) -> (Arc<Self>, String) {
+    pub async fn start(refuses: &'static [&'static str]) -> (Arc<Self>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let receiver = Arc::new(Self { refuses, ..Self::default() });
@@ -65,18 +65,18 @@ impl Receiver {
     }
 
     /// The accepted lines that begin with this text.
-    fn lines(&self, start: &str) -> Vec<String> {
+    pub fn lines(&self, start: &str) -> Vec<String> {
         let accepted = self.accepted.lock().unwrap();
         let lines = accepted.iter().flat_map(|(_, body)| body.lines());
         lines.filter(|line| line.starts_with(start)).map(str::to_owned).collect()
     }
 
-    async fn wait(&self, start: &str, count: usize) {
+    pub async fn wait(&self, start: &str, count: usize) {
         wait_until(start, async || self.lines(start).len() >= count).await;
     }
 }
 
-async fn subscribe(client: &Client, name: &str, database: &str, url: &str) {
+pub async fn subscribe(client: &Client, name: &str, database: &str, url: &str) {
     let on = format!("{database}.\"default\"");
     ql(client, &format!("CREATE SUBSCRIPTION {name} ON {on} DESTINATIONS ANY '{url}'")).await;
 }
@@ -98,7 +98,7 @@ async fn forwarding(refuses: &'static [&'static str]) -> (Cluster, Client, Gatew
     (cluster, client, gateway, receiver)
 }
 
-async fn dropped(client: &Client) -> u64 {
+pub async fn dropped(client: &Client) -> u64 {
     client.admin().definitions().await.unwrap().runs.progress.iter().map(|it| it.dropped).sum()
 }
 
@@ -208,22 +208,6 @@ fn a_stopping_gateway_delivers_its_queues_and_then_hands_the_turn_over() {
         assert_eq!((receiver.lines("cpu").len(), dropped(&client).await), (20, 0));
         let known = client.admin().definitions().await.unwrap();
         assert_eq!(known.runs.turn_at(known.now_ns), None);
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn a_stopping_gateway_counts_what_a_silent_destination_has_not_taken() {
-    real(async {
-        let (cluster, client, gateway, receiver) = forwarding(&[]).await;
-        put(&client, "default", "last v=1 1").await.unwrap();
-        receiver.wait("last", 1).await;
-        let _closed = receiver.gate.lock().await;
-        for at in 1..=20 {
-            put(&client, "default", &format!("cpu v=1 {at}")).await.unwrap();
-        }
-        gateway.stop().await;
-        assert_eq!(dropped(&client).await, 20);
         cluster.finish().await;
     });
 }

@@ -133,6 +133,7 @@ messages! {
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
+    ReadHandover HandoverRead
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
     Cancel Failure
 }

@@ -2,19 +2,22 @@
 //!
 //! `follow` has one task for each policy, which fills the queues of that policy's subscriptions. With `ALL`, each destination
 //! has its own queue, so a slow one does not hold up the others. With `ANY`, they share one. `send` has one task for each
-//! queue, `lines` makes its requests, and `report` keeps the record of a subscription.
+//! queue, `lines` makes its requests, and `report` keeps the record of a subscription. `marks` finds how far the queues have
+//! got, and `handover` passes that on to the next gateway.
 //!
-//! Invariants: no write waits for these tasks, and a write wakes only those of its policy. Every batch that is dropped is
-//! counted. A subscription for which there is no memory says so in its record. Dropping [`Forwarding`] ends all tasks.
+//! Invariants: no write waits for these tasks, and a write wakes only those of its policy. Every batch is delivered, left to
+//! the next gateway, or counted as dropped. A subscription for which there is no memory says so in its record. Dropping [`Forwarding`] ends all tasks.
 
 mod follow;
+mod handover;
 mod lines;
+mod marks;
 mod report;
 mod send;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -26,24 +29,37 @@ use quorate_client::{
 use quorate_protocol::{
     definition::{Progress, Subscription},
     id::PolicyId,
+    message::ForwardingQueue,
     restore::Unfinished,
 };
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::{follow::Follower, report::Report, send::Senders};
-use super::queue::{Pool, Queue, QueueMemory, Taken};
+pub(super) use self::handover::{Handovers, Inherited};
+use self::{
+    follow::{Follower, Followers, report_gap},
+    handover::Recent,
+    marks::{Mark, Marks},
+    report::{Incident, Report},
+    send::Senders,
+};
+use super::{
+    lock,
+    queue::{Pool, Queue, QueueMemory, Taken},
+};
 use crate::shared::Shared;
 
 /// The memory of an idle destination, and of the follower of a policy, in bytes.
 const DESTINATION_BYTES: usize = 4 << 10;
 const FOLLOWER_BYTES: usize = 8 << 10;
-/// The most bytes of writes that wait for a follower, which takes them at once.
+/// The most bytes of writes that wait for a follower. Further ones wait in the nodes.
 const BUFFER_BYTES: usize = 4 << 20;
 /// The memory of a batch that the followers remember.
 const NAME_BYTES: usize = 100;
-/// The time between two looks at the queues of a stopping gateway.
+/// The time between two looks at the queues that are waited for.
 const POLL: Duration = Duration::from_millis(10);
+/// How long a destination may take to make up for a change of the turn. After that it holds up no other one.
+const CATCHING_UP: Duration = Duration::from_secs(120);
 
 const OFF: &str = "the setting `subscriptions` of the gateway that has the turn is off; turn it on, or use DROP SUBSCRIPTION";
 const NO_MEMORY: &str = "the gateway that has the turn has no memory for it; raise its `memory`, or drop other subscriptions";
@@ -53,23 +69,52 @@ type Place = (String, String);
 
 /// The queues and the record of a running subscription.
 struct Target {
-    queues: Vec<Queue<StoredBatch>>,
+    outlets: Vec<Outlet>,
     report: Report,
+}
+
+/// The queue of one destination, or of all that take turns.
+struct Outlet {
+    name: ForwardingQueue,
+    queue: Queue<StoredBatch>,
+    marks: Mutex<Marks>,
+    /// If the queue goes on from the last turn: until when its follower waits for it.
+    awaited_until: Option<Instant>,
+}
+
+impl Outlet {
+    const fn is_continued(&self) -> bool {
+        self.awaited_until.is_some()
+    }
+
+    fn mark(&self, mark: &Arc<Mark>) {
+        lock(&self.marks).add(mark, self.queue.counts());
+    }
 }
 
 /// A running subscription.
 struct Job {
     policy: PolicyId,
     target: Arc<Target>,
-    _senders: Vec<AbortOnDropHandle<()>>,
+    senders: Vec<AbortOnDropHandle<()>>,
     _memory: Taken,
+}
+
+/// A policy that is not followed yet.
+struct NewPolicy<'k> {
+    oldest: &'k Subscription,
+    place: Place,
+    targets: Vec<Arc<Target>>,
+    memory: Taken,
 }
 
 /// All subscriptions of a cluster.
 pub(super) struct Forwarding {
     client: Client,
     is_on: bool,
-    group: Arc<Group>,
+    all: Arc<Followers>,
+    /// What the last gateway has left, until the first subscriptions start.
+    inherited: Inherited,
     /// The memory that subscriptions take while they are idle.
     idle_memory: Pool,
     queue_memory: QueueMemory,
@@ -81,15 +126,21 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    pub(super) fn new(shared: &Shared) -> Self {
+    pub(super) fn new(shared: &Shared, inherited: Inherited) -> Self {
         let (client, budget) = (shared.store.client().clone(), &shared.memory_budget);
         let options = SubscribeOptions::default();
         let remembered = options.remembered.min(budget.total() / 8 / NAME_BYTES);
-        let options =
-            options.buffer_bytes(BUFFER_BYTES.min(budget.total() / 16)).remembered(remembered);
+        // After a change of the turn, the other owners name the whole backlog before the source has sent it.
+        let pending = options.pending.max(remembered);
+        let options = options.buffer_bytes(BUFFER_BYTES.min(budget.total() / 16));
+        let group = Group::new(&client, options.remembered(remembered).pending(pending));
+        let all = Followers { group, recent: Recent::default() };
+        all.group.skip(inherited.batches.iter().copied());
+        inherited.batches.iter().for_each(|name| all.recent.add(*name));
         Self {
             is_on: shared.config.subscriptions,
-            group: Arc::new(Group::new(&client, options)),
+            all: Arc::new(all),
+            inherited,
             idle_memory: Pool::new(budget, 4),
             queue_memory: QueueMemory::new(budget),
             senders: Arc::new(Senders::new(budget)),
@@ -110,6 +161,7 @@ impl Forwarding {
         }
         self.jobs.retain(|id, _| ids.contains(id));
         self.refused.clear();
+        let (inherited, mut new) = (std::mem::take(&mut self.inherited), BTreeMap::new());
         for subscription in known.subscriptions() {
             let id = subscription.id;
             if self.jobs.contains_key(&id) {
@@ -118,38 +170,62 @@ impl Forwarding {
             let Some(place) = place_of(subscription, map) else { continue };
             let recorded =
                 known.runs.of(id).cloned().unwrap_or(Progress { id, ..Progress::default() });
-            if let Err(why) = self.start(subscription, &place, &recorded) {
+            if let Err(why) = self.start((subscription, place), &recorded, &inherited, &mut new) {
                 self.refused.push(Progress { error: Some(why.to_owned()), ..recorded });
             }
         }
+        // A follower begins with all its subscriptions, because each of them needs the backlog.
+        for (policy, NewPolicy { oldest, place, targets, memory }) in new {
+            let follower =
+                Follower::start(&self.all, place, targets, inherited.position(oldest, map));
+            self.followers.insert(policy, (follower, memory));
+        }
     }
 
-    fn start(
+    fn start<'k>(
         &mut self,
-        subscription: &Subscription,
-        place: &Place,
+        (subscription, place): (&'k Subscription, Place),
         recorded: &Progress,
+        inherited: &Inherited,
+        new: &mut BTreeMap<PolicyId, NewPolicy<'k>>,
     ) -> Result<(), &'static str> {
         if !self.is_on {
             return Err(OFF);
         }
-        let Subscription { id, policy, destinations, to_all, .. } = subscription;
+        let Subscription { id, policy, destinations, to_all, at_ns, .. } = subscription;
         let memory =
             self.idle_memory.take(destinations.len() * DESTINATION_BYTES).ok_or(NO_MEMORY)?;
         let groups = destinations.chunks(if *to_all { 1 } else { usize::MAX });
+        let outlet = |destination| {
+            let name = ForwardingQueue { subscription: *id, destination };
+            let awaited_until =
+                inherited.continues(*policy, name).then(|| Instant::now() + CATCHING_UP);
+            Outlet {
+                name,
+                queue: self.queue_memory.queue(),
+                marks: Mutex::default(),
+                awaited_until,
+            }
+        };
         let target = Arc::new(Target {
-            queues: groups.clone().map(|_| self.queue_memory.queue()).collect(),
+            outlets: (0..).take(groups.len()).map(outlet).collect(),
             report: Report::new(self.client.clone(), recorded.clone(), groups.len()),
         });
         if let Some((follower, _)) = self.followers.get(policy) {
             follower.add(&target);
+        } else if let Some(new) = new.get_mut(policy) {
+            new.targets.push(Arc::clone(&target));
         } else {
             let memory = self.idle_memory.take(FOLLOWER_BYTES).ok_or(NO_MEMORY)?;
-            self.followers.insert(*policy, (Follower::start(&self.group, place, &target), memory));
+            let (place, targets) = (place.clone(), vec![Arc::clone(&target)]);
+            new.insert(*policy, NewPolicy { oldest: subscription, place, targets, memory });
         }
-        let start = |(at, urls)| self.senders.start(&target, at, urls, place);
+        if *at_ns <= inherited.old_until && !target.outlets.iter().all(Outlet::is_continued) {
+            report_gap(std::slice::from_ref(&target), &place, Incident::Takeover);
+        }
+        let start = |(at, urls)| self.senders.start(&target, at, urls, &place);
         let senders = groups.enumerate().map(start).collect();
-        self.jobs.insert(*id, Job { policy: *policy, target, _senders: senders, _memory: memory });
+        self.jobs.insert(*id, Job { policy: *policy, target, senders, _memory: memory });
         Ok(())
     }
 
@@ -159,16 +235,40 @@ impl Forwarding {
         running.chain(self.refused.iter().cloned()).collect()
     }
 
-    /// Delivers what was acknowledged so far, counts what is left at the deadline as dropped, and returns the last records.
+    /// The queues of each policy, each with the record of its subscription.
+    fn outlets(&self) -> BTreeMap<PolicyId, Vec<(&Outlet, &Report)>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for Job { policy, target, .. } in self.jobs.values() {
+            all.entry(*policy)
+                .or_default()
+                .extend(target.outlets.iter().map(|it| (it, &target.report)));
+        }
+        all
+    }
+
+    /// What a successor must know to go on with the batches that have not left the queues by now.
+    pub(super) fn handovers(&self) -> Handovers {
+        let reached = |(outlet, _): (&Outlet, _)| {
+            Some((outlet.name, lock(&outlet.marks).reached(outlet.queue.counts().0)?))
+        };
+        let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
+            let (mark, queues) =
+                marks::common(&Vec::from_iter(outlets.into_iter().filter_map(reached)))?;
+            Some((policy, mark, queues))
+        });
+        handover::of_policies(&self.client.map(), &Vec::from_iter(policies))
+    }
+
+    /// Delivers what was acknowledged so far, and returns the last records and handovers.
     ///
-    /// Other gateways may go on writing, and nobody forwards that between the end of following and the next turn. Following
-    /// therefore goes on while the backlog is delivered, and nothing waits a second time for a destination that keeps failing.
-    pub(super) async fn drain(mut self, deadline: Instant) -> Vec<Progress> {
+    /// The next gateway may not get what the nodes have now, if they stop too. Following therefore goes on while the backlog is
+    /// delivered, and nothing waits a second time for a destination that keeps failing.
+    pub(super) async fn drain(mut self, deadline: Instant) -> (Vec<Progress>, Handovers) {
         let sixth = deadline.saturating_duration_since(Instant::now()) / 6;
         self.senders.hurry();
         let mut queues = Vec::new();
         for Job { target, .. } in self.jobs.values() {
-            let all = target.queues.iter().enumerate();
+            let all = target.outlets.iter().map(|it| &it.queue).enumerate();
             queues.extend(all.map(|(at, queue)| (queue, &target.report, at, queue.counts().1)));
         }
         let has_backlog = || queues.iter().any(|(queue, _, _, end)| queue.counts().0 < *end);
@@ -191,19 +291,32 @@ impl Forwarding {
             })
         };
         wait_while(deadline, is_worth_waiting).await;
-        let mut left = 0;
-        for (queue, report, ..) in queues {
-            let batches = queue.remove(usize::MAX);
-            report.dropped(batches);
-            left += batches;
+        self.leave()
+    }
+
+    /// Leaves the batches in the queues to the next gateway. A policy has only one position, so they are dropped instead if
+    /// another queue has delivered all its batches, and would get them twice.
+    fn leave(mut self) -> (Vec<Progress>, Handovers) {
+        self.jobs.values_mut().for_each(|job| job.senders.clear());
+        let (mut left, mut dropped) = (BTreeSet::new(), 0);
+        for outlets in self.outlets().into_values() {
+            let is_done = outlets.iter().any(|(outlet, _)| outlet.queue.is_empty());
+            for (Outlet { queue, .. }, report) in outlets {
+                let batches = queue.remove(if is_done { usize::MAX } else { 0 });
+                report.dropped(batches);
+                dropped += batches;
+                left.extend(queue.map(StoredBatch::name));
+            }
         }
-        if left > 0 {
+        if dropped > 0 {
             tracing::warn!(
-                batches = left,
+                batches = dropped,
                 "batches are dropped that the destinations of subscriptions had not taken within stop_timeout_ms"
             );
         }
-        self.progress()
+        let (mut handovers, batches) = (self.handovers(), self.all.recent.without(&left));
+        handovers.values_mut().for_each(|handover| handover.batches.clone_from(&batches));
+        (self.progress(), handovers)
     }
 }
 

@@ -12,13 +12,15 @@ use std::{
     },
 };
 
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use super::lock;
 use crate::memory_budget::{MemoryBudget, Share};
 
 /// The most bytes that wait in one queue.
 const QUEUE_BYTES: usize = 4 << 20;
+/// A queue with so many bytes keeps its sender busy.
+const ENOUGH_BYTES: usize = 512 << 10;
 /// What a waiting batch takes beside its bytes.
 const BATCH_BYTES: usize = 512;
 
@@ -70,7 +72,7 @@ impl QueueMemory {
     }
 
     pub(super) fn queue<T>(&self) -> Queue<T> {
-        let state = State { batches: VecDeque::new(), bytes: 0, removed: 0 };
+        let state = State { batches: VecDeque::new(), bytes: 0, removed: 0, moved: Instant::now() };
         Queue { pool: Arc::clone(&self.0), state: Mutex::new(state), filled: Notify::new() }
     }
 }
@@ -96,6 +98,8 @@ struct State<T> {
     bytes: usize,
     /// The number of batches that have ever left.
     removed: u64,
+    /// When the oldest batch became the oldest.
+    moved: Instant,
 }
 
 impl<T: Clone> Queue<T> {
@@ -105,18 +109,36 @@ impl<T: Clone> Queue<T> {
         if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
             return Err(Full::Queue);
         }
-        let share = limit / 2 / (Arc::strong_count(&self.pool) - 1).max(1);
-        let is_own = state.bytes == 0 || state.bytes + bytes <= share;
+        let is_own = state.bytes == 0 || state.bytes + bytes <= self.share();
         let taken = self.pool.take_within(bytes, if is_own { limit } else { limit / 2 });
         state.batches.push_back((batch, taken.ok_or(Full::Memory)?));
+        if state.bytes == 0 {
+            state.moved = Instant::now();
+        }
         state.bytes += bytes;
         self.filled.notify_one();
         Ok(())
     }
 
+    /// The bytes that are kept for each queue.
+    fn share(&self) -> usize {
+        self.pool.limit / 2 / (Arc::strong_count(&self.pool) - 1).max(1)
+    }
+
+    /// When a batch last left, if the queue is so long that its sender needs no more for now.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
+        let state = lock(&self.state);
+        (state.bytes > ENOUGH_BYTES.min(self.share() / 2)).then_some(state.moved)
+    }
+
     /// The batch at this distance from the oldest one.
     pub(super) fn get(&self, at: usize) -> Option<T> {
         lock(&self.state).batches.get(at).map(|(batch, _)| batch.clone())
+    }
+
+    /// Something of each batch.
+    pub(super) fn map<U>(&self, of: impl Fn(&T) -> U) -> Vec<U> {
+        lock(&self.state).batches.iter().map(|(batch, _)| of(batch)).collect()
     }
 
     /// Removes up to so many of the oldest batches, and returns their number.
@@ -125,7 +147,7 @@ impl<T: Clone> Queue<T> {
         let count = count.min(state.batches.len());
         let bytes: usize = state.batches.drain(..count).map(|(_, taken)| taken.bytes).sum();
         state.bytes -= bytes;
-        state.removed += count as u64;
+        (state.removed, state.moved) = (state.removed + count as u64, Instant::now());
         if state.batches.is_empty() {
             state.batches = VecDeque::new();
         }

@@ -23,7 +23,7 @@ use super::{
     backlog::Job,
     brief,
     clock::Clock,
-    forward::Forwarding,
+    forward::{Forwarding, Handovers, Inherited},
     late::LatePoints,
     query::{self, Slots},
     records::Changes,
@@ -56,7 +56,7 @@ impl Runner {
         shared: &Shared,
         (clock, lease): (Arc<Clock>, Arc<Lease>),
         stored: (Runs, Checkpoint),
-        previous_end: i64,
+        (previous_end, inherited): (i64, Inherited),
     ) -> Self {
         let (client, time) = (shared.store.client().clone(), Arc::clone(&clock));
         let while_lasting = move || lease.lasts().then(|| time.times());
@@ -70,7 +70,7 @@ impl Runner {
                 horizon,
                 stored.1.cursors.clone(),
             ),
-            forwarding: Forwarding::new(shared),
+            forwarding: Forwarding::new(shared, inherited),
             began: clock.now(),
             client,
             clock,
@@ -89,12 +89,21 @@ impl Runner {
         all
     }
 
-    /// Ends the queries, delivers the queues of subscriptions, and returns the last records.
-    pub(super) async fn finish(mut self, deadline: Instant, stores_states: bool) -> Changes {
+    pub(super) fn handovers(&self) -> Handovers {
+        self.forwarding.handovers()
+    }
+
+    /// Ends the queries, delivers the queues of subscriptions, and returns the last records and handovers.
+    pub(super) async fn finish(
+        mut self,
+        deadline: Instant,
+        stores_states: bool,
+    ) -> (Changes, Handovers) {
         let mut all = self.of_queries(stores_states);
         self.jobs.clear();
-        all.progress.extend(self.forwarding.drain(deadline).await);
-        all
+        let (progress, handovers) = self.forwarding.drain(deadline).await;
+        all.progress.extend(progress);
+        (all, handovers)
     }
 
     fn of_queries(&self, stores_states: bool) -> Changes {

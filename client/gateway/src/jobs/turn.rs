@@ -2,6 +2,7 @@
 //!
 //! A command in the metadata takes the turn. It is then renewed in the memory of a majority of the nodes, and by another
 //! command only if no majority answers or records are to be stored. While a member runs version 0.1.3, every renewal is a command.
+//! Each renewal also tells the nodes how far their writes were forwarded, and the next gateway asks them for that.
 //!
 //! Invariants: a gateway counts its turn from before it asked, and for less time than the nodes do. A turn that has ended never
 //! goes on: the gateway draws a new number, and competes like any other.
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     PAUSE, REQUEST, ROUND,
     clock::Clock,
+    forward::{Handovers, Inherited},
     lock,
     records::{Changes, Records},
     runner::Runner,
@@ -35,6 +37,9 @@ use crate::shared::Shared;
 const OWN_LEASE: Duration = Duration::from_secs(12);
 /// How long the last command of a turn may take.
 const LAST_COMMAND: Duration = Duration::from_secs(1);
+
+/// How long a new subscription may wait for a gateway before that counts as a gap.
+const FIRST_WAIT: Duration = Duration::from_secs(5);
 
 /// The end of one turn, as its gateway counts it.
 pub(super) struct Lease(Mutex<Instant>);
@@ -124,7 +129,7 @@ impl Contender {
             return self.renew().await;
         }
         self.end();
-        let answers = self.asker.keep(&[]).await;
+        let answers = self.asker.keep(&[], &Handovers::new()).await;
         let is_free = match self.asker.is_upgraded {
             true => answers.has_ended(),
             false => known.runs.turn_at(known.now_ns).is_none_or(|it| it.runner == self.asker.id),
@@ -143,6 +148,7 @@ impl Contender {
             true => timeout(REQUEST, self.asker.stored(known)).await.ok(),
             false => Some((known.runs.clone(), Checkpoint::default())),
         };
+        let handovers = self.asker.client.admin().handovers(ROUND).collect().await;
         let Some((runs, checkpoint)) = stored else {
             let _ = self.asker.commit(0, &Changes::default(), LAST_COMMAND).await;
             return;
@@ -153,10 +159,15 @@ impl Contender {
         let latest = |of: fn(&TurnKept) -> u64| {
             signed(answers.all.iter().map(of).max().unwrap_or(stated)).min(now)
         };
-        report_gap(known, latest(|it| it.heard_ns), now);
+        // The first subscription of a cluster always waits a moment for a gateway.
+        let heard = latest(|it| it.heard_ns);
+        let old_until = heard.max(now.saturating_sub(signed(FIRST_WAIT.as_nanos())));
+        report_pause(known, (heard, old_until), now);
+        let inherited = Inherited::new(handovers, old_until.max(0).unsigned_abs());
         let records = Records::new(&runs, &checkpoint);
         let clock = (Arc::clone(&self.clock), Arc::clone(&lease));
-        let runner = Runner::new(&self.shared, clock, (runs, checkpoint), latest(|it| it.until_ns));
+        let previous = (latest(|it| it.until_ns), inherited);
+        let runner = Runner::new(&self.shared, clock, (runs, checkpoint), previous);
         self.held = Some(Held { lease, runner, records });
     }
 
@@ -164,7 +175,8 @@ impl Contender {
         let Some(Held { lease, runner, records }) = &mut self.held else { return };
         let (asked, snapshot) = (Instant::now(), runner.snapshot(self.asker.is_upgraded));
         let changes = records.changes(snapshot, self.asker.is_upgraded);
-        let is_renewed = self.asker.keep(changes.latest_progress()).await.is_renewed();
+        let is_renewed =
+            self.asker.keep(changes.latest_progress(), &runner.handovers()).await.is_renewed();
         if is_renewed {
             lease.renew(asked);
         }
@@ -187,12 +199,15 @@ impl Contender {
     /// Delivers the queues of subscriptions until the deadline, stores all records, and gives the turn up.
     pub(super) async fn hand_over(&mut self, deadline: Instant) {
         if let Some(Held { runner, mut records, .. }) = self.held.take() {
-            let is_upgraded = self.asker.is_upgraded;
+            let (is_upgraded, handovers) = (self.asker.is_upgraded, runner.handovers());
             let mut finished = pin!(runner.finish(deadline, is_upgraded));
-            let snapshot = tokio::select! {
-                snapshot = &mut finished => snapshot,
-                () = self.asker.keep_while_stopping() => finished.await,
+            let (snapshot, handovers) = tokio::select! {
+                last = &mut finished => last,
+                () = self.asker.keep_while_stopping(&handovers) => finished.await,
             };
+            if !handovers.is_empty() {
+                let _ = timeout(LAST_COMMAND, self.asker.keep(&[], &handovers)).await;
+            }
             let _ =
                 self.asker.commit(0, &records.changes(snapshot, is_upgraded), LAST_COMMAND).await;
             self.asker.leave();
@@ -212,13 +227,17 @@ impl Asker {
         tracing::info!("this gateway no longer runs continuous queries and subscriptions");
     }
 
-    async fn keep(&mut self, progress: &[Progress]) -> Answers {
+    async fn keep(&mut self, progress: &[Progress], handovers: &Handovers) -> Answers {
         let map = self.client.map();
         let voters = Vec::from_iter(
             map.nodes.iter().filter(|it| it.state == NodeState::Active).map(|it| it.id),
         );
-        let answers: Vec<_> =
-            self.client.admin().keep_turn(self.id, progress, ROUND).collect().await;
+        let answers: Vec<_> = self
+            .client
+            .admin()
+            .keep_turn_with(self.id, (progress, handovers), ROUND)
+            .collect()
+            .await;
         if !answers.is_empty() {
             self.is_upgraded = answers.iter().any(|(_, kept)| kept.is_in_use);
         }
@@ -227,10 +246,10 @@ impl Asker {
     }
 
     /// Keeps the turn for as long as it can.
-    async fn keep_while_stopping(&mut self) {
+    async fn keep_while_stopping(&mut self, handovers: &Handovers) {
         loop {
             sleep(ROUND).await;
-            if !self.keep(&[]).await.is_renewed()
+            if !self.keep(&[], handovers).await.is_renewed()
                 && self.commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST).await.is_err()
             {
                 return;
@@ -270,16 +289,14 @@ impl Asker {
 }
 
 /// Logs and counts the time in which subscriptions had no gateway. The last one was heard at `heard`.
-fn report_gap(known: &Definitions, heard: i64, now: i64) {
-    let Some(oldest) = known.subscriptions().map(|it| signed(it.at_ns)).min() else { return };
-    let gap = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());
-    // The first subscription of a cluster always waits a moment for a gateway.
-    if heard >= oldest || gap > ROUND {
-        let seconds = gap.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX);
-        metrics::counter!("quorate_gateway_subscription_gap_seconds_total").increment(seconds);
-        tracing::warn!(
-            seconds,
-            "no gateway had the turn for up to so long, and the writes of that time were not forwarded"
-        );
-    }
+fn report_pause(known: &Definitions, (heard, old_until): (i64, i64), now: i64) {
+    let oldest = known.subscriptions().map(|it| signed(it.at_ns)).min();
+    let Some(oldest) = oldest.filter(|oldest| *oldest <= old_until) else { return };
+    let pause = Duration::from_nanos(now.saturating_sub(heard.max(oldest)).max(0).unsigned_abs());
+    let seconds = pause.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX);
+    metrics::counter!("quorate_gateway_subscription_gap_seconds_total").increment(seconds);
+    tracing::info!(
+        seconds,
+        "forwarding has paused for up to so long, because no gateway had the turn"
+    );
 }

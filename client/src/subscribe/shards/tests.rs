@@ -1,6 +1,6 @@
 //! Tests of the choice of sources and the tracking of owners, without any nodes.
 
-use quorate_protocol::id::{BatchId, Version};
+use quorate_protocol::{id::BatchId, message::ShardPosition};
 
 use super::*;
 
@@ -208,4 +208,39 @@ fn a_start_is_hopeless_when_all_owners_refuse_for_good() {
     let waits = shards.waits(|_| true).unwrap();
     assert!(waits.all_refuse);
     assert_eq!(waits.refused().unwrap().code(), Code::Unsupported);
+}
+
+#[test]
+fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
+    // Only the first owner has kept its position.
+    let resumed = || {
+        let (mut shards, sequence) = (limited(100), Sequence(10));
+        shards.forward_from(Some(&[(
+            ONE,
+            ShardPosition { shard: SHARD, sequence, is_proven: true },
+        )]));
+        assert_eq!(source(&plan(&mut shards, &OWNERS)), ONE);
+        for (node, place) in OWNERS.into_iter().zip([10, 20, 30]) {
+            assert_eq!(shards.take(node, &notice(place, 0), false, Instant::now()).gap, None);
+        }
+        assert!(shards.gaps().is_empty() && shards.begin_proof());
+        shards
+    };
+    let gaps_without_the_first = |shards: &mut Shards| {
+        plan(shards, &[TWO, THREE]);
+        shards.take(TWO, &notice(20, 0), false, Instant::now());
+        shards.gaps().len()
+    };
+    let mut shards = resumed();
+    assert_eq!([gaps_without_the_first(&mut shards), shards.gaps().len()], [1, 0]);
+
+    // A proof does not cover what an owner loses meanwhile.
+    let mut shards = resumed();
+    shards.take(THREE, &Followed { gap: true, ..notice(0, 0) }, false, Instant::now());
+    shards.end_proof();
+    assert_eq!(
+        Vec::from_iter(shards.position().iter().map(|it| it.1.is_proven)),
+        [true, true, false]
+    );
+    assert_eq!(gaps_without_the_first(&mut shards), 0);
 }

@@ -1,29 +1,35 @@
 //! The task that follows one policy, and fills the queues of all its subscriptions.
 //!
-//! Invariants: it never waits for a queue. Each subscription's record learns of every batch that its queues do not get, of
-//! every gap, and of a lasting interruption.
+//! Invariants: it waits for a queue only while it makes up for a change of the turn, and while that queue moves. Each
+//! subscription's record learns of every batch that its queues do not get, of every gap, and of a lasting interruption.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use quorate_client::{
     Error,
-    subscribe::{Event, Group, Subscription},
+    subscribe::{Event, Group, Position, Subscription},
 };
 use tokio::{
     sync::oneshot,
     task::coop::consume_budget,
-    time::{Instant, MissedTickBehavior, interval_at, sleep},
+    time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Place, Target, report::Incident};
+use super::{POLL, Place, Target, handover::Recent, marks::Mark, report::Incident};
 use crate::jobs::{lock, queue::Full};
 
-/// The pause before a policy is followed again, and the time between two looks for an interruption.
+/// The pause before a policy is followed again, the time between two looks for an interruption, and how long a queue may
+/// stand still while it is waited for.
 const PAUSE: Duration = Duration::from_secs(5);
+/// How long after a batch the queues get a mark.
+const MARK_AFTER: Duration = Duration::from_millis(500);
 
 /// The handle of the task, which ends when this is dropped.
 pub(super) struct Follower {
@@ -32,17 +38,40 @@ pub(super) struct Follower {
     task: AbortOnDropHandle<()>,
 }
 
+/// What the followers of all policies share.
+pub(super) struct Followers {
+    pub(super) group: Group,
+    pub(super) recent: Recent,
+}
+
 struct Policy {
     place: Place,
+    all: Arc<Followers>,
     targets: Mutex<Vec<Arc<Target>>>,
+    /// The mark from which following begins, and the number of the next mark.
+    first: Option<Arc<Mark>>,
+    marks: AtomicU64,
 }
 
 impl Follower {
-    pub(super) fn start(group: &Arc<Group>, place: &Place, first: &Arc<Target>) -> Self {
-        let targets = Mutex::new(vec![Arc::clone(first)]);
+    /// Follows a policy from a position, or from now on. It begins when all of its first subscriptions are known.
+    pub(super) fn start(
+        all: &Arc<Followers>,
+        place: Place,
+        targets: Vec<Arc<Target>>,
+        from: Option<Position>,
+    ) -> Self {
+        let first = from.map(|position| Mark::new(0, position));
+        let outlets = targets.iter().flat_map(|target| &target.outlets);
+        for (outlet, first) in
+            outlets.filter(|it| it.is_continued()).filter_map(|it| Some((it, first.as_ref()?)))
+        {
+            outlet.mark(first);
+        }
+        let (all, targets, marks) = (Arc::clone(all), Mutex::new(targets), AtomicU64::new(1));
         let (policy, (finish, deadline)) =
-            (Arc::new(Policy { place: place.clone(), targets }), oneshot::channel());
-        let task = tokio::spawn(Arc::clone(&policy).run(Arc::clone(group), deadline));
+            (Arc::new(Policy { place, all, targets, first, marks }), oneshot::channel());
+        let task = tokio::spawn(Arc::clone(&policy).run(deadline));
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
     }
 
@@ -65,36 +94,32 @@ impl Follower {
 }
 
 impl Policy {
-    async fn run(self: Arc<Self>, group: Arc<Group>, deadline: oneshot::Receiver<Instant>) {
+    async fn run(self: Arc<Self>, deadline: oneshot::Receiver<Instant>) {
         let mut current = None;
         let deadline = tokio::select! {
-            () = self.follow(&group, &mut current) => return,
+            () = self.follow(&mut current) => return,
             deadline = deadline => deadline.unwrap_or_else(|_| Instant::now()),
         };
         let Some(mut subscription) = current else { return };
+        // The successor goes on from the last mark. But a node that stops next may not have these batches any more.
         let caught_up = subscription.catch_up(deadline.saturating_duration_since(Instant::now()));
-        let is_complete = tokio::select! {
+        tokio::select! {
             biased;
-            caught_up = caught_up => caught_up.is_ok(),
-            _ = self.read(&mut subscription) => false,
-        };
-        // The buffer is bounded, and taking its events is far quicker than receiving them.
-        while let Some(Ok(event)) = subscription.try_next() {
-            self.take(event);
+            _ = caught_up => {}
+            _ = self.read(&mut subscription) => {}
         }
-        if !is_complete {
-            self.gap();
-        }
+        let _ = timeout_at(deadline, self.mark(&mut subscription)).await;
     }
 
     /// Follows the policy for ever. The subscription outlives this future in `current`.
-    async fn follow(&self, group: &Group, current: &mut Option<Subscription>) {
-        let ((database, policy), mut is_first) = (&self.place, true);
+    async fn follow(&self, current: &mut Option<Subscription>) {
+        let (database, policy) = &self.place;
+        let (mut from, mut is_first) = (self.first.as_ref().map(|it| &it.position[..]), true);
         loop {
-            let error = match Box::pin(group.subscribe(database, Some(policy))).await {
+            let error = match Box::pin(self.all.group.forward((database, policy), from)).await {
                 Ok(subscription) => {
                     self.interruption(None);
-                    if !is_first {
+                    if from.take().is_none() && !is_first {
                         self.gap();
                     }
                     self.read(current.insert(subscription)).await
@@ -111,6 +136,7 @@ impl Policy {
     async fn read(&self, subscription: &mut Subscription) -> Error {
         let (mut looks, mut was_interrupted) = (interval_at(Instant::now() + PAUSE, PAUSE), false);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_mark = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -120,8 +146,16 @@ impl Policy {
                     self.interruption(why.as_ref().filter(|_| was_interrupted));
                     was_interrupted = why.is_some();
                 }
-                event = subscription.next() => match event {
-                    Some(Ok(event)) => self.take(event),
+                () = sleep_until(next_mark) => {
+                    self.mark(subscription).await;
+                    // Positions also change without an event, as when an owner returns.
+                    next_mark = Instant::now() + PAUSE;
+                }
+                event = async { self.room().await; subscription.next().await } => match event {
+                    Some(Ok(event)) => {
+                        self.take(event);
+                        next_mark = next_mark.min(Instant::now() + MARK_AFTER);
+                    }
                     Some(Err(error)) => return error,
                     None => return Error::Closed,
                 },
@@ -130,12 +164,39 @@ impl Policy {
         }
     }
 
+    /// Queues what the subscription has received so far, and puts its position behind that.
+    async fn mark(&self, subscription: &mut Subscription) {
+        let (position, events) = subscription.position();
+        for _ in 0..events {
+            self.room().await;
+            let Some(Ok(event)) = subscription.try_next() else { return };
+            self.take(event);
+        }
+        let mark = Mark::new(self.marks.fetch_add(1, Relaxed), position);
+        lock(&self.targets).iter().flat_map(|it| &it.outlets).for_each(|outlet| outlet.mark(&mark));
+    }
+
+    /// Waits for the queues that make up for a change of the turn. The nodes send that backlog faster than a destination takes it.
+    async fn room(&self) {
+        let is_awaited = |target: &Arc<Target>| {
+            target.outlets.iter().any(|outlet| {
+                outlet.awaited_until.is_some_and(|until| Instant::now() < until)
+                    && outlet.queue.busy_since().is_some_and(|since| since.elapsed() < PAUSE)
+            })
+        };
+        while lock(&self.targets).iter().any(is_awaited) {
+            sleep(POLL).await;
+        }
+    }
+
     fn take(&self, event: Event) {
         match event {
             Event::Batch(batch) => {
+                self.all.recent.add(batch.name());
                 for target in &*lock(&self.targets) {
-                    for queue in &target.queues {
-                        let Err(full) = queue.push(batch.clone(), batch.bytes().len()) else {
+                    for outlet in &target.outlets {
+                        let Err(full) = outlet.queue.push(batch.clone(), batch.bytes().len())
+                        else {
                             continue;
                         };
                         target.report.dropped(1);
@@ -148,7 +209,7 @@ impl Policy {
             Event::Gap(gap) => {
                 let Some(missed) = gap.missed else { return self.gap() };
                 for target in &*lock(&self.targets) {
-                    target.report.dropped(missed * target.queues.len() as u64);
+                    target.report.dropped(missed * target.outlets.len() as u64);
                     target.report.incident(Incident::Behind);
                 }
             }
@@ -156,25 +217,24 @@ impl Policy {
         }
     }
 
-    /// Reports that an unknown number of writes, and perhaps none, was missed.
     fn gap(&self) {
-        metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
-        let mut is_news = false;
-        for target in &*lock(&self.targets) {
-            is_news |= target.report.incident(Incident::Gap);
-        }
-        if is_news {
-            let (database, policy) = &self.place;
-            tracing::warn!(
-                %database,
-                %policy,
-                "there was a gap in following the writes, so some may not have been forwarded"
-            );
-        }
+        report_gap(&lock(&self.targets), &self.place, Incident::Gap);
     }
 
     fn interruption(&self, why: Option<&Error>) {
         let why = why.map(|why| format!("the writes cannot be followed: {why}"));
         lock(&self.targets).iter().for_each(|target| target.report.interruption(why.clone()));
+    }
+}
+
+/// Reports that these subscriptions have missed an unknown number of writes, and perhaps none.
+pub(super) fn report_gap(targets: &[Arc<Target>], (database, policy): &Place, why: Incident) {
+    metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
+    let mut is_news = false;
+    for target in targets {
+        is_news |= target.report.incident(why);
+    }
+    if is_news {
+        tracing::warn!(%database, %policy, "{}", why.text());
     }
 }

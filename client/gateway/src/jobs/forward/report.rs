@@ -19,6 +19,8 @@ const SHOWN_FOR: Duration = Duration::from_secs(600);
 pub(super) enum Incident {
     /// Writes may have been missed, and their number is unknown.
     Gap,
+    /// Like `Gap`, because the last gateway has left no position for a queue.
+    Takeover,
     /// The gateway has not taken the batches from the nodes in time.
     Behind,
     /// The queues had no memory.
@@ -26,11 +28,15 @@ pub(super) enum Incident {
 }
 
 impl Incident {
-    const fn text(self) -> &'static str {
+    pub(super) const fn text(self) -> &'static str {
         match self {
             Self::Gap => {
                 "there was a gap in following the writes, as after a repair or a node's restart, so some may not have been \
                  forwarded; they are stored, and a query can read them"
+            }
+            Self::Takeover => {
+                "another gateway took over without knowing how far the writes were forwarded, as after a crash of all nodes or \
+                 with a slow destination, so some may not have been; they are stored, and a query can read them"
             }
             Self::Behind => {
                 "the gateway has not kept up with the writes; give it more processor time or more `memory`"

@@ -114,7 +114,7 @@ struct Sent {
 impl Sender {
     async fn run(mut self) {
         let (target, count) = (Arc::clone(&self.target), self.links.len());
-        let (queue, report) = (&target.queues[self.queue], &target.report);
+        let (queue, report) = (&target.outlets[self.queue].queue, &target.report);
         let (mut backoff, mut attempts, mut refusals) = (Backoff::new(PAUSES.0, PAUSES.1), 0, 0);
         // So many of the next batches are sent alone. A destination that may be down gets one, which holds little memory.
         let mut alone = 1;
@@ -180,7 +180,7 @@ impl Sender {
 
     async fn request(&mut self, at: usize, batches: usize, spelling: Spelling) -> Sent {
         let Self { senders, target, queue, place, links } = self;
-        let waiting = &target.queues[*queue];
+        let waiting = &target.outlets[*queue].queue;
         let render = |batches| {
             Lines::of((0..batches).map_while(|at| waiting.get(at)), REQUEST_BYTES, spelling)
         };

@@ -106,7 +106,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_gateway_subscription_gap_seconds_total",
         Counter,
-        "The time before this gateway's turns in which no gateway forwarded writes.",
+        "The time before this gateway's turns for which forwarding paused.",
     ),
     (
         "quorate_gateway_subscription_gaps_total",

@@ -1,0 +1,127 @@
+//! What a gateway leaves with the nodes for its successor, and what it finds there from its predecessor.
+//!
+//! Each node gets only the positions in its own journal. They are of no use without that node, and so they never outlive it.
+//!
+//! Invariants: a queue counts as continued only if every node that knows its policy says so. A handover fits into a renewal.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, Mutex},
+};
+
+use quorate_client::{ClusterMap, subscribe::Position};
+use quorate_protocol::{
+    definition::Subscription,
+    id::{NodeId, PolicyId, Sequence},
+    map::NodeState,
+    message::{BatchName, ForwardedPolicy, ForwardingQueue, Handover, ShardPosition},
+};
+
+use super::marks::Mark;
+use crate::jobs::lock;
+
+/// The most positions and queues in the handover of one node, which take about ten bytes each.
+const ENTRIES: usize = 40_000;
+/// The most names of batches in a handover, which take about 27 bytes each.
+const NAMES: usize = 8_192;
+
+/// The handover of each node.
+pub(in crate::jobs) type Handovers = BTreeMap<NodeId, Handover>;
+
+/// Divides the positions of policies among the nodes. A policy that does not fit is left out, and the successor then reports a gap.
+pub(super) fn of_policies(
+    map: &ClusterMap,
+    policies: &[(PolicyId, Arc<Mark>, Vec<ForwardingQueue>)],
+) -> Handovers {
+    let of_node = |node: NodeId| {
+        let mut entries = 0;
+        let all = policies.iter().map(|(policy, mark, queues)| {
+            let shards = mark.position.iter().filter(|it| it.0 == node).map(|it| it.1).collect();
+            ForwardedPolicy { policy: *policy, queues: queues.clone(), shards }
+        });
+        let fitting = all.take_while(|it| {
+            entries += it.shards.len() + it.queues.len();
+            entries <= ENTRIES
+        });
+        (node, Handover { policies: fitting.collect(), batches: Vec::new() })
+    };
+    map.nodes
+        .iter()
+        .filter(|it| !policies.is_empty() && it.state != NodeState::Removed)
+        .map(|it| of_node(it.id))
+        .collect()
+}
+
+/// The names of the batches that were queued last. An owner that stores such a batch late has it behind its position.
+#[derive(Default)]
+pub(super) struct Recent(Mutex<VecDeque<BatchName>>);
+
+impl Recent {
+    pub(super) fn add(&self, name: BatchName) {
+        let mut names = lock(&self.0);
+        if names.len() >= NAMES {
+            names.pop_front();
+        }
+        names.push_back(name);
+    }
+
+    pub(super) fn without(&self, others: &BTreeSet<BatchName>) -> Vec<BatchName> {
+        lock(&self.0).iter().filter(|name| !others.contains(name)).copied().collect()
+    }
+}
+
+/// What the nodes have kept from the last turn.
+#[derive(Default)]
+pub(in crate::jobs) struct Inherited {
+    policies: BTreeMap<PolicyId, (Position, BTreeSet<ForwardingQueue>)>,
+    pub(super) batches: BTreeSet<BatchName>,
+    /// The last record of each node when it last heard of a gateway.
+    heard: BTreeMap<NodeId, Sequence>,
+    /// Subscriptions that were created until this time, in ns, may have had writes before this turn.
+    pub(super) old_until: u64,
+}
+
+impl Inherited {
+    pub(in crate::jobs) fn new(answers: Vec<(NodeId, Sequence, Handover)>, old_until: u64) -> Self {
+        let mut all = Self { old_until, ..Self::default() };
+        for (node, sequence, Handover { policies, batches }) in answers {
+            all.heard.insert(node, sequence);
+            all.batches.extend(batches);
+            for ForwardedPolicy { policy, queues, shards } in policies {
+                let queues = BTreeSet::from_iter(queues);
+                let known =
+                    all.policies.entry(policy).or_insert_with(|| (Vec::new(), queues.clone()));
+                known.0.extend(shards.into_iter().map(|shard| (node, shard)));
+                known.1.retain(|queue| queues.contains(queue));
+            }
+        }
+        all
+    }
+
+    /// Whether the position of the policy holds for this queue.
+    pub(super) fn continues(&self, policy: PolicyId, queue: ForwardingQueue) -> bool {
+        self.policies.get(&policy).is_some_and(|(_, queues)| queues.contains(&queue))
+    }
+
+    /// Where to begin following a policy, given its oldest subscription. `None` means now.
+    pub(super) fn position(&self, oldest: &Subscription, map: &ClusterMap) -> Option<Position> {
+        // Ids ascend, so a position that names only lower ones is of subscriptions that were dropped.
+        let is_current = |queue: &ForwardingQueue| queue.subscription >= oldest.id;
+        let known = self.policies.get(&oldest.policy).filter(|it| it.1.iter().any(is_current));
+        if let Some((position, _)) = known {
+            return Some(position.clone());
+        }
+        if oldest.at_ns > self.old_until || self.heard.is_empty() {
+            return None;
+        }
+        // The last gateway is of an earlier version, or all nodes have crashed. The writes since then can still be saved.
+        let policy = map.database(oldest.database)?.policy(oldest.policy)?;
+        let all = policy.groups.iter().flat_map(|group| &group.shards).flat_map(|shard| {
+            shard.owners.iter().filter_map(|node| {
+                let sequence = *self.heard.get(node)?;
+                Some((*node, ShardPosition { shard: shard.id, sequence, is_proven: true }))
+            })
+        });
+        Some(all.collect())
+    }
+}

@@ -1,0 +1,121 @@
+//! Subscriptions for the gateway that forwards writes. They differ from others in three ways:
+//!
+//! - They can go on from the position of an earlier one, also in another process.
+//! - They deliver batches in the order of their versions, a moment later.
+//! - When their buffer is full, they leave further batches with the nodes instead of dropping them.
+//!
+//! Invariant: a position covers only batches that were delivered as events, or that a gap has reported.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    id::NodeId,
+    message::{BatchName, ShardPosition},
+};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{Group, Shared, StoredBatch, Subscription, catch_up, start, stream::times_of};
+use crate::error::Error;
+
+/// The least time between two releases of batches, and between two looks at a full buffer.
+const POLL: Duration = Duration::from_millis(10);
+/// The time between two looks at the unproven owners, and the longest time for their proof.
+const PROOFS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// How far a subscription has got with each owner of each shard.
+#[doc(hidden)]
+pub type Position = Vec<(NodeId, ShardPosition)>;
+
+/// How a subscription begins.
+#[derive(Clone, Copy)]
+pub(super) enum Kind<'a> {
+    Plain,
+    Forwarding(Option<&'a [(NodeId, ShardPosition)]>),
+}
+
+impl Group {
+    /// Starts a subscription for forwarding: from a position, or else from now on.
+    #[doc(hidden)]
+    pub async fn forward(
+        &self,
+        (database, policy): (&str, &str),
+        from: Option<&[(NodeId, ShardPosition)]>,
+    ) -> Result<Subscription, Error> {
+        start(self, database, Some(policy), Kind::Forwarding(from)).await
+    }
+
+    /// Makes all subscriptions of this group skip these batches, for as long as the group remembers them.
+    #[doc(hidden)]
+    pub fn skip(&self, batches: impl IntoIterator<Item = BatchName>) {
+        let mut seen = self.seen.of_all();
+        for name in batches {
+            seen.insert(name.into());
+        }
+    }
+}
+
+impl Subscription {
+    /// The position that the consumer has reached once it has taken so many more events.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn position(&self) -> (Position, usize) {
+        let shards = self.shared.shards();
+        (shards.position(), self.shared.events().count())
+    }
+}
+
+/// Releases batches, reports gaps and proves owners. Never returns.
+pub(super) async fn run(shared: &Arc<Shared>) {
+    tokio::join!(release_in_time(shared), watch_owners(shared));
+}
+
+async fn release_in_time(shared: &Shared) {
+    loop {
+        let next = shared.shards().next_release();
+        match next {
+            Some(at) => sleep_until(at.max(Instant::now() + POLL)).await,
+            None => shared.held.notified().await,
+        }
+        release(shared);
+    }
+}
+
+/// Turns the batches whose turn has come into events. At most half of the buffer stays held.
+pub(super) fn release(shared: &Shared) {
+    let mut shards = shared.shards();
+    let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);
+    if !batches.is_empty() {
+        let mut events = shared.events();
+        batches.into_iter().filter(StoredBatch::is_wanted).for_each(|batch| events.batch(batch));
+        drop((events, shards));
+        shared.wake_consumer();
+    }
+}
+
+/// Waits until the consumer has taken most of the buffer.
+pub(super) async fn wait_for_consumer(shared: &Shared) {
+    while shared.is_forwarding && shared.events().bytes() > shared.options.buffer_bytes / 4 {
+        shared.shards().pause(Instant::now());
+        sleep(POLL).await;
+    }
+}
+
+async fn watch_owners(shared: &Arc<Shared>) {
+    loop {
+        sleep(PROOFS.0).await;
+        let has_unproven = {
+            // No position may be taken between a gap and its event.
+            let mut shards = shared.shards();
+            for gap in shards.gaps() {
+                shared.events().gap(gap, times_of(shared, gap.shard));
+                shared.wake_consumer();
+            }
+            shards.begin_proof()
+        };
+        if has_unproven
+            && catch_up::run(Arc::clone(shared), Instant::now() + PROOFS.1).await.is_ok()
+        {
+            shared.shards().end_proof();
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Holds the batches of a subscription for forwarding back, and releases them in the order of their versions.
+//!
+//! A source may store a batch after a later one, because a write is acknowledged without it. But a majority of the owners has
+//! stored the earlier batch first, so one of any half of them names it first.
+//!
+//! Invariants: a held batch is pending, so no floor passes it. The wait is bounded in time and in bytes. This module does no I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_protocol::id::{ShardId, Version};
+use tokio::time::{Duration, Instant};
+
+use super::{Owner, Shards};
+use crate::subscribe::{StoredBatch, deduplicate::Name, events::cost};
+
+/// How long every batch waits. The batches of one large request travel side by side, so no owner knows their order.
+const LINGER: Duration = Duration::from_millis(250);
+/// How many of an owner's pending names are searched for a batch. An owner that names it later does not count.
+const SEARCHED: usize = 1_024;
+
+type Key = (Version, Name);
+
+#[derive(Default)]
+pub(super) struct Held {
+    batches: BTreeMap<Key, StoredBatch>,
+    /// In the order of their arrival. Some may have been released before a later version.
+    arrivals: VecDeque<(Instant, ShardId, Key)>,
+    bytes: usize,
+}
+
+impl Shards {
+    /// Holds a batch that [`Self::take`] has found to be new, or returns it if the subscription keeps no order.
+    pub(in crate::subscribe) fn hold(
+        &mut self,
+        batch: StoredBatch,
+        now: Instant,
+    ) -> Option<StoredBatch> {
+        let Some(held) = &mut self.held else { return Some(batch) };
+        let (key, shard, bytes) =
+            ((batch.version(), batch.name().into()), batch.shard(), cost(&batch));
+        if held.batches.insert(key, batch).is_none() {
+            held.arrivals.push_back((now, shard, key));
+            held.bytes += bytes;
+        }
+        None
+    }
+
+    pub(in crate::subscribe) fn held_bytes(&self) -> usize {
+        self.held.as_ref().map_or(0, |held| held.bytes)
+    }
+
+    /// The earliest time at which a batch is released, if any is held.
+    pub(in crate::subscribe) fn next_release(&self) -> Option<Instant> {
+        Some(self.held.as_ref()?.arrivals.front()?.0 + LINGER)
+    }
+
+    /// Releases the batches whose turn has come, and so many more that at most `most` bytes stay.
+    pub(in crate::subscribe) fn release(&mut self, now: Instant, most: usize) -> Vec<StoredBatch> {
+        let (Some(mut held), mut released) = (self.held.take(), Vec::new()) else {
+            return Vec::new();
+        };
+        while let Some(&(at, shard, key)) = held.arrivals.front() {
+            if held.batches.contains_key(&key) {
+                // A change of the source brings a missing batch well within this time.
+                let is_due = held.bytes > most || at + 2 * self.lag_timeout <= now;
+                if !(is_due || at + LINGER <= now && self.has_all_before(shard, key, &held)) {
+                    break;
+                }
+                while let Some(first) = held.batches.first_entry().filter(|it| it.key().0 <= key.0)
+                {
+                    let ((_, name), batch) = first.remove_entry();
+                    held.bytes -= cost(&batch);
+                    self.seen.insert(name);
+                    let owners =
+                        self.shards.get_mut(&batch.shard()).map(|it| it.owners.values_mut());
+                    owners.into_iter().flatten().for_each(|owner| owner.drop_seen(&self.seen));
+                    released.push(batch);
+                }
+            }
+            held.arrivals.pop_front();
+        }
+        self.held = Some(held);
+        // The parts of one write have one version.
+        released.sort_by_key(|batch| (batch.version(), batch.header().min_time));
+        released
+    }
+
+    /// Whether every batch is here that was acknowledged at quorum before this one began, as far as the live owners can tell.
+    fn has_all_before(&self, shard: ShardId, (version, name): Key, held: &Held) -> bool {
+        let Some(shard) = self.shards.get(&shard) else { return true };
+        let is_missing = |key: Key| {
+            key.0 < version && !held.batches.contains_key(&key) && !self.seen.contains(&key.1)
+        };
+        let (live, mut naming) = (shard.owners.values().filter(|it| it.usable), 0);
+        for Owner { pending, .. } in live.clone() {
+            let Some(at) = pending.iter().take(SEARCHED).position(|it| it.1 == name) else {
+                continue;
+            };
+            if pending.range(..at).any(|(_, name, _, version)| is_missing((*version, *name))) {
+                return false;
+            }
+            naming += 1;
+        }
+        naming >= shard.owners.len().div_ceil(2).min(live.count())
+    }
+}

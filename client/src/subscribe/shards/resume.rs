@@ -1,0 +1,87 @@
+//! Hands the floors of a subscription for forwarding to the next one, and decides when that has a gap.
+//!
+//! Such subscriptions continue each other for years, so every owner is unproven at some time. That is harmless while a proven
+//! owner is followed, because each write reaches that one too: as a batch, or in a repair that it reports.
+//!
+//! Invariant: an owner is proven again only by a gap, or after all owners were followed to their ends. This module does no I/O.
+
+use quorate_protocol::{
+    id::{NodeId, Sequence},
+    message::ShardPosition,
+};
+use tokio::time::Instant;
+
+use super::{Held, Owner, Shard, Shards};
+use crate::subscribe::{Gap, GapReason};
+
+impl Shard {
+    /// Whether all owners are followed, and one of them is proven.
+    fn can_prove(&self) -> bool {
+        let mut owners = self.owners.values();
+        owners.clone().all(|it| it.usable && it.begun) && owners.any(|it| !it.unproven)
+    }
+}
+
+impl Shards {
+    /// Makes this a subscription for forwarding. With a position it goes on from there, and other shards count as new.
+    pub(in crate::subscribe) fn forward_from(
+        &mut self,
+        position: Option<&[(NodeId, ShardPosition)]>,
+    ) {
+        (self.held, self.starting) = (Some(Held::default()), position.is_none());
+        for (node, at) in position.unwrap_or_default() {
+            let owner =
+                Owner { floor: Some(at.sequence), unproven: !at.is_proven, ..Owner::default() };
+            self.shards.entry(at.shard).or_default().owners.insert(*node, owner);
+        }
+    }
+
+    pub(in crate::subscribe) fn position(&self) -> Vec<(NodeId, ShardPosition)> {
+        let all = self.shards.iter().flat_map(|(id, shard)| {
+            shard.owners.iter().filter_map(|(node, owner)| {
+                let sequence = owner.floor.or(shard.is_new.then_some(Sequence(0)))?;
+                Some((*node, ShardPosition { shard: *id, sequence, is_proven: !owner.unproven }))
+            })
+        });
+        all.collect()
+    }
+
+    /// Notes that a source waits for the consumer.
+    pub(in crate::subscribe) const fn pause(&mut self, now: Instant) {
+        self.paused = Some(now);
+    }
+
+    /// Takes the gaps of the shards that are followed without a proven owner.
+    pub(in crate::subscribe) fn gaps(&mut self) -> Vec<Gap> {
+        let mut gaps = Vec::new();
+        for (id, shard) in &mut self.shards {
+            let (from_start, mut live) =
+                (self.starting || shard.is_new, shard.owners.values().filter(|it| it.usable));
+            if live.clone().any(|it| it.begun) && live.all(|it| it.is_late(from_start)) {
+                shard.owners.values_mut().for_each(|owner| owner.unproven = false);
+                gaps.push(Gap { shard: *id, reason: GapReason::Unknown, missed: None });
+            }
+        }
+        gaps
+    }
+
+    /// Notes the owners that can be proven by catching up from now on, and returns whether there are any.
+    pub(in crate::subscribe) fn begin_proof(&mut self) -> bool {
+        let mut has_any = false;
+        for shard in self.shards.values_mut() {
+            let can_prove = shard.can_prove();
+            for owner in shard.owners.values_mut() {
+                owner.on_trial = can_prove && owner.unproven;
+                has_any |= owner.on_trial;
+            }
+        }
+        has_any
+    }
+
+    /// Records that the subscription has caught up since [`Self::begin_proof`].
+    pub(in crate::subscribe) fn end_proof(&mut self) {
+        for shard in self.shards.values_mut().filter(|shard| shard.can_prove()) {
+            shard.owners.values_mut().for_each(|owner| owner.unproven &= !owner.on_trial);
+        }
+    }
+}
