@@ -48,6 +48,7 @@ messages! {
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
+    ReadHandover HandoverRead
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
     ConvertShard ShardConverted CheckFormat FormatChecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
@@ -72,6 +73,7 @@ fn types() -> Types {
     types.add::<Lacking>();
     types.add::<Arrival>();
     types.add::<ArrivedTimes>();
+    types.add::<Handover>();
     types.add::<Comparisons>();
     types.add::<Standing>();
     types.add::<Measures>();

@@ -26,6 +26,9 @@ use tokio::time::sleep;
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 const YEAR: i64 = 364 * DAY;
+/// The clocks run on by some hours during a long run. If they passed midnight, the group of the small query would have ended, and
+/// a read of such a group first asks its owners for their digests.
+const TO_NOON: i64 = 14 * HOUR;
 const NS: i64 = 1_000_000_000;
 const DATABASES: [&str; 2] = ["metrics", "home"];
 /// How wrong the clocks are, step after step.
@@ -187,7 +190,6 @@ impl Life {
     async fn costs(&self, metrics: &Gauges) -> [(&'static str, u64); 6] {
         let counters = ["quorate_client_queries_total", "quorate_client_query_pages_total"];
         let before = counters.map(|name| metrics.count(name));
-        // A long run passes midnight, after which a range up to `now()` would span two groups.
         let range = format!("time > {}s AND time < {}s", self.today() - 12 * HOUR, self.today());
         let sums = ql(&self.client, &format!("SELECT sum(*) FROM /.*/ WHERE {range}")).await;
         assert_eq!(sums.lines().count(), 3, "{sums}");
@@ -216,7 +218,7 @@ async fn age(nodes: u64, seed: u64) {
     let mut errors = ERRORS.into_iter().cycle();
     for year in 1..=10 {
         for step in 1..=steps {
-            life.live_on((year - 1) * YEAR + step * YEAR / steps).await;
+            life.live_on((year - 1) * YEAR + step * YEAR / steps + TO_NOON).await;
             life.endure(errors.next().unwrap()).await;
         }
         costs.push(life.costs(&metrics).await);

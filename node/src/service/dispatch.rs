@@ -19,8 +19,8 @@ use quorate_protocol::{
         ListMoves, ListNewDeletions, LoadRead, LossReported, MakeWish, Mark, MarkList, Marks,
         MetaExport, MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose,
         RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
-        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadLoad, ReadTimes,
-        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, ReportLoss, Request,
+        RaftVoted, RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadHandover, ReadLoad,
+        ReadTimes, ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, ReportLoss, Request,
         SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify,
         VersionRead, Write, WriteImage,
     },
@@ -167,6 +167,7 @@ pub(super) async fn dispatch(
             )
         }
         ReadCheckpoint::OP => answer!(ReadCheckpoint, |body| work.read_checkpoint(body)),
+        ReadHandover::OP => answer!(ReadHandover, |_body| async move { Ok(work.read_handover()) }),
         ListArrivedTimes::OP => {
             answer!(ListArrivedTimes, |body| async move { work.arrived_times(body) })
         }
