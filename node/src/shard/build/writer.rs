@@ -53,6 +53,7 @@ pub(crate) struct Writer<'a> {
     waiting_cells: usize,
     pending: Vec<NewBlock>,
     pending_bytes: usize,
+    pages: usize,
 }
 
 /// Encodes row groups for a [`Writer`], on any thread.
@@ -194,6 +195,7 @@ impl<'a> Writer<'a> {
             waiting_cells: 0,
             pending: Vec::new(),
             pending_bytes: 0,
+            pages: 0,
         };
         writer.write_versions(versions)?;
         Ok(writer)
@@ -226,11 +228,17 @@ impl<'a> Writer<'a> {
             )?;
             firsts.push(*first);
         }
+        self.pages = firsts.len();
         // Encoders read the pages from the file.
         self.commit()?;
         let places = PagedPlaces { shard: self.work.shard, run: self.run.id, firsts };
         self.encoder.versions = Some(Arc::new(places));
         Ok(())
+    }
+
+    /// The number of pages that the versions of the run take.
+    pub(crate) const fn pages(&self) -> usize {
+        self.pages
     }
 
     /// Makes no lists, for a caller that copies those of another run with [`Self::add_shared`].

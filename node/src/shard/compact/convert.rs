@@ -105,7 +105,7 @@ pub(super) fn compare(
         Err(CursorError::DamagedBlock(_)) => None,
         other => other?,
     };
-    if found.is_some() && found == expected && work.shard.tables_agree()? {
+    if found.is_some() && found == expected && work.shard.tables_agree(work)? {
         return Ok(());
     }
     // This is no damage of the shard, which keeps its file.

@@ -104,15 +104,12 @@ pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
 ///
 /// The marker is changed in place, so this works on a full disk. It lies within one sector, so a crash leaves it old or new.
 pub(crate) fn raise(path: &Path, wanted: u32) -> Result<u32, ShardError> {
-    let found = format(path)?.unwrap_or(1);
-    let (format, marker) = (found.max(wanted), path.join(MARKER));
+    let (format, marker) = (format(path)?.unwrap_or(1).max(wanted), path.join(MARKER));
     let write = || {
         let file = File::options().write(true).open(&marker)?;
-        if format > found {
-            let note = if is_filled(path) { filled_note(format) } else { Vec::new() };
-            file.write_all_at(&[&format.to_le_bytes(), &note[..]].concat(), MAGIC.len() as u64)?;
-        }
-        // An earlier process may have ended between its write and its sync.
+        // The bytes are written even if they are there, because an earlier write may never have been synced.
+        let note = if is_filled(path) { filled_note(format) } else { Vec::new() };
+        file.write_all_at(&[&format.to_le_bytes(), &note[..]].concat(), MAGIC.len() as u64)?;
         file.sync_data()
     };
     if format > 1 {

@@ -19,6 +19,8 @@ use crate::{
     shard::{
         Config, Conversion, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
         fault::Fault,
+        format::{block::version_page, run::BlockKey},
+        store::handle::Tables,
     },
 };
 
@@ -211,12 +213,21 @@ fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
     rows.iter().for_each(|it| add_rows(&mut model, &it.key, &it.rows));
     store.ingest_now(SHARD, rows).unwrap();
     now(store.densify(SHARD)).unwrap();
-    let end = 100_000_000_000;
-    map.delete(&Rule { times: 0..end, ..Rule::up_to(u64::MAX) });
-    assert!(purge(&store, SHARD).unwrap());
-    model.retain(|(_, time, _), _| *time >= end);
-    assert_content(&scan(&store, SHARD), &model);
-    assert_whole(&store);
+    for end in [3_000_000_000_000, 4_000_000_000_000] {
+        map.delete(&Rule { times: 0..end, ..Rule::up_to(end as u64) });
+        assert!(purge(&store, SHARD).unwrap());
+        model.retain(|_, (version, _)| version.0 > end as u64);
+        assert_content(&scan(&store, SHARD), &model);
+        assert_whole(&store);
+        // No block needs the first page any more, so nothing notices its damage before the next purge.
+        let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+        let key = BlockKey::shared(shard.state().unwrap().runs[0].id, version_page::slot(0));
+        let spoil = |txn: &mut heed::RwTxn<'_>, [runs, ..]: &Tables| {
+            let length = runs.get(txn, &key.encode())?.map(<[u8]>::len);
+            length.map_or(Ok(()), |length| runs.put(txn, &key.encode(), &vec![1; length]))
+        };
+        shard.write(spoil).unwrap();
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use super::{Env, Phase, Progress, tables::IdsCheck};
 use crate::{
     lmdb::{Audit, EnvError, ReadOnly, is_uninitialized},
     shard::{
+        build::work::Work,
         compact::merge::may_merge,
         error::ShardError,
         format::{
@@ -108,8 +109,11 @@ impl OpenShard {
     }
 
     /// Whether the tables of series agree with each other, whatever their checksum says.
-    pub(in crate::shard) fn tables_agree(&self) -> Result<bool, ShardError> {
-        tables_agree(&self.env, &self.path, Phase::Ids(IdsCheck::default()))
+    pub(in crate::shard) fn tables_agree(&self, work: Work<'_>) -> Result<bool, ShardError> {
+        tables_agree(&self.env, &self.path, Phase::Ids(IdsCheck::default()), &|| {
+            work.yield_cpu();
+            work.check_cancelled()
+        })
     }
 
     /// Checks the tables again before they are rewritten, because the rewrite would give their damage a checksum.
@@ -126,13 +130,20 @@ pub(super) fn check_tables(env: &Env, path: &Path, from: Phase) -> Result<(), Sh
     if let Some(matches) = compared? {
         return if matches { Ok(()) } else { Err(damaged(path, MISMATCH)) };
     }
-    if tables_agree(env, path, from)? { Ok(()) } else { Err(damaged(path, DISAGREE)) }
+    if tables_agree(env, path, from, &|| Ok(()))? { Ok(()) } else { Err(damaged(path, DISAGREE)) }
 }
 
 /// Verifies the tables against each other from the phase `from` on, and logs the first problem.
-fn tables_agree(env: &Env, path: &Path, from: Phase) -> Result<bool, ShardError> {
+fn tables_agree(
+    env: &Env,
+    path: &Path,
+    from: Phase,
+    between_steps: &dyn Fn() -> Result<(), ShardError>,
+) -> Result<bool, ShardError> {
     let mut progress = Progress { phase: from, ..Progress::default() };
-    while !progress.step(env, &|_| false)? {}
+    while !progress.step(env, &|_| false)? {
+        between_steps()?;
+    }
     let problem = progress.report.problems.iter().find(|problem| problem.kind.is_of_tables());
     if let Some(problem) = problem {
         tracing::error!(shard = %path.display(), %problem, "{DISAGREE}");

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io};
 use super::find_deleted::{Caught, Sieve, block_keys, damaged, note_alive, parse, read_block};
 use crate::shard::{
     build::{
-        assemble::{Assembler, EncodedGroup, Limits},
+        assemble::{Assembler, EncodedGroup, Limits, Sink},
         source::{Source, Sources},
         work::Work,
         writer::{self, Writer},
@@ -18,7 +18,7 @@ use crate::shard::{
     error::ShardError,
     fault::Step,
     format::{
-        block::Shared,
+        block::{Shared, version_page},
         directory::io_error,
         index::set::IdSet,
         state::{self, Run, StateRecord},
@@ -71,6 +71,10 @@ impl<'a> RunCopier<'a> {
         let versions = self.source.versions(run.id)?;
         let mut writer = Writer::for_rest(work, self.source, run)?.without_lists();
         let mut lists = BTreeSet::new();
+        // The copy of the pages of versions ends at a damaged one. The places in blocks then mean nothing in the new run.
+        let has_next =
+            |shared: Shared<'_>| shared.entries.get(version_page::slot(writer.pages())).is_some();
+        let lacks_pages = self.source.with_shared(run.id, None, has_next)?;
         let mut buckets = Buckets::read(self.source, run)?;
         for key in block_keys(self.source, run)? {
             let block = read_block(self.source, key)?;
@@ -81,20 +85,15 @@ impl<'a> RunCopier<'a> {
             if let Some(caught) = caught {
                 buckets = buckets.and_then(|buckets| without(buckets, &caught));
                 add_rest(work, &mut writer, caught)?;
+            } else if lacks_pages {
+                let groups = self.source.decode(key, &block.bytes, None)?;
+                writer.put_bundles(groups.ok_or_else(|| damaged(&block))?)?;
             } else {
                 // Only the lists that are still needed come along, because the others may have the times of deleted rows.
                 for slot in view.lists().filter(|slot| lists.insert(*slot)) {
                     let copy = |shared: Shared<'_>| shared.entries.get(slot).map(<[u8]>::to_vec);
                     let list = self.source.with_shared(run.id, None, copy)?;
                     writer.add_shared(slot, list.ok_or_else(|| damaged(&block))?)?;
-                }
-                // A damaged page of versions would shift the places of all later ones in the copy.
-                if !view.needs_table() && !view.is_self_contained() {
-                    let check = |shared: Shared<'_>| view.versions(shared).is_ok();
-                    self.source
-                        .with_shared(run.id, None, check)?
-                        .then_some(())
-                        .ok_or_else(|| damaged(&block))?;
                 }
                 let (series, times, rows) = (key.series, view.time_range(), view.rows());
                 writer.push(key.start, EncodedGroup { series, times, rows, bytes: block.bytes })?;
