@@ -221,6 +221,9 @@ impl Core {
 
     pub(crate) fn too_old(&self, connection: &Connection) -> Error {
         let node = self.name_of(connection.node());
-        Error::refused(Code::Unsupported, format!("node {node} runs an earlier version"))
+        Error::refused(
+            Code::Unsupported,
+            format!("node {node} runs an earlier version; upgrade it"),
+        )
     }
 }

@@ -239,8 +239,8 @@ impl Scanned {
     }
 
     /// For a copy of the rows, whose pieces need no order.
-    pub(super) fn bundled(owners: Owners<Scan>) -> Self {
-        Self { merge: bundled, ..Self::collapsed(owners) }
+    pub(super) fn in_bundles(self) -> Self {
+        Self { merge: bundled, ..self }
     }
 
     /// The next series, or the next piece of the same series.

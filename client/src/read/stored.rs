@@ -48,12 +48,18 @@ impl StoredRows {
             has_equal_copies: false,
         };
         let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
-        Ok(Self(Scanned::bundled(of_query(shard, &query))))
+        Ok(Self(Scanned::versioned(of_query(shard, &query))))
+    }
+
+    /// Lets a sparse series come in pieces with different fields, whose times overlap. They cost only what their values cost.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_bundles(self) -> Self {
+        Self(self.0.in_bundles())
     }
 
     /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose
-    /// rows have very different fields comes in several pieces. Their times may overlap, but each value is in one of them.
-    /// Do not merge them, because that may take far more memory than the pieces do.
+    /// rows have very different fields, and over a million cells, comes in several pieces that follow each other in time.
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.

@@ -219,7 +219,7 @@ impl ShardCopy<'_> {
     /// Writes the rows of these times to a file, unless there are none.
     async fn copy_piece(&self, times: Range<i64>, grid: Windows) -> Result<Option<Piece>, Error> {
         let shard = self.shard;
-        let mut rows = self.run.client.stored_rows(shard, times)?;
+        let mut rows = self.run.client.stored_rows(shard, times)?.in_bundles();
         let mut file = RowsFile {
             draft: self.target.directory.run(Directory::draft).await?,
             encoder: Encoder::new(grid),
