@@ -235,3 +235,23 @@ fn the_pulled_blocks_of_a_sparse_series_ascend_by_their_first_times() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_point_that_is_larger_than_a_frame_is_exported_and_restored() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 7507).await;
+        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        create_database(&client, DATABASE, 1).await;
+        for n in 0..5 {
+            let point = Point::builder("m").field(format!("s{n}"), "x".repeat(1 << 20));
+            let batch = batch_of(&[point.at(EPOCH).unwrap()]);
+            client.write(DATABASE, &batch, &WriteOptions::at(Level::All)).await.unwrap();
+        }
+        let all = lines(&client, DATABASE).await;
+        assert_eq!((all.lines().count(), all.matches('=').count()), (1, 5));
+        assert_eq!(back_up(&client, &dir).await.values, 5);
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        assert!(lines(&client, "copy").await == all);
+        cluster.finish().await;
+    });
+}

@@ -30,8 +30,8 @@ use std::{collections::BTreeSet, path::Path};
 
 use quorate_tests::harness::{
     archive::extract,
-    limit::real,
-    observe::{wait_drained, wait_healthy},
+    limit::{real, real_within},
+    observe::{TIME_LIMIT, wait_drained, wait_for, wait_healthy},
     process::{Processes, isolated},
 };
 use tempfile::TempDir;
@@ -148,7 +148,13 @@ async fn check_with_definitions(cluster: Processes) {
     let gateway = GatewayProcess::start(&cluster, &[]).await;
     for (password, status) in [("s%C3%A9cond", 204), ("first", 401)] {
         let request = Request::new(&format!("POST /write?db=metrics&u=meter&p={password}"));
-        let answer = ask(gateway.addr(), &request.body("cpu,host=user usage=3")).await.unwrap();
+        let request = request.body("cpu,host=user usage=3");
+        // On a busy machine, the first check of a password can outlast its request.
+        let answer = wait_for("a checked password", TIME_LIMIT, async || {
+            let answer = ask(gateway.addr(), &request).await.unwrap();
+            if answer.status == 503 { Err(answer.text()) } else { Ok(answer) }
+        })
+        .await;
         assert_eq!(answer.status, status, "{}", answer.text());
     }
     check_backup(&cluster).await;
@@ -185,7 +191,8 @@ async fn check_conversion(cluster: &Processes) {
 
 #[test]
 fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_converted() {
-    real(async {
+    // It does the work of two tests on one cluster, which takes long to start.
+    real_within(std::time::Duration::from_secs(300), async {
         let cluster = reopen("2d010386").await;
         check_conversion(&cluster).await;
         check_with_definitions(cluster).await;

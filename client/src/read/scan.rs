@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     batch::DecodeError,
+    frame::MAX_PAYLOAD,
     message::{self, Scan, TagMatch},
     point::key::SeriesName,
     rows::{BlockError, Rows, sparse},
@@ -124,10 +125,15 @@ fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
     decode(copies).and_then(|parts| in_steps(parts, true))
 }
 
-/// Like [`versioned`], but sparse rows come as bundles.
+/// Like [`versioned`], but sparse rows come as bundles. So do those of a point that might not fit into a frame.
 fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
     let parts = decode(copies)?;
-    if sparse::are_sparse(&parts) { Ok(sparse::bundles(parts)) } else { in_steps(parts, true) }
+    let overlap = |two: &[Rows]| two[0].times.last() >= two[1].times.first();
+    let is_large = || parts.iter().map(Rows::approximate_bytes).sum::<usize>() > MAX_PAYLOAD / 2;
+    if sparse::are_sparse(&parts) || parts.windows(2).any(overlap) && is_large() {
+        return Ok(sparse::bundles(parts));
+    }
+    in_steps(parts, true)
 }
 
 /// Merges the parts of a series. There are several steps only if the rows have very different fields.

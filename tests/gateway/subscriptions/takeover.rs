@@ -266,6 +266,13 @@ fn a_single_node_goes_on_after_a_restart_and_reports_a_crash() {
         assert_eq!(scene.arrived(), [1, 2, 3]);
         assert!(scene.notice().await.contains("may not have been"));
 
+        // The loss outlasts a clean restart, in the notice and in the metrics of the new process.
+        scene.stop(node).await;
+        let gauges = Gauges::install();
+        scene.restart(node).await;
+        pass(30).await;
+        assert!(scene.notice().await.contains("may not have been") && losses(&gauges) > 0);
+
         // A new subscription does not go on where a dropped one has ended.
         ql(&scene.client, "DROP SUBSCRIPTION s ON metrics.\"default\"").await;
         pass(5).await;

@@ -280,6 +280,9 @@ pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
     (ordered, if cut { key } else { &[] })
 }
 
+/// A key and a value for a table.
+pub(crate) type NewEntry = (TableId, Vec<u8>, Vec<u8>);
+
 /// Makes the entries of `ids` and `keys` for series that ascend by both id and key, in format 2.
 #[derive(Default)]
 pub(crate) struct KeyPacker {
@@ -294,7 +297,7 @@ impl KeyPacker {
     }
 
     /// The two entries for the next page, as [`Packer::take`] makes it.
-    pub(crate) fn take(&mut self, is_over: bool) -> Option<[(TableId, Vec<u8>, Vec<u8>); 2]> {
+    pub(crate) fn take(&mut self, is_over: bool) -> Option<[NewEntry; 2]> {
         let page = self.packer.take(is_over)?;
         let (id, key) = page.entries.first()?;
         self.further += page.entries.len() as u64 - 1;

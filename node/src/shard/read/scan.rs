@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{id::ShardId, rows::Rows};
+use quorate_protocol::{frame::MAX_PAYLOAD, id::ShardId, rows::Rows};
 
 use super::{
     access::Access,
@@ -131,6 +131,16 @@ struct Cutter {
 }
 
 impl Cutter {
+    /// Splits rows by field if the writes of one point are too large for a frame together, and the reader takes that.
+    fn split(&self, rows: Rows) -> Vec<Rows> {
+        if !self.takes_bundles || rows.approximate_bytes() <= MAX_PAYLOAD / 2 {
+            return vec![rows];
+        }
+        let mut parts = Vec::from_iter(rows.columns.iter().map(|it| rows.select(&[it.field])));
+        parts.sort_by_key(|part| part.times.first().copied());
+        parts
+    }
+
     fn push(&self, parts: Vec<Rows>, ready: &mut Ready<SeriesParts>) {
         let bytes = parts.iter().map(|part| self.key.len() + part.approximate_bytes()).sum();
         ready.push(bytes, Ok(SeriesParts { key: self.key.clone(), parts }));
@@ -147,7 +157,7 @@ impl Consumer for Cutter {
 
     fn take(&mut self, piece: Piece, ready: &mut Ready<SeriesParts>) -> bool {
         let Piece::Rows(rows) = piece else { return true };
-        let mut push = |rows| self.push(vec![rows], ready);
+        let mut push = |rows| self.push(self.split(rows), ready);
         match cuts(&rows, self.rows, self.bytes) {
             cuts if cuts.len() == 1 => push(rows),
             cuts => cuts.into_iter().for_each(|range| push(rows.range(range))),

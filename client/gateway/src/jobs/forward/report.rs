@@ -63,10 +63,18 @@ struct State {
 }
 
 impl Report {
-    /// Continues the record that the cluster has, for a subscription with so many queues.
+    /// Continues the record that the cluster has, for a subscription with so many queues. A recent loss stays in it, and counts
+    /// as a gap here, because the metrics of the last gateway may have ended before anything read them.
     pub(super) fn new(client: Client, progress: Progress, queues: usize) -> Self {
         let failures = vec![None; queues];
-        let state = State { progress, failures, interruption: None, incident: None };
+        let is_shown = |incident: &Incident| progress.error.as_deref() == Some(incident.text());
+        let gap = [Incident::Gap, Incident::Takeover].into_iter().find(is_shown);
+        let since_drop = client.env().clock.wall_ns().abs_diff(progress.dropped_ns);
+        if gap.is_some() || progress.dropped > 0 && Duration::from_nanos(since_drop) < SHOWN_FOR {
+            metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
+        }
+        let incident = gap.map(|gap| (gap, Instant::now()));
+        let state = State { progress, failures, interruption: None, incident };
         Self { client, state: Mutex::new(state) }
     }
 
