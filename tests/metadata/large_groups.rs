@@ -7,6 +7,7 @@ use quorate_node::NodeConfig;
 use quorate_protocol::{consistency::Level, id::NodeId, map::Group, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     gauges::Gauges,
     history::Ledger,
     limit::simulated,
@@ -53,8 +54,9 @@ impl Scene {
     /// Writes one report a second. None may take as long as the pause after a refusal by a closing group.
     async fn report(&self, times: impl IntoIterator<Item = i64>) {
         for time in times {
-            let point =
-                Point::builder("m").field("text", format!("{time:01000}")).at(time).unwrap();
+            // Compressed, this takes about 1,000 bytes.
+            let text = Dice::new(time.cast_unsigned()).letters(1_650);
+            let point = Point::builder("m").field("text", text).at(time).unwrap();
             let (options, began) = (WriteOptions::at(Level::Quorum), Instant::now());
             write(&self.client, "db", &[point], &options, &self.ledger).await.unwrap();
             assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());

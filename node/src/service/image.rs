@@ -94,10 +94,10 @@ impl Core {
         minor: u16,
     ) -> Answer<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
-        let format = || Some(self.shards.format(request.shard)).filter(|it| *it <= known_to(minor));
+        let format = async || Some(self.shards.format(request.shard).await).filter(|it| *it <= known_to(minor));
         let none = Ok((ImageDescribed { image: None }, Bytes::new()));
         // This spares the verification. Only the second look counts, because the format may rise meanwhile.
-        if format().is_none() {
+        if format().await.is_none() {
             return none;
         }
         let until = Instant::now() + PURGE_WAIT;
@@ -106,7 +106,7 @@ impl Core {
         }
         let image = self.shards.describe_image(request.shard).await;
         let image = image.map_err(|error| self.replicas.scan_failure(&error))?;
-        match image.and(format()) {
+        match image.and(format().await) {
             None => none,
             Some(1) => Ok((ImageDescribed { image }, Bytes::new())),
             Some(later) => Ok((ImageDescribed { image }, later.to_le_bytes().to_vec().into())),

@@ -49,9 +49,11 @@ impl ShardStore {
         self.inner.format.store(format.clamp(1, FORMAT), Ordering::Relaxed);
     }
 
-    /// The format that a reader of a shard's file must know. It never falls. This reads the marker.
-    pub(crate) fn format(&self, shard: ShardId) -> u32 {
-        directory::format(&self.inner.open.path(shard)).map_or(FORMAT, |format| format.unwrap_or(1))
+    /// The format that a reader of a shard's file must know. It never falls. An unreadable marker counts as the newest.
+    pub(crate) async fn format(&self, shard: ShardId) -> u32 {
+        let path = self.inner.open.path(shard);
+        let marked = self.inner.run_read(move || directory::format(&path)).await;
+        marked.ok().and_then(Result::ok).map_or(FORMAT, |format| format.unwrap_or(1))
     }
 
     /// Rewrites a finished shard of format 1 in format 2, which must be allowed.

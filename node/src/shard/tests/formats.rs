@@ -83,10 +83,10 @@ fn converted(rows: Vec<SeriesRows>, tables: std::ops::Range<usize>) -> (usize, u
     now(store.densify(SHARD)).unwrap();
     let (before, old_digest) = (table_bytes(&store, tables.clone()), digest(&store));
     store.allow_format(2);
-    assert_eq!(store.format(SHARD), 1, "nothing is rewritten unasked");
+    assert_eq!(now(store.format(SHARD)), 1, "nothing is rewritten unasked");
     assert!(matches!(now(store.convert(SHARD)).unwrap(), Conversion::Done { .. }));
     assert_eq!(
-        (store.format(SHARD), now(store.convert(SHARD)).unwrap()),
+        (now(store.format(SHARD)), now(store.convert(SHARD)).unwrap()),
         (2, Conversion::NotNeeded)
     );
     assert_eq!(digest(&store), old_digest);
@@ -195,7 +195,7 @@ fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
 
         let store = open(config, dir.path());
         let state = store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
-        assert!(store.format(SHARD) >= state.format(), "step {at}");
+        assert!(now(store.format(SHARD)) >= state.format(), "step {at}");
         assert_content(&scan(&store, SHARD), &journal.content(SHARD));
         assert_whole(&store);
         if done.is_ok() {
