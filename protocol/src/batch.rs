@@ -28,7 +28,7 @@ pub use column::Column;
 pub use decode::{
     DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
     EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement,
-    ListedMeasurement, Outline, PartError, SeriesList, SeriesTags,
+    ListedMeasurement, Outline, PartError, Sample, SampledField, Samples, SeriesList, SeriesTags,
 };
 pub use encode::{EncodeError, FieldIds, Selection, encode_part};
 pub use fill::{Cell, CellSlice, Cells, FillError, Filler};

@@ -24,9 +24,9 @@ use crate::{
     series_cache_memory::{Allowance, UNUSED_FOR},
 };
 
-/// Minimum size in bytes of a request that uses the cache. Smaller requests gain more from sharing batches with other
-/// requests.
-pub(crate) const MIN_REQUEST_BYTES: usize = 64 << 10;
+/// Minimum size in bytes of a request that uses the cache. Smaller requests have so few samples that they share batches with
+/// other requests. Without the cache, a request builds the tables of a measurement for almost every sample.
+const MIN_REQUEST_BYTES: usize = 16 << 10;
 /// The memory that a measurement takes in a batch apart from its series, in bytes.
 const MEASUREMENT_BYTES: usize = 2 << 10;
 

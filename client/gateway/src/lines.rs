@@ -17,14 +17,13 @@ use crate::{
     batching::{BatchLimits, Batches, Intake, count_refused},
     body::{self, Body},
     destination,
-    known_series::MIN_REQUEST_BYTES,
     parameters::Parameters,
     pipeline,
     protobuf::Malformed,
     refusal::Refusal,
     request::Request,
     shared::Shared,
-    spare_batches::{Loan, SpareBatches},
+    spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
     store::{Rejected, quoted},
 };
 

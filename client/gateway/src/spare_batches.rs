@@ -20,6 +20,8 @@ use crate::{
     store,
 };
 
+/// Minimum size in bytes of a request that gets a spare batch. Smaller requests gain more from sharing batches with other requests.
+pub(crate) const MIN_REQUEST_BYTES: usize = 64 << 10;
 /// The most spare batches, which bounds the search among them.
 const MAX_SPARE: usize = 64;
 /// When a batch does not fit, this many batches are made anew for each time that it was filled.

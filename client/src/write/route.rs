@@ -80,7 +80,10 @@ pub(crate) fn route(
         measurements,
         out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
     };
-    for (index, measurement) in batch.measurements().iter().enumerate() {
+    // A batch that is filled again keeps the measurements of earlier rows.
+    for (index, measurement) in
+        batch.measurements().iter().enumerate().filter(|it| !it.1.is_empty())
+    {
         let fates =
             fates((database, policy, schema), measurement, index, drops, only, &mut router.out);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {

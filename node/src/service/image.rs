@@ -94,7 +94,9 @@ impl Core {
         minor: u16,
     ) -> Answer<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
-        let format = async || Some(self.shards.format(request.shard).await).filter(|it| *it <= known_to(minor));
+        let format = async || {
+            Some(self.shards.format(request.shard).await).filter(|it| *it <= known_to(minor))
+        };
         let none = Ok((ImageDescribed { image: None }, Bytes::new()));
         // This spares the verification. Only the second look counts, because the format may rise meanwhile.
         if format().await.is_none() {

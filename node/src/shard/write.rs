@@ -21,6 +21,7 @@ pub(super) mod join;
 pub(super) mod memory;
 pub(super) mod publish;
 mod replay;
+mod samples;
 pub(super) mod series_cache;
 pub(super) mod sort_by_series;
 pub(super) mod stall;

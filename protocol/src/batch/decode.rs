@@ -10,7 +10,10 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use self::measurement::{Budget, Extent};
-use super::{BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader, header::CHECKED_FROM};
+use super::{
+    BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader, header::CHECKED_FROM,
+    intern::wide_hash,
+};
 use crate::{
     id::{BatchId, Version},
     point::key,
@@ -24,6 +27,7 @@ mod known;
 mod lazy;
 mod measurement;
 mod renumber;
+mod samples;
 mod tags;
 
 pub use check::{Home, PartError};
@@ -31,6 +35,7 @@ pub use excerpt::{EncodedMeasurement, Excerpt};
 pub use keys::{DecodedKeys, SeriesList};
 pub use known::KnownSeries;
 pub use lazy::{EncodedColumn, EncodedSeries, LazyMeasurement, Outline};
+pub use samples::{Sample, SampledField, Samples};
 pub use tags::SeriesTags;
 
 /// The bytes of one part, their checksum verified.
@@ -153,7 +158,8 @@ impl EncodedBatch {
             let extent = read(reader.take(len)?, &mut budget)?;
             rows += extent.rows;
             range = (range.0.min(extent.range.0), range.1.max(extent.range.1));
-            names.push(extent.name);
+            // Names are long and begin alike, so their hashes are sorted sooner.
+            names.push((wide_hash(extent.name, 0), extent.name));
         }
         reader.finish()?;
         if rows != self.header.rows as usize {

@@ -70,7 +70,8 @@ pub fn encode_part(
     field_id: &FieldIds<'_>,
 ) -> Result<Bytes, EncodeError> {
     let mut out = vec![0; HEADER_LEN];
-    let mut scratch = Scratch::default();
+    // A batch of Prometheus has hundreds of measurements with a row each, so they all use the same buffers.
+    let (mut scratch, mut plan, mut columns) = (Scratch::default(), Plan::default(), Vec::new());
     let mut total = Total::default();
     for (at, measurement) in batch.measurements().iter().enumerate() {
         let selected = match selection {
@@ -80,10 +81,10 @@ pub fn encode_part(
         if selected.is_some_and(<[u32]>::is_empty) {
             continue;
         }
-        let columns = columns_of(measurement, selected, field_id);
-        let Some(plan) = Plan::new(measurement, selected, &columns, &mut scratch.places)? else {
+        find_columns(measurement, selected, field_id, &mut columns);
+        if !plan.make(measurement, selected, &columns, &mut scratch.places)? {
             continue;
-        };
+        }
         total.add(&plan, columns.len(), measurement.table.tags().len())?;
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
@@ -109,12 +110,13 @@ pub fn encode_part(
     Ok(out.into())
 }
 
-/// The columns that have an id, in the order of their ids. Of many columns, those that only other rows use are left out.
-fn columns_of<'a>(
+/// Finds the columns that have an id, in the order of their ids. Of many columns, those that only other rows use are left out.
+fn find_columns<'a>(
     measurement: &'a MeasurementBuilder,
     selected: Option<&[u32]>,
     field_id: &FieldIds<'_>,
-) -> Vec<(FieldId, &'a FieldColumn)> {
+    columns: &mut Vec<(FieldId, &'a FieldColumn)>,
+) {
     let is_selected = selected.filter(|_| measurement.columns().len() > FEW_COLUMNS).map(|rows| {
         let mut flags = vec![false; measurement.len()];
         for row in rows {
@@ -123,7 +125,7 @@ fn columns_of<'a>(
         }
         flags
     });
-    let mut columns: Vec<(FieldId, &FieldColumn)> = measurement
+    let found = measurement
         .columns()
         .iter()
         .filter(|column| match &is_selected {
@@ -133,11 +135,11 @@ fn columns_of<'a>(
         .filter_map(|column| {
             let id = field_id(measurement.name(), column.name(), column.kind())?;
             Some((id, column))
-        })
-        .collect();
+        });
+    columns.clear();
+    columns.extend(found);
     columns.sort_by_key(|(id, _)| *id);
     columns.dedup_by_key(|(id, _)| *id);
-    columns
 }
 
 /// What the part amounts to so far.

@@ -39,6 +39,11 @@ pub fn unescape_measurement(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' '))
 }
 
+/// Like [`unescape_measurement`], but it does not copy a name without escapes.
+pub(crate) fn unescaped_measurement(name: &[u8]) -> Cow<'_, [u8]> {
+    if find(name, b'\\', b'\\').is_some() { unescape_measurement(name).into() } else { name.into() }
+}
+
 /// The tag key or value that people see for an escaped one.
 #[must_use]
 pub fn unescape_tag(name: &[u8]) -> Vec<u8> {

@@ -40,7 +40,7 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
     out.push(FORMAT);
     put_varint(out, rows.len() as u64);
     if !rows.is_empty() {
-        times::encode(out, &rows.times, &[rows.len() as i64]);
+        times::encode(out, &rows.times, &[rows.len() as i64], &mut Vec::new());
         encode_versions(out, &rows.versions);
         put_varint(out, rows.columns.len() as u64);
         let mut scratch = Scratch::default();

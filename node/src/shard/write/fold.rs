@@ -15,11 +15,10 @@ use super::{
     fragments::Fragments,
     fresh::Entry,
     identify::Identifier,
-    join::Part,
     memory::CELL_BYTES,
     publish::{begin, make_live},
     series_cache::SeriesCache,
-    sort_by_series::{self, Gathered},
+    sort_by_series::{self, Gathered, NamedRows},
 };
 use crate::{
     losses::Owner,
@@ -91,9 +90,9 @@ fn write_fragments(
     let (header, stripped) = (entry.batch.header(), OnceLock::new());
     let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
     let measurements =
-        sort_by_series::measurements(&entry.batch, (deletions.as_deref(), &stripped));
+        sort_by_series::measurements(&entry.batch, (deletions.as_deref(), &stripped), 0);
     let mut fragments =
-        match measurements.and_then(|all| Ok(Fragments::new(all, header.part.version)?)) {
+        match measurements.and_then(|(all, _)| Ok(Fragments::new(all, header.part.version)?)) {
             Ok(fragments) => fragments,
             Err(error) => {
                 quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
@@ -140,10 +139,10 @@ fn take<'a>(
         work.yield_cpu();
         let parts = match entry.batch.header().part.shard {
             shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
-            _ => sort_by_series::parts(&entry.batch, (deletions.as_deref(), stripped), identifier)
+            _ => sort_by_series::read(&entry.batch, (deletions.as_deref(), stripped), identifier)
                 .map_err(|error| error.to_string()),
         };
-        let count: usize = parts.iter().flatten().flatten().map(Part::cells).sum();
+        let count: usize = parts.iter().flatten().map(NamedRows::cells).sum();
         cells.fetch_add(count as u64, Relaxed);
         (entry, parts)
     };
@@ -155,7 +154,7 @@ fn take<'a>(
             // The run must have no gap, so it also leaves out the later batches that other threads have read.
             _ if is_full => {}
             Ok(None) => is_full = true,
-            Ok(Some(parts)) => taken.add(entry.batch.header().part.version, parts),
+            Ok(Some(parts)) => taken.add_batch(entry.batch.header().part.version, parts),
             Err(reason) => quarantine(work.store, work.shard, work.slot, entry, &reason)?,
         }
         last = if is_full { last } else { Some(entry.sequence) };

@@ -28,6 +28,8 @@ const FIRST_TEMPORARY: u64 = 1 << 63;
 /// The memory of a series without an id, apart from its key and its tags, and that of each of its postings.
 const UNKNOWN_BYTES: usize = 256;
 const POSTING_BYTES: usize = 24;
+/// The memory of a list of series that is remembered, and of the samples of a field that it may begin.
+const LIST_BYTES: usize = 256;
 
 /// The approximate memory that a new series takes until it is in the tables and in the index.
 pub(crate) fn new_series_bytes(key: &[u8]) -> usize {
@@ -137,6 +139,7 @@ impl<'a> Identifier<'a> {
             Checked::Known(names) => Some(names),
             Checked::New { checksum, bytes, tags } => {
                 let names = self.look_up(&tags)?;
+                self.spend(LIST_BYTES);
                 lock(&self.lists).insert(checksum, (bytes, Arc::clone(&names)));
                 Some(names)
             }

@@ -23,7 +23,7 @@ use super::identify::{Names, NumberMap, id_of};
 use crate::shard::{build::source::Source, format::series::SeriesId};
 
 /// The rows of one column that take about 100 µs.
-const STEP_ROWS: usize = 16 << 10;
+pub(super) const STEP_ROWS: usize = 16 << 10;
 
 /// Rows with up to this many bytes of strings count as equally wide.
 const SHORT_STRINGS: usize = 64;

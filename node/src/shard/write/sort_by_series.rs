@@ -8,15 +8,16 @@
 use std::{ops::Range, sync::OnceLock};
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch, EncodedSeries, LazyMeasurement},
+    batch::{DecodeError, EncodedBatch, EncodedSeries, LazyMeasurement, Samples},
     deletion::{Deletions, StripError},
     id::Version,
     rows::Rows,
 };
 
 use super::{
-    identify::{Identifier, id_of},
+    identify::{Identifier, Names, id_of},
     join::{Part, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join, split_by_field},
+    samples::{self, SAMPLE_BYTES, SampleList, SampleLists},
 };
 use crate::shard::{
     build::{
@@ -37,52 +38,76 @@ const RANGE_ROWS: usize = 64 << 10;
 #[derive(Default)]
 pub(crate) struct Gathered {
     parts: Vec<Part>,
+    samples: SampleLists,
     /// Rows of single series, with their ids or temporary numbers.
     singles: Vec<(u64, Source)>,
     versions: Vec<Version>,
 }
 
-/// Checks the measurements of a batch. If deletions cover some of its values, the rest is kept in `stripped`, and stands
-/// in for the batch.
+/// The rows of a batch, with their series named.
+pub(crate) struct NamedRows<'a> {
+    parts: Vec<Part>,
+    samples: Samples<'a>,
+    /// The series for each field of the samples.
+    names: Vec<Names>,
+}
+
+impl NamedRows<'_> {
+    /// The slots that the values take in a fold.
+    pub(crate) fn cells(&self) -> usize {
+        self.parts.iter().map(Part::cells).sum::<usize>() + self.samples.rows.len()
+    }
+}
+
+/// Checks the measurements of a batch, as [`EncodedBatch::decode_samples`] does. If deletions cover some of its values, the rest is
+/// kept in `stripped`, and stands in for the batch.
 pub(super) fn measurements<'a>(
     batch: &'a EncodedBatch,
     (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
-) -> Result<Vec<LazyMeasurement<EncodedSeries<'a>>>, StripError> {
-    let (part, measurements) = (batch.header().part, batch.decode_times()?);
-    let Some(deletions) = deletions else { return Ok(measurements) };
-    let may_cover = batch.measurement_names()?.into_iter().zip(&measurements).any(|(name, it)| {
+    most_rows: usize,
+) -> Result<(Vec<LazyMeasurement<EncodedSeries<'a>>>, Samples<'a>), StripError> {
+    let (part, (measurements, samples)) = (batch.header().part, batch.decode_samples(most_rows)?);
+    let Some(deletions) = deletions else { return Ok((measurements, samples)) };
+    let place = |series: EncodedSeries<'a>| (part.policy, series.measurement());
+    let may_cover = measurements.iter().any(|it| {
         let fields = it.columns.iter().map(|column| (column.field(), &column.name()[..]));
-        deletions.may_cover_in((part.policy, name), part.version, fields)
+        deletions.may_cover_in(place(it.series), part.version, fields)
+    }) || samples.fields.iter().any(|it| {
+        deletions.may_cover_in(place(it.series), part.version, std::iter::once((it.id, it.name)))
     });
     if !may_cover {
-        return Ok(measurements);
+        return Ok((measurements, samples));
     }
-    let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
-    Ok(stripped.get_or_init(|| kept).decode_times()?)
+    let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Default::default()) };
+    Ok(stripped.get_or_init(|| kept).decode_samples(most_rows)?)
 }
 
 /// Checks a batch as [`measurements`] does, and names its series. Returns `None` if the batch does not fit into the memory
 /// that the identifier has left.
-pub(crate) fn parts<'a>(
+pub(crate) fn read<'a>(
     batch: &'a EncodedBatch,
     deletions: (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
     identifier: &Identifier<'a>,
-) -> Result<Option<Vec<Part>>, StripError> {
+) -> Result<Option<NamedRows<'a>>, StripError> {
     let header = batch.header();
     if !identifier.spend(ROW_BYTES * header.rows as usize) {
         return Ok(None);
     }
-    let measurements = measurements(batch, deletions)?;
+    let (measurements, samples) = measurements(batch, deletions, samples::MOST_ROWS)?;
     let bytes = measurements.iter().map(|it| column_bytes(it) + SERIES_BYTES * it.counts.len());
-    if !identifier.spend(bytes.sum()) {
+    if !identifier.spend(bytes.sum::<usize>() + SAMPLE_BYTES * samples.rows.len()) {
         return Ok(None);
     }
-    let names = identifier.lists(measurements.iter().map(|measurement| measurement.series))?;
+    let lists = samples.fields.iter().map(|field| field.series);
+    let lists = lists.chain(measurements.iter().map(|measurement| measurement.series));
+    let Some(mut names) = identifier.lists(lists)? else { return Ok(None) };
     let part = |(measurement, series): (LazyMeasurement<_>, _)| {
         let LazyMeasurement { counts, times, columns, .. } = measurement;
         Part::new(LazyMeasurement { series, counts, times, columns }, header.part.version, 0)
     };
-    Ok(names.map(|names| measurements.into_iter().zip(names).map(part).collect()))
+    let parts =
+        measurements.into_iter().zip(names.drain(samples.fields.len()..)).map(part).collect();
+    Ok(Some(NamedRows { parts, samples, names }))
 }
 
 impl Gathered {
@@ -102,7 +127,13 @@ impl Gathered {
         }
     }
 
-    /// Adds the [`parts`] of a batch.
+    /// Adds what was [`read`] of a batch.
+    pub(crate) fn add_batch(&mut self, version: Version, rows: NamedRows<'_>) {
+        self.samples.add(version, &rows.samples, &rows.names);
+        self.add(version, rows.parts);
+    }
+
+    /// Adds parts of a batch.
     pub(crate) fn add(&mut self, version: Version, parts: Vec<Part>) {
         self.note(version);
         self.parts.extend(parts);
@@ -133,6 +164,11 @@ impl Gathered {
             let rows = 0..source.times.len() as u32;
             sorted.add(source, vec![(id_of(name, ids), rows)]);
         }
+        let sort = |list: SampleList| list.sort(ids, pause);
+        threads::in_order(threads, self.samples.into_lists(), sort, |(source, spans)| {
+            sorted.add(source, spans);
+            Ok::<_, DecodeError>(())
+        })?;
         self.parts.sort_by(Part::order);
         let share = self.parts.iter().map(Part::rows).sum::<usize>().div_ceil(threads);
         let alike = self.parts.chunk_by(Part::can_join);

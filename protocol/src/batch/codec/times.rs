@@ -50,10 +50,10 @@ pub fn restore(numbers: &mut [i64], counts: impl IntoIterator<Item = usize>) {
 }
 
 /// Appends the times of groups of rows; `counts` are the group sizes.
-pub(crate) fn encode(out: &mut Vec<u8>, times: &[i64], counts: &[i64]) {
-    let mut rest = Vec::new();
-    distances(times, counts.iter().map(|count| *count as usize), &mut rest);
-    packed::encode(out, &rest);
+pub(crate) fn encode(out: &mut Vec<u8>, times: &[i64], counts: &[i64], buffer: &mut Vec<i64>) {
+    buffer.clear();
+    distances(times, counts.iter().map(|count| *count as usize), buffer);
+    packed::encode(out, buffer);
 }
 
 /// Reads the times of groups of rows. Whether they ascend is for the caller to check.

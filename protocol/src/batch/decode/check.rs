@@ -11,6 +11,7 @@ use super::{
     EncodedBatch, SeriesTags,
     known::{KnownSeries, ShardSlot},
     measurement::{self, Budget, Extent, Times, UNORDERED},
+    tags,
 };
 use crate::{
     batch::{
@@ -89,15 +90,24 @@ impl EncodedBatch {
         home: Option<(&Home<'_>, Schema<'_>)>,
         known: &KnownSeries,
     ) -> Result<(), PartError> {
-        self.walk(|block, budget| measurement(block, budget, home, known))
+        let mut buffers = Buffers::default();
+        self.walk(|block, budget| measurement(block, budget, (home, known), &mut buffers))
     }
+}
+
+/// What the measurements of a part use in turn.
+#[derive(Default)]
+struct Buffers<'a> {
+    tags: tags::Buffers<'a>,
+    times: Times,
+    presences: Vec<Presence>,
 }
 
 fn measurement<'a>(
     block: &'a [u8],
     budget: &mut Budget,
-    home: Option<(&Home<'_>, Schema<'_>)>,
-    known: &KnownSeries,
+    (home, known): (Option<(&Home<'_>, Schema<'_>)>, &KnownSeries),
+    buffers: &mut Buffers<'a>,
 ) -> Result<Extent<'a>, PartError> {
     let mut reader = Reader::new(block);
     let (name, series) = measurement::begin(&mut reader, budget)?;
@@ -112,7 +122,7 @@ fn measurement<'a>(
         reader = Reader::new(section.behind(block));
     } else {
         let key_bytes = if place == ShardSlot::default() {
-            SeriesTags::check(&mut reader, name, series, budget)?
+            SeriesTags::check(&mut reader, name, series, budget, &mut buffers.tags)?
         } else {
             let tags = SeriesTags::decode(&mut reader, name, series, budget)?;
             check_shard(&tags, place)?;
@@ -122,13 +132,14 @@ fn measurement<'a>(
             known.add(section, place, key_bytes);
         }
     }
-    let Times { times, range, .. } = Times::decode(&mut reader, series, budget)?;
+    buffers.times.read(&mut reader, series, budget)?;
+    let Buffers { times: Times { times, range, .. }, presences, .. } = buffers;
     let registered = home.map(|(_, schema)| {
-        let name = key::unescape_measurement(name);
+        let name = key::unescaped_measurement(name);
         (schema.measurement(&name), name)
     });
     let count = measurement::column_count(&mut reader, times.len(), budget)?;
-    let mut presences: Vec<Presence> = Vec::with_capacity(count);
+    presences.clear();
     let mut last = None;
     for _ in 0..count {
         let column = column::check(&mut reader, times.len())?;
@@ -143,7 +154,7 @@ fn measurement<'a>(
     }
     column::every_row(presences.iter(), times.len())?;
     reader.finish()?;
-    Ok(Extent { name, rows: times.len(), range })
+    Ok(Extent { name, rows: times.len(), range: *range })
 }
 
 /// Refuses a series of another shard. The only shard of a group has all series, so their keys are not needed.

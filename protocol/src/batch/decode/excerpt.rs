@@ -76,7 +76,7 @@ impl EncodedMeasurement {
         measurement::tag_count(&mut reader.clone(), series, budget)?;
         Section::pass(reader, series)?;
         let tags = start..place(reader);
-        let rows = measurement::counts(reader, series, budget)?.iter().sum();
+        let rows = measurement::rows(reader, series, budget)?;
         packed::check(reader, rows)?;
         let (mut columns, mut last) = (Vec::new(), None);
         for _ in 0..measurement::column_count(reader, rows, budget)? {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    DecodedKeys, EncodedBatch, SeriesList, SeriesTags,
+    DecodedKeys, EncodedBatch, Samples, SeriesList, SeriesTags,
     known::Section,
     measurement::{self, Budget, Extent, Times},
 };
@@ -42,6 +42,13 @@ impl<'a> EncodedSeries<'a> {
     #[must_use]
     pub const fn bytes(self) -> &'a [u8] {
         self.0
+    }
+
+    /// The escaped name of the measurement.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn measurement(self) -> &'a [u8] {
+        Reader::new(self.0).bytes().unwrap_or_default()
     }
 
     /// Checks and decodes the series.
@@ -140,19 +147,35 @@ impl EncodedBatch {
     /// # Errors
     /// The part breaks a rule of the format.
     pub fn decode_times(&self) -> Result<Vec<LazyMeasurement<EncodedSeries<'_>>>, DecodeError> {
-        let mut measurements = Vec::new();
+        Ok(self.decode_samples(0)?.0)
+    }
+
+    /// As [`Self::decode_times`], but the measurements that have one field of numbers in at most `most_rows` rows become samples.
+    ///
+    /// # Errors
+    /// The part breaks a rule of the format.
+    #[doc(hidden)]
+    pub fn decode_samples(
+        &self,
+        most_rows: usize,
+    ) -> Result<(Vec<LazyMeasurement<EncodedSeries<'_>>>, Samples<'_>), DecodeError> {
+        let (mut measurements, mut samples, mut times) = <(Vec<_>, Samples<'_>, Times)>::default();
         self.walk(|block, budget| {
             let mut reader = Reader::new(block);
             let (name, count) = measurement::begin(&mut reader, budget)?;
             measurement::tag_count(&mut reader.clone(), count, budget)?;
             Section::pass(&mut reader, count)?;
             let series = EncodedSeries(&block[..block.len() - reader.remaining()]);
-            let (measurement, extent) =
-                read_rows(&self.bytes, reader, (name, count), series, budget)?;
-            measurements.push(measurement);
+            times.read(&mut reader, count, budget)?;
+            let extent = Extent { name, rows: times.times.len(), range: times.range };
+            let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
+            if columns > 1 || extent.rows > most_rows || !samples.add(series, &times, &reader)? {
+                let times = std::mem::take(&mut times);
+                measurements.push(read_columns(&self.bytes, reader, columns, (series, times))?);
+            }
             Ok::<_, DecodeError>(extent)
         })?;
-        Ok(measurements)
+        Ok((measurements, samples))
     }
 }
 
@@ -192,21 +215,22 @@ fn read<'a>(
     let mut reader = Reader::new(block);
     let (name, count) = measurement::begin(&mut reader, budget)?;
     let series = keys.read((block, &mut reader), (name, count), budget)?;
-    read_rows(part, reader, (name, count), series, budget)
+    let times = Times::decode(&mut reader, count, budget)?;
+    let extent = Extent { name, rows: times.times.len(), range: times.range };
+    let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
+    Ok((read_columns(part, reader, columns, (series, times))?, extent))
 }
 
-/// Reads what follows the `count` series of a measurement. `reader` reads a slice of `part`.
-fn read_rows<'a, S>(
+/// Reads the `count` columns that end a measurement. `reader` reads a slice of `part`.
+fn read_columns<S>(
     part: &Bytes,
-    mut reader: Reader<'a>,
-    (name, count): (&'a [u8], usize),
-    series: S,
-    budget: &mut Budget,
-) -> Result<(LazyMeasurement<S>, Extent<'a>), DecodeError> {
-    let Times { counts, times, range } = Times::decode(&mut reader, count, budget)?;
+    mut reader: Reader<'_>,
+    count: usize,
+    (series, Times { counts, times, .. }): (S, Times),
+) -> Result<LazyMeasurement<S>, DecodeError> {
     let rows = times.len();
-    let (mut heads, mut columns) = (Vec::new(), Vec::new());
-    for _ in 0..measurement::column_count(&mut reader, rows, budget)? {
+    let (mut heads, mut columns) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    for _ in 0..count {
         let rest = reader.rest();
         let head = column::check(&mut reader, rows)?;
         let bytes = part.slice_ref(&rest[..rest.len() - reader.remaining()]);
@@ -219,7 +243,7 @@ fn read_rows<'a, S>(
     }
     column::every_row(heads.iter().map(|head| &head.present), rows)?;
     reader.finish()?;
-    Ok((LazyMeasurement { series, counts, times, columns }, Extent { name, rows, range }))
+    Ok(LazyMeasurement { series, counts, times, columns })
 }
 
 #[cfg(test)]

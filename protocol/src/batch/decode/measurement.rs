@@ -83,6 +83,7 @@ pub(super) fn begin<'a>(
 }
 
 /// When the rows of a measurement are.
+#[derive(Default)]
 pub(super) struct Times {
     /// The number of rows of each series.
     pub(super) counts: Vec<usize>,
@@ -97,11 +98,30 @@ impl Times {
         series: usize,
         budget: &mut Budget,
     ) -> Result<Self, DecodeError> {
-        let counts = counts(reader, series, budget)?;
-        let times = times::decode(reader, &counts)?;
+        let mut times = Self::default();
+        times.read(reader, series, budget)?;
+        Ok(times)
+    }
+
+    /// Replaces these times with those of another measurement, and keeps their buffers.
+    pub(super) fn read(
+        &mut self,
+        reader: &mut Reader<'_>,
+        series: usize,
+        budget: &mut Budget,
+    ) -> Result<(), DecodeError> {
+        let Self { counts, times, .. } = self;
+        packed::decode_into(reader, series, times)?;
+        counts.clear();
+        counts.reserve_exact(series);
+        for count in times.iter() {
+            counts.push(spend_rows(*count, budget)?);
+        }
+        packed::decode_into(reader, counts.iter().sum(), times)?;
+        times::restore(times, counts.iter().copied());
         let mut range = (i64::MAX, i64::MIN);
         let mut rest = times.as_slice();
-        for count in &counts {
+        for count in counts.iter() {
             let (of, tail) = rest.split_at(*count);
             rest = tail;
             if !of.is_sorted_by(|a, b| a < b) {
@@ -114,24 +134,26 @@ impl Times {
         if range.0 < MIN_TIME || range.1 > MAX_TIME {
             return Err(DecodeError::Invalid("a time is out of range"));
         }
-        Ok(Self { counts, times, range })
+        self.range = range;
+        Ok(())
     }
 }
 
-/// The number of rows of each series.
-pub(super) fn counts(
+/// The number of rows of all series together.
+pub(super) fn rows(
     reader: &mut Reader<'_>,
     series: usize,
     budget: &mut Budget,
-) -> Result<Vec<usize>, DecodeError> {
-    let mut counts = Vec::with_capacity(series);
-    for count in packed::decode(reader, series)? {
-        let count = usize::try_from(count).ok().filter(|count| *count > 0);
-        let count = count.ok_or(DecodeError::Invalid("impossible row count"))?;
-        spend(&mut budget.rows, count, "more rows than the header says")?;
-        counts.push(count);
-    }
-    Ok(counts)
+) -> Result<usize, DecodeError> {
+    packed::decode(reader, series)?.into_iter().map(|count| spend_rows(count, budget)).sum()
+}
+
+/// Checks the number of rows of a series.
+fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
+    let count = usize::try_from(count).ok().filter(|count| *count > 0);
+    let count = count.ok_or(DecodeError::Invalid("impossible row count"))?;
+    spend(&mut budget.rows, count, "more rows than the header says")?;
+    Ok(count)
 }
 
 /// The number of tag columns. Each has an index per series: they are bounded before the first is read.

@@ -38,6 +38,15 @@ struct Tag<'a> {
     indices: Vec<i64>,
 }
 
+/// What reading the tags of a measurement needs. A part of Prometheus has hundreds of measurements with one series each.
+#[derive(Default)]
+pub(super) struct Buffers<'a> {
+    tag: Tag<'a>,
+    numbers: Vec<u128>,
+    sums: Vec<u128>,
+    hashes: Vec<u64>,
+}
+
 impl<'a> Tag<'a> {
     /// Replaces this tag with the one that follows it, and keeps its buffers.
     fn read_next(&mut self, reader: &mut Reader<'a>, series: usize) -> Result<(), DecodeError> {
@@ -107,7 +116,8 @@ impl<'a> SeriesTags<'a> {
         series: usize,
         budget: &mut Budget,
     ) -> Result<Self, DecodeError> {
-        let (read, may_repeat) = Self::read(reader, (name, series), budget, true)?;
+        let (read, may_repeat) =
+            Self::read(reader, (name, series), budget, &mut Buffers::default(), true)?;
         if may_repeat {
             read.check_distinct()?;
         }
@@ -120,9 +130,10 @@ impl<'a> SeriesTags<'a> {
         name: &'a [u8],
         series: usize,
         budget: &mut Budget,
+        buffers: &mut Buffers<'a>,
     ) -> Result<usize, DecodeError> {
         let mut begin = reader.clone();
-        let (read, may_repeat) = Self::read(reader, (name, series), budget, false)?;
+        let (read, may_repeat) = Self::read(reader, (name, series), budget, buffers, false)?;
         if may_repeat {
             Self::decode(&mut begin, name, series, &mut Budget::new(series))?;
         }
@@ -135,21 +146,24 @@ impl<'a> SeriesTags<'a> {
         reader: &mut Reader<'a>,
         (name, series): (&'a [u8], usize),
         budget: &mut Budget,
+        Buffers { tag, numbers, sums, hashes }: &mut Buffers<'a>,
         keeps: bool,
     ) -> Result<(Self, bool), DecodeError> {
         let mut read = Self { name, tags: Vec::new(), series, key_bytes: 0 };
         let count = tag_count(reader, series, budget)?;
-        let (mut tag, mut numbers) = (Tag::default(), Vec::new());
-        let mut sums = vec![name.len() as u128; series];
+        tag.key = &[];
+        sums.clear();
+        sums.resize(series, name.len() as u128);
         for seed in 0..count as u64 {
             tag.read_next(reader, series)?;
             // One pass sums both: the lengths in the low half, which cannot overflow, and hashes in the high half.
-            tag.add_to(&mut sums, &mut numbers, |key, value| {
-                u128::from(wide_hash(value, seed)) << 64 | (key.len() + value.len() + 2) as u128
+            tag.add_to(sums, numbers, |key, value| {
+                let hash = if series > 1 { wide_hash(value, seed) } else { 0 };
+                u128::from(hash) << 64 | (key.len() + value.len() + 2) as u128
             });
             if keeps {
                 let next = Tag { key: tag.key, ..Tag::default() };
-                read.tags.push(std::mem::replace(&mut tag, next));
+                read.tags.push(std::mem::replace(tag, next));
             }
         }
         for len in sums.iter().map(|sum| *sum as u64) {
@@ -159,7 +173,8 @@ impl<'a> SeriesTags<'a> {
             budget.spend_keys(len as usize)?;
             read.key_bytes += len as usize;
         }
-        let mut hashes = Vec::from_iter(sums.iter().map(|sum| (sum >> 64) as u64));
+        hashes.clear();
+        hashes.extend(sums.iter().map(|sum| (sum >> 64) as u64));
         hashes.sort_unstable();
         Ok((read, !hashes.is_sorted_by(|a, b| a < b)))
     }
@@ -292,7 +307,8 @@ mod tests {
             let read = SeriesTags::decode(&mut Reader::new(&bytes), b"m", series.len(), budget);
             let repeats = (1..keys.len()).any(|at| keys[..at].contains(&keys[at]));
             prop_assert_eq!(read.is_err(), repeats);
-            let checked = SeriesTags::check(&mut Reader::new(&bytes), b"m", series.len(), budget);
+            let (reader, buffers) = (&mut Reader::new(&bytes), &mut Buffers::default());
+            let checked = SeriesTags::check(reader, b"m", series.len(), budget, buffers);
             prop_assert_eq!(checked.ok(), (!repeats).then(|| keys.concat().len()));
             let Ok(read) = read else { return Ok(()) };
             prop_assert_eq!(read.key_bytes(), keys.concat().len());

@@ -12,6 +12,7 @@ use crate::{
     id::FieldId,
 };
 
+#[derive(Default)]
 pub(super) struct Plan {
     /// The series of the part.
     pub(super) series: Vec<u32>,
@@ -25,35 +26,78 @@ pub(super) struct Plan {
     pub(super) starts: Option<Vec<u32>>,
     /// The length of all keys.
     pub(super) key_bytes: usize,
+    /// Buffers: the rows in the order of the batch, and where the next row of each series goes.
+    rows: Vec<u32>,
+    next: Vec<usize>,
 }
 
 impl Plan {
-    /// `None` if no row is left.
-    pub(super) fn new(
+    /// Replaces this plan with one for a measurement. Returns false if no row is left.
+    pub(super) fn make(
+        &mut self,
         measurement: &MeasurementBuilder,
         selected: Option<&[u32]>,
         columns: &[(FieldId, &FieldColumn)],
         places: &mut Places,
-    ) -> Result<Option<Self>, EncodeError> {
-        let rows = kept(measurement, selected, columns)?;
-        if rows.is_empty() {
-            return Ok(None);
+    ) -> Result<bool, EncodeError> {
+        keep(measurement, selected, columns, &mut self.rows)?;
+        if self.rows.is_empty() {
+            return Ok(false);
         }
-        let mut plan = group(measurement, &rows, places);
-        plan.key_bytes =
-            plan.series.iter().map(|series| measurement.series_key(SeriesRef(*series)).len()).sum();
-        let sorted = plan.sort(&measurement.rows);
-        if !sorted {
-            plan.merge();
+        self.series.clear();
+        self.counts.clear();
+        self.times.clear();
+        self.starts = None;
+        self.group(measurement, places);
+        self.key_bytes =
+            self.series.iter().map(|series| measurement.series_key(SeriesRef(*series)).len()).sum();
+        if !self.sort(&measurement.rows) {
+            self.merge();
         }
-        Ok(Some(plan))
+        Ok(true)
+    }
+
+    /// Sorts the rows by series, and keeps their order otherwise.
+    fn group(&mut self, measurement: &MeasurementBuilder, places: &mut Places) {
+        let Self { series, counts, order, rows, next, .. } = self;
+        let series_of = |row: &u32| measurement.rows[*row as usize].series;
+        // One row of each series, as scrapes have them.
+        if rows.is_sorted_by(|a, b| series_of(a) < series_of(b)) {
+            series.extend(rows.iter().map(series_of));
+            counts.resize(rows.len(), 1);
+            return std::mem::swap(order, rows);
+        }
+        // For each series of the batch, this is its position in the part plus 1.
+        let ordinal = places.zeros(measurement.table.len());
+        for of in rows.iter().map(series_of) {
+            let place = &mut ordinal[of as usize];
+            if *place == 0 {
+                series.push(of);
+                *place = series.len() as u32;
+                counts.push(0);
+            }
+            counts[*place as usize - 1] += 1;
+        }
+        next.clear();
+        let mut sum = 0;
+        for &count in counts.iter() {
+            next.push(sum);
+            sum += count as usize;
+        }
+        order.resize(rows.len(), 0);
+        for row in rows.iter() {
+            let at = &mut next[ordinal[series_of(row) as usize] as usize - 1];
+            order[*at] = *row;
+            *at += 1;
+        }
+        series.iter().for_each(|of| ordinal[*of as usize] = 0);
     }
 
     /// Sorts each series by time. Returns false if a time occurs twice.
     fn sort(&mut self, rows: &[Row]) -> bool {
         let time = |row: &u32| rows[*row as usize].time;
         if self.counts.len() == self.order.len() {
-            self.times = self.order.iter().map(time).collect();
+            self.times.extend(self.order.iter().map(time));
             return true;
         }
         let (mut start, mut once) = (0, true);
@@ -95,23 +139,25 @@ impl Plan {
     }
 }
 
-/// The selected rows that have a value in one of the columns.
-fn kept(
+/// Replaces `rows` with the selected rows that have a value in one of the columns.
+fn keep(
     measurement: &MeasurementBuilder,
     selected: Option<&[u32]>,
     columns: &[(FieldId, &FieldColumn)],
-) -> Result<Vec<u32>, EncodeError> {
+    rows: &mut Vec<u32>,
+) -> Result<(), EncodeError> {
     let len = measurement.rows.len();
-    let mut rows: Vec<u32> = match selected {
-        None => (0..len as u32).collect(),
-        Some(rows) => {
-            let inside = rows.last().is_none_or(|last| (*last as usize) < len);
-            if !inside || !rows.is_sorted_by(|a, b| a < b) {
+    rows.clear();
+    match selected {
+        None => rows.extend(0..len as u32),
+        Some(selected) => {
+            let inside = selected.last().is_none_or(|last| (*last as usize) < len);
+            if !inside || !selected.is_sorted_by(|a, b| a < b) {
                 return Err(EncodeError::BadSelection);
             }
-            rows.to_vec()
+            rows.extend_from_slice(selected);
         }
-    };
+    }
     if !columns.iter().any(|(_, column)| column.len() == len) {
         let mut has = vec![false; len];
         for (_, column) in columns {
@@ -119,50 +165,5 @@ fn kept(
         }
         rows.retain(|row| has[*row as usize]);
     }
-    Ok(rows)
-}
-
-/// Sorts rows by series, keeping their order otherwise.
-fn group(measurement: &MeasurementBuilder, rows: &[u32], places: &mut Places) -> Plan {
-    let series_of = |row: &u32| measurement.rows[*row as usize].series;
-    // One row of each series, as scrapes have them.
-    if rows.is_sorted_by(|a, b| series_of(a) < series_of(b)) {
-        let (series, counts) = (rows.iter().map(series_of).collect(), vec![1; rows.len()]);
-        return Plan {
-            series,
-            counts,
-            times: Vec::new(),
-            order: rows.to_vec(),
-            starts: None,
-            key_bytes: 0,
-        };
-    }
-    // For each series of the batch, this is its position in the part plus 1.
-    let ordinal = places.zeros(measurement.table.len());
-    let (mut series, mut counts): (Vec<u32>, Vec<i64>) = (Vec::new(), Vec::new());
-    for &row in rows {
-        let of = measurement.rows[row as usize].series;
-        let place = &mut ordinal[of as usize];
-        if *place == 0 {
-            series.push(of);
-            *place = series.len() as u32;
-            counts.push(0);
-        }
-        counts[*place as usize - 1] += 1;
-    }
-    let mut next: Vec<usize> = Vec::with_capacity(counts.len());
-    let mut sum = 0;
-    for &count in &counts {
-        next.push(sum);
-        sum += count as usize;
-    }
-    let mut order = vec![0; rows.len()];
-    for &row in rows {
-        let of = ordinal[measurement.rows[row as usize].series as usize];
-        let at = &mut next[of as usize - 1];
-        order[*at] = row;
-        *at += 1;
-    }
-    series.iter().for_each(|of| ordinal[*of as usize] = 0);
-    Plan { series, counts, times: Vec::new(), order, starts: None, key_bytes: 0 }
+    Ok(())
 }

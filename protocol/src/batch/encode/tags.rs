@@ -10,11 +10,14 @@ use std::{
 };
 
 use super::write::Scratch;
-use crate::batch::{
-    MeasurementBuilder,
-    codec::{packed, put_bytes, put_varint},
-    misses::Misses,
-    series::TagColumn,
+use crate::{
+    batch::{
+        MeasurementBuilder,
+        codec::{packed, put_bytes, put_varint},
+        misses::Misses,
+        series::TagColumn,
+    },
+    point::key::tags_of,
 };
 
 /// Shorter lists are encoded as soon as they are found.
@@ -73,6 +76,9 @@ pub(super) fn write(
     list: &[u32],
     scratch: &mut Scratch,
 ) {
+    if let [series] = list {
+        return encode_key(out, measurement.table.key(*series));
+    }
     let encoded = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES);
     let Some(encoded) = encoded.filter(|it| it.misses.is_worth_trying()) else {
         return encode(out, measurement, list, scratch);
@@ -84,6 +90,27 @@ pub(super) fn write(
     let start = out.len();
     encode(out, measurement, list, scratch);
     encoded.keep(list, &out[start..], OVERLAP * measurement.table.len());
+}
+
+/// What [`encode`] gives for one series. Its key has the tags in one place and in their order.
+fn encode_key(out: &mut Vec<u8>, key: &[u8]) {
+    put_varint(out, 1);
+    let (start, mut count) = (out.len(), 0);
+    out.push(0);
+    for (key, value) in tags_of(key) {
+        put_bytes(out, key);
+        put_varint(out, 1);
+        put_bytes(out, value);
+        packed::encode(out, &[1]);
+        count += 1;
+    }
+    if count < 0x80 {
+        out[start] = count as u8;
+    } else {
+        let mut long = Vec::new();
+        put_varint(&mut long, count);
+        out.splice(start..=start, long);
+    }
 }
 
 /// The number of series, then the tag columns, each with its dictionary and its indices.
@@ -98,10 +125,10 @@ fn encode(
     tags.sort_by(|a, b| a.key.cmp(&b.key));
     put_varint(out, list.len() as u64);
     put_varint(out, tags.len() as u64);
-    let Scratch { integers: indices, places, .. } = scratch;
+    let Scratch { integers: indices, places, dictionary, .. } = scratch;
     indices.resize(list.len(), 0);
     // The spare entry takes the values that are not new.
-    let mut dictionary = vec![0; list.len() + 1];
+    dictionary.resize(list.len() + 1, 0);
     for tag in tags {
         // For each value of the batch, this is its index in the part's dictionary plus 1.
         let places = places.zeros(tag.values.len());
@@ -139,6 +166,19 @@ mod tests {
     };
 
     proptest! {
+        #[test]
+        fn one_series_is_encoded_from_its_key_as_from_its_columns(
+            tags in prop::collection::btree_map("[a-z ,=]{1,3}", "[a-z ,=\\\\]{0,3}[a-z]", 0..200),
+        ) {
+            let mut batch = Batch::new();
+            let measurement = batch.measurement("m, n")?;
+            let Ok(series) = measurement.series(&Vec::from_iter(tags)) else { return Ok(()) };
+            let (mut from_key, mut from_columns) = (Vec::new(), Vec::new());
+            encode_key(&mut from_key, measurement.series_key(series));
+            encode(&mut from_columns, measurement, &[series.index()], &mut Scratch::default());
+            prop_assert_eq!(from_key, from_columns);
+        }
+
         #[test]
         fn a_used_batch_encodes_as_a_new_one_and_keeps_a_bounded_amount(
             lists in prop::collection::vec((0..4_usize, 15..19_usize, 1..3_usize), 1..30),

@@ -34,6 +34,7 @@ impl Places {
 pub(super) struct Scratch {
     pub(super) integers: Vec<i64>,
     pub(super) places: Places,
+    pub(super) dictionary: Vec<u32>,
     /// Per row of the batch, where a column has its value, plus one; all zero between uses.
     positions: Vec<u32>,
     fields: Vec<u8>,
@@ -50,7 +51,7 @@ pub(super) fn block(
     put_bytes(out, measurement.escaped_name());
     tags::write(out, measurement, &plan.series, scratch);
     packed::encode(out, &plan.counts);
-    times::encode(out, &plan.times, &plan.counts);
+    times::encode(out, &plan.times, &plan.counts, &mut scratch.integers);
     fields(out, measurement, plan, columns, scratch);
 }
 

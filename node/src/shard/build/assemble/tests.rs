@@ -67,9 +67,9 @@ fn assemble_encoded(
     let identifier = Identifier::new(&cache, u64::MAX);
     for batch in batches {
         add_batch(&mut model, batch);
-        gathered.add(
+        gathered.add_batch(
             batch.header().part.version,
-            sort_by_series::parts(batch, (None, &stripped), &identifier).unwrap().unwrap(),
+            sort_by_series::read(batch, (None, &stripped), &identifier).unwrap().unwrap(),
         );
     }
     let names = identifier.into_unknown();
