@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import Protocol
 
-from . import shapes, sick_node
+from . import remote_write, shapes, sick_node
 
 
 class Benchmark(Protocol):
@@ -23,7 +23,7 @@ class Benchmark(Protocol):
         """Prints the figures, and returns whether the benchmark's checks have passed."""
 
 
-BENCHMARKS: dict[str, Benchmark] = {"shapes": shapes, "sick-node": sick_node}
+BENCHMARKS: dict[str, Benchmark] = {"remote-write": remote_write, "shapes": shapes, "sick-node": sick_node}
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
 
 

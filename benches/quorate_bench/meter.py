@@ -61,6 +61,12 @@ def longest(samples: Iterable[Sample]) -> str:
     return f"{max(sample.seconds for sample in taken):.1f}" + (f" ({failed} of {len(taken)})" if failed else "")
 
 
+def processor_seconds(pid: int) -> float:
+    """The processor time of all threads of a process so far."""
+    # Linux derives the id of that clock from the process's.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 class Machine:
     """The use of all processors since this object was made."""
 

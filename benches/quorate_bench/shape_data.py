@@ -48,10 +48,10 @@ def labels_of(labels: dict[str, str]) -> bytes:
     return b"".join(message(1, message(1, key.encode()) + message(2, value.encode())) for key, value in sorted(labels.items()))
 
 
-def remote_writes(samples: Iterable[tuple[bytes, float, int]]) -> list[bytes]:
-    """Requests of 2,000 samples, each given as its labels, value and milliseconds. The Snappy block is one literal."""
+def remote_writes(samples: Iterable[tuple[bytes, float, int]], size: int = 2_000) -> list[bytes]:
+    """Requests of `size` samples, each given as its labels, value and milliseconds. The Snappy block is one literal."""
     requests = []
-    for batch in batches(samples, 2_000):
+    for batch in batches(samples, size):
         body = b"".join(message(1, it + message(2, struct.pack("<BdB", 9, value, 16) + varint(at))) for it, value, at in batch)
         requests.append(varint(len(body)) + b"\xf8" + (len(body) - 1).to_bytes(3, "little") + body)
     return requests
@@ -94,21 +94,38 @@ def exporter(random: Random) -> list[Metric]:
     return metrics[:400]
 
 
-def prometheus(random: Random, size: float) -> Shape:
-    """Two hosts are scraped every 15 seconds, and a tenth of the scrapes are some milliseconds late."""
-    scrapes, hosts = int(1_440 * size), [exporter(Random(1)) for _ in range(2)]
+def scrapes(random: Random, targets: int, count: int, batch: int) -> Shape:
+    """Each target is scraped `count` times, every 15 seconds, and a tenth of the scrapes are some milliseconds late."""
+    hosts = [exporter(Random(1)) for _ in range(targets)]
     labels = [
         [labels_of({"__name__": it.name, "instance": f"host{n}:9100", "job": "node", **it.labels}) for it in host]
         for n, host in enumerate(hosts)
     ]
 
     def samples() -> Iterator[tuple[bytes, float, int]]:
-        for scrape in range(scrapes):
+        for scrape in range(count):
             for n, host in enumerate(hosts):
                 at = (START + 15 * scrape) * 1_000 + 377 * n + (random.randrange(3, 12) if random.random() < 0.1 else 0)
                 yield from ((own, metric.scrape(random), at) for own, metric in zip(labels[n], host, strict=True))
 
-    return Shape(remote_writes(samples()), 800 * scrapes)
+    return Shape(remote_writes(samples(), batch), 400 * targets * count)
+
+
+def prometheus(random: Random, size: float) -> Shape:
+    """Two targets over six hours."""
+    return scrapes(random, 2, int(1_440 * size), 2_000)
+
+
+def fleet(random: Random, size: float) -> Shape:
+    """Ten hosts report ten random walks with two decimals every 10 seconds. Each sends once a minute, for a week."""
+    minutes, levels = int(10_080 * size), [[random.randrange(10_000) for _ in range(10)] for _ in range(10)]
+
+    def line(host: int, second: int) -> str:
+        own = levels[host] = [min(10_000, max(0, it + round(random.gauss(0, 100)))) for it in levels[host]]
+        return f"cpu,host=h{host} " + ",".join(f"usage_{n}={it / 100}" for n, it in enumerate(own)) + f" {START + second}000000000"
+
+    rows = (line(host, 60 * minute + 10 * step) for minute in range(minutes) for host in range(10) for step in range(6))
+    return Shape(lines(rows, 6), 600 * minutes)
 
 
 def containers(random: Random, size: float) -> Shape:
@@ -198,4 +215,6 @@ def home(random: Random, size: float) -> Shape:
     return Shape(lines(map(line, range(count)), 5_000), count, has_text=True)
 
 
-SHAPES: dict[str, Callable[[Random, float], Shape]] = {it.__name__: it for it in (prometheus, containers, logs, signals, float32, home)}
+SHAPES: dict[str, Callable[[Random, float], Shape]] = {
+    it.__name__: it for it in (fleet, prometheus, containers, logs, signals, float32, home)
+}
