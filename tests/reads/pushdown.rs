@@ -39,6 +39,7 @@ use self::{
 };
 
 const COMPARED: &str = "quorate_client_query_compared_series_total";
+const PAGES: &str = "quorate_client_query_pages_total";
 const FALLBACKS: &str = "quorate_client_query_fallbacks_total";
 
 /// Three nodes that never heal their differences, and what a quorum of them has stored.

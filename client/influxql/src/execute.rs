@@ -14,7 +14,6 @@ mod group;
 mod into;
 mod join;
 mod lookup;
-pub(crate) mod nearest;
 mod output;
 mod piece;
 mod pipeline;
@@ -23,6 +22,7 @@ mod regroup;
 mod scan;
 mod shape;
 mod stage;
+mod stretches;
 mod together;
 
 use std::{

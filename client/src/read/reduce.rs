@@ -115,7 +115,10 @@ impl<P: Send + 'static> Join for Unjoined<P> {
 }
 
 impl Reduced {
-    pub(super) fn bytes(&self) -> usize {
+    /// The approximate memory of the share.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         match self {
             Self::Groups(table) => table.bytes(),
             Self::Rows(_, rows) => rows.approximate_bytes(),

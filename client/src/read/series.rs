@@ -94,7 +94,10 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
     let limit = query.limit;
     let work = async move {
         let Reading { mut shards, outline, first_pages, mut open } = reading;
-        let result = if let Some(size) = shards.first().and_then(|it| it.budget.sweeping()) {
+        let sweeping = shards.first().and_then(|it| it.budget.sweeping());
+        let way = if sweeping.is_some() { "sweeps" } else { "merge" };
+        metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
+        let result = if let Some(size) = sweeping {
             Box::pin(sweep::run(shards, (first_pages, open), (size, limit), &mut outlet)).await
         } else {
             if let Some(question) = outline {

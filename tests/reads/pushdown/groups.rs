@@ -403,16 +403,64 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
 }
 
 #[test]
-fn more_shards_than_fit_into_a_read_are_reduced_by_series() {
+fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
     super::in_world_of(6_316, HOUR, async |world| {
-        let points = (0..70 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
+        let points = (0..150 * 8).map(|it| report(it % 8, -60 * (it / 8), it));
         world.write_all(&points.collect::<Vec<_>>()).await;
-        let text = "SELECT sum(n), count(n) FROM cpu GROUP BY rack";
-        let ample = Asked::new(&world.client, Some(AMPLE));
-        let lines = ample.lines(text, Limits::default()).await.unwrap();
-        let least = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
-        assert_eq!((lines.len(), least.lines(text, Limits::default()).await), (4, Ok(lines)));
-        let [ample, least] = [ample, least].map(|it| it.sent.lock().unwrap().clone());
-        assert!(ample.series == 0 && least.tables == 0 && least.series > 0, "{ample:?} {least:?}");
+        let asked = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
+        for hours in [8, 13, 62, 66, 150] {
+            let (from, before) = (EPOCH - (hours - 1) * HOUR, world.metric(super::PAGES, ""));
+            let text = format!("SELECT sum(n) FROM cpu WHERE time >= {from}");
+            let lines = asked.lines(&text, Limits::default()).await.unwrap();
+            let sum = 8 * hours * (8 * hours - 1) / 2;
+            assert!(lines.len() == 1 && lines[0].contains(&format!("({sum})")), "{sum}: {lines:?}");
+            // Each stretch asks each node for outlines and for tables.
+            let requests = world.metric(super::PAGES, "") - before;
+            assert!(requests <= 6.0 * (2 + hours / 64) as f64, "{hours} hours: {requests}");
+        }
+        assert_eq!(asked.sent.lock().unwrap().series, 0);
+        assert_eq!(world.metric("quorate_client_reads_total", "way=\"sweeps\""), 0.0);
     });
 }
+
+#[test]
+fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
+    let (mut texts, mut answers) = (Vec::new(), Vec::new());
+    for group_ns in [1_000 * HOUR, 2 * HOUR] {
+        super::in_world_of(6_317, group_ns, async |world| {
+            let dice = Dice::new(6_317);
+            let mut points = Vec::from_iter((0..900).map(|_| super::point(&dice, 12)));
+            points.sort_by_key(|point| (point.time(), point.key().clone()));
+            points.dedup_by_key(|point| (point.time(), point.key().clone()));
+            for some in points.chunks(200) {
+                world.write_all(some).await;
+            }
+            let overwrites = points.iter().step_by(20).map(|point| {
+                let again = Point::builder("cpu").tag("host", "h3").field("n", 7_i64);
+                (NodeId(1 + dice.below(3)), again.at(point.time()).unwrap())
+            });
+            world.write_without(Vec::from_iter(overwrites)).await;
+            texts = Vec::from_iter((0..8).map(|_| statement(&dice)));
+            texts.extend(UNREDUCED.map(str::to_owned));
+            let (asked, mut lines) = (Asked::new(&world.client, Some(AMPLE)), Vec::new());
+            for text in &texts {
+                lines.push(asked.lines(text, Limits::default()).await.unwrap());
+            }
+            answers.push(lines);
+        });
+    }
+    for (at, text) in texts.iter().enumerate() {
+        assert!(!answers[0][at].is_empty(), "{text}");
+        assert_eq!(answers[0][at], answers[1][at], "{text}");
+    }
+}
+
+/// Statements for which nodes send rows.
+const UNREDUCED: [&str; 6] = [
+    "SELECT n FROM cpu GROUP BY host",
+    "SELECT n FROM cpu GROUP BY * ORDER BY time DESC LIMIT 3",
+    "SELECT n FROM cpu WHERE host = 'h1' LIMIT 40 OFFSET 5",
+    "SELECT median(n) FROM cpu GROUP BY rack",
+    "SELECT last(n), last(x) FROM cpu GROUP BY host",
+    "SELECT first(n), first(x) FROM cpu",
+];

@@ -5,7 +5,6 @@ use quorate_protocol::select::Listed;
 use super::*;
 
 const DAY: i64 = 24 * HOUR;
-const PAGES: &str = "quorate_client_query_pages_total";
 
 /// The requests that a question takes, whose answer must be the model's.
 async fn requests(world: &World, query: Query, form: Form) -> f64 {

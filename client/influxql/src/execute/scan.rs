@@ -26,6 +26,7 @@ use super::{
     piece::{Piece, Pieces, Run, Sharing},
     portions::{Listing, Overflow, Portion, Portions},
     shape,
+    stretches::Stretches,
 };
 use crate::{
     SeriesFilter,
@@ -166,7 +167,7 @@ impl Scanning {
     async fn unfinished(&mut self, series: &Bytes) -> Result<Listing, Error> {
         let mut groups = BTreeSet::new();
         match series.is_empty() {
-            // The read has stopped in the first table of a shard, so no group is known to be whole.
+            // The read has stopped before its last stretch, or in the first table of a shard, so no group is known to be whole.
             true => self.collector.clear(),
             false => _ = groups.insert(Key::from(self.grouper.of(series))),
         }
@@ -282,11 +283,15 @@ impl Scanning {
 
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
     fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
-        let source = self.run.reader(&*self.source);
-        let items = match &self.scan.grouping {
-            Some(grouping) => source.groups(query, Grouping::clone(grouping)),
-            None => by_series(source, query, self.scan.partials.clone()),
-        };
+        let (run, source) = (Arc::clone(&self.run), Arc::clone(&self.source));
+        let (grouping, partials) = (self.scan.grouping.clone(), self.scan.partials.clone());
+        let items = Stretches::new(&self.scan, query, &self.run).read(move |query| {
+            let source = run.reader(&*source);
+            match &grouping {
+                Some(grouping) => source.groups(query, Grouping::clone(grouping)),
+                None => by_series(source, query, partials.clone()),
+            }
+        });
         let most = self.run.rows_at_once(self.scan.shape.slots.len());
         let cut = move |(place, item): (Bytes, Reduced)| match item {
             Reduced::Rows(key, rows) if rows.len() > most => {
@@ -352,7 +357,7 @@ impl Scanning {
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
         // A table counts the series of its shard so far. These are the greatest of those counts, and their sum.
         let (mut greatest, mut sum, mut overflow) = (0_u64, 0_u64, None);
-        let (mut has_tables, mut is_outdated) = (false, false);
+        let (mut has_tables, mut is_outdated, mut ascending) = (false, false, 0);
         while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
             if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
@@ -363,9 +368,10 @@ impl Scanning {
                 if is_outdated {
                     break;
                 }
-                // A series that corrects a table comes out of its order, and was counted with that table.
-                (count, series) = (count + u64::from(*next == place), next.clone());
-                limits.check(Limit::Series, count)?;
+                // A series may come again in each stretch, and to correct a table. Only ascending keys are surely different.
+                ascending = if *next > series { ascending + 1 } else { 1 };
+                (count, series) = (count + 1, next.clone());
+                limits.check(Limit::Series, ascending)?;
                 key = grouper.of(&series);
                 is_wanted =
                     seen.wants(key) && shape::selects(&scan.selector, &series, &run.budget).await?;

@@ -158,6 +158,11 @@ impl Together {
         is_on.store(pays && is_ready, Relaxed);
     }
 
+    /// Whether the measurement of a query may share its reads. Small measurements gain more from that than from tables.
+    pub(super) async fn shares(&self, query: &Query) -> bool {
+        self.0.is_on.load(Relaxed) && !self.0.state.lock().await.directory.is_large(query)
+    }
+
     /// The source without any sharing. Its answers are never older than their questions.
     pub(super) fn alone(&self) -> &dyn Source {
         &*self.0.source
@@ -392,17 +397,15 @@ impl Source for Together {
         self.read((query, Some(grid)), |source, query, grid| source.windows(query, grid), open)
     }
 
-    /// Small measurements gain more from sharing their reads than from tables.
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
         if !self.0.is_on.load(Relaxed) {
             return self.0.source.groups(query, grouping);
         }
         let together = self.clone();
         let started = async move {
-            let is_large = together.0.state.lock().await.directory.is_large(&query);
-            match is_large {
-                true => together.0.source.groups(query, grouping),
-                false => source::by_series(&together, query, Some(grouping.grid)),
+            match together.shares(&query).await {
+                true => source::by_series(&together, query, Some(grouping.grid)),
+                false => together.0.source.groups(query, grouping),
             }
         };
         started.flatten_stream().boxed()

@@ -26,7 +26,8 @@ impl Budget {
         Arc::new(Counted { source, budget: self.clone() })
     }
 
-    fn read_bytes(&self) -> usize {
+    /// The size for the buffers of a read that begins now.
+    pub(crate) fn read_bytes(&self) -> usize {
         let (pools, account) = (self.pools(), self.account());
         let free = |class| pools.of(class).free().saturating_add(account.spare());
         let bytes = match account.class {

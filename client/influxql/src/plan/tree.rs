@@ -18,7 +18,6 @@ use quorate_protocol::{
 use crate::{
     SeriesFilter,
     ast::Page,
-    execute::nearest,
     limits::Budget,
     operator::{Expression, Fill, Reduction, Transform},
     source::Source,
@@ -112,9 +111,7 @@ pub(crate) struct Scan {
 impl Scan {
     /// The source that the scan must read, given that of its statement.
     pub(crate) fn source(&self, source: Arc<dyn Source>, budget: &Budget) -> Arc<dyn Source> {
-        let source =
-            self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()));
-        nearest::over(source, self)
+        self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()))
     }
 }
 

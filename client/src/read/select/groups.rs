@@ -39,8 +39,8 @@ use crate::{
     },
 };
 
-/// The most stretches of one table that are read again separately, since each takes a round trip.
-const STRETCHES: usize = 4;
+/// The most ranges of one table that are read again separately, since each takes a round trip.
+const RANGES: usize = 4;
 
 /// A budget has room for windows that take this many times its cut once they are decoded. A table may take as much.
 const DECODED: u32 = 4;
@@ -105,7 +105,7 @@ enum Source {
     Series(Selecting),
 }
 
-/// A read by series of the cells that some groups of a table have in a stretch of windows.
+/// A read by series of the cells that some groups of a table have in a range of windows.
 struct Correction {
     reader: Selecting,
     /// The last series of the table.
@@ -187,7 +187,7 @@ impl Reducing {
         }
         // Owners are not told where a correction ends, so its first pages are no larger than its series need.
         let budget = shard.budget.clone().for_limit(usize::try_from(table.series).ok());
-        for (times, groups) in stretches(differences, &grouping.grid) {
+        for (times, groups) in ranges(differences, &grouping.grid) {
             groups.iter().for_each(|group| table.clear(group, &times));
             let whole = by_series.evaluator.selection();
             let (from, to) = (whole.from.max(times.start), whole.to.min(times.end));
@@ -252,23 +252,23 @@ fn compare(entries: &[Option<&EncodedAnswer>]) -> Result<Option<Compared>, (usiz
     Ok(Some((table, differences)))
 }
 
-/// Joins the windows of some cells into a few stretches of time, each with the groups that have one of those cells in it.
+/// Joins the windows of some cells into a few ranges of time, each with the groups that have one of those cells in it.
 /// The longest gaps between the windows stay.
-fn stretches(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSet<Bytes>)> {
+fn ranges(mut cells: Vec<(i64, Bytes)>, grid: &Grid) -> Vec<(Range<i64>, BTreeSet<Bytes>)> {
     cells.sort_unstable();
     let end = |at: usize| grid.bounds(cells[at].0).1;
     let gaps = (1..cells.len()).filter(|at| end(at - 1) < cells[*at].0);
     let mut cuts = Vec::from_iter(gaps);
     cuts.sort_by_cached_key(|at| !cells[*at].0.abs_diff(end(at - 1)));
-    cuts.truncate(STRETCHES - 1);
+    cuts.truncate(RANGES - 1);
     cuts.extend([0, cells.len()]);
     cuts.sort_unstable();
     cuts.dedup();
-    let stretch = |two: &[usize]| {
+    let range = |two: &[usize]| {
         let groups = cells[two[0]..two[1]].iter().map(|(_, group)| group.clone());
         (cells[two[0]].0..end(two[1] - 1), groups.collect())
     };
-    cuts.windows(2).map(stretch).collect()
+    cuts.windows(2).map(range).collect()
 }
 
 /// Tests that the series of these groups pass, and few others.
@@ -288,12 +288,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gaps_divide_the_stretches() {
+    fn the_longest_gaps_divide_the_ranges() {
         let cell = |start: i64| (start, Bytes::from(if start < 500 { "a" } else { "b" }));
         let cells = [900, 0, 10, 30, 200, 220, 500, 900].map(cell).to_vec();
-        let found = stretches(cells, &Grid::new(10, 0));
+        let found = ranges(cells, &Grid::new(10, 0));
         let found = Vec::from_iter(found.into_iter().map(|(times, groups)| (times, groups.len())));
         assert_eq!(found, [(0..40, 1), (200..230, 1), (500..510, 1), (900..910, 1)]);
-        assert_eq!(stretches(Vec::new(), &Grid::WHOLE), []);
+        assert_eq!(ranges(Vec::new(), &Grid::WHOLE), []);
     }
 }

@@ -124,6 +124,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Owners that failed during a query and were replaced by others, by error code.",
     ),
     ("quorate_client_query_pages_total", Counter, "Pages that queries requested from owners."),
+    (
+        "quorate_client_reads_total",
+        Counter,
+        "Reads, by whether they merged all their shards at once, or had to visit them in sweeps.",
+    ),
     ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
     (
         "quorate_client_requests_total",

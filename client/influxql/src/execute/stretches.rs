@@ -1,0 +1,209 @@
+//! Reads many shards a few at a time, and each of them once.
+//!
+//! A read of the client library orders the series of all its shards by key, so it keeps all of them open, and their pages
+//! shrink as they get more. A scan needs no such order. It divides its times into *stretches* of whole shard groups, and reads
+//! one after the other. A stretch has as many shards as the memory of a read suits, judged by the answer of the stretch before.
+//! A scan that keeps only the first or last rows of one group begins at that end, and stops when it has them.
+//!
+//! Invariants: the stretches together are the times of the read, whatever the map says. One is left out only if the nearer
+//! ones have all the rows that the scan keeps. Only the last stretch passes on the keys of its items, so these never descend,
+//! and all series before a key have been delivered whole.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use quorate_client::{
+    ClusterMap, Query,
+    read::{Condition, Reduced, Rows, Selector},
+};
+use quorate_protocol::{id::FieldId, map::Group, schema::FieldType};
+
+use super::piece::Run;
+use crate::{
+    error::Error,
+    plan::tree::{Scan, Slot, Work},
+    source::{self, Items},
+};
+
+/// The least replicas of a stretch, which are as many as a read asks at once.
+const FEW: usize = 16;
+/// The most replicas of a stretch. A read always has the memory to keep so many open.
+const MANY: usize = 128;
+/// The answer of a stretch should take this fraction of a read's memory. Each shard's answer then fits into one page.
+const SHARE: usize = 8;
+/// For a scan that may stop early: the groups of the first stretch, of which the newest is often one that was made ahead of time,
+/// and the factor by which each stretch is longer than the one before.
+const NEAREST: usize = 2;
+const GROWTH: usize = 4;
+
+/// What a scan still lacks.
+enum Lack {
+    /// A value of each of these fields.
+    Values(Vec<(FieldId, FieldType)>),
+    Rows(usize),
+}
+
+impl Lack {
+    fn note(&mut self, rows: &Rows) {
+        match self {
+            Self::Rows(count) => *count = count.saturating_sub(rows.len()),
+            Self::Values(fields) => {
+                for column in rows.columns.iter().filter(|column| column.present.any()) {
+                    fields.retain(|field| *field != (column.field, column.kind()));
+                }
+            }
+        }
+    }
+
+    const fn is_met(&self) -> bool {
+        match self {
+            Self::Rows(count) => *count == 0,
+            Self::Values(fields) => fields.is_empty(),
+        }
+    }
+}
+
+/// The part of a read that has not begun.
+pub(super) struct Stretches {
+    run: Arc<Run>,
+    query: Query,
+    newest_first: bool,
+    lack: Option<Lack>,
+    /// The replicas of the last stretch, and the memory of its answer. `None` before the first.
+    last: Option<(usize, usize)>,
+    has_ended: bool,
+}
+
+impl Stretches {
+    pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>) -> Self {
+        let (lack, newest_first) = need(scan).unzip();
+        let newest_first = newest_first.unwrap_or(run.descending);
+        Self { run: Arc::clone(run), query, newest_first, lack, last: None, has_ended: false }
+    }
+
+    /// The items that `read` gives for each stretch.
+    pub(super) fn read(
+        self,
+        read: impl Fn(Query) -> Items<(Bytes, Reduced)> + Send + 'static,
+    ) -> Items<(Bytes, Reduced)> {
+        let state = (self, read, stream::empty().boxed());
+        let items = stream::try_unfold(state, |(mut rest, read, mut items)| async move {
+            loop {
+                if let Some((key, item)) = items.try_next().await? {
+                    rest.note(&item);
+                    let key = if rest.has_ended { key } else { Bytes::new() };
+                    return Ok::<_, Error>(Some(((key, item), (rest, read, items))));
+                }
+                // The memory of a read is free before the next one is sized.
+                drop(items);
+                let Some(query) = rest.next().await else { return Ok(None) };
+                items = read(query);
+            }
+        });
+        items.boxed()
+    }
+
+    fn note(&mut self, item: &Reduced) {
+        if let (Some(lack), Reduced::Rows(_, rows)) = (&mut self.lack, item) {
+            lack.note(rows);
+        }
+        if let Some((_, bytes)) = self.last.as_mut().filter(|_| !self.has_ended) {
+            *bytes += item.bytes();
+        }
+    }
+
+    /// Takes the next stretch off the times that remain.
+    async fn next(&mut self) -> Option<Query> {
+        if self.has_ended || self.last.is_some() && self.lack.as_ref().is_some_and(Lack::is_met) {
+            return None;
+        }
+        // Measurements share a read only if they ask for the same times.
+        let is_whole = self.lack.is_none() && self.run.together.shares(&self.query).await;
+        let map = self.run.source.map();
+        let (replicas, cut) = if is_whole { (0, None) } else { self.cut(&map) };
+        let Query { from, to, .. } = self.query;
+        let times: Range<i64> = match cut.filter(|at| from < *at && *at < to) {
+            Some(at) if self.newest_first => at..std::mem::replace(&mut self.query.to, at),
+            Some(at) => std::mem::replace(&mut self.query.from, at)..at,
+            None => {
+                self.has_ended = true;
+                from..to
+            }
+        };
+        self.last = Some((replicas, 0));
+        Some(Query { from: times.start, to: times.end, ..self.query.clone() })
+    }
+
+    /// The replicas of the next stretch, and the time at which it is cut off, unless it takes all that remains.
+    fn cut(&self, map: &ClusterMap) -> (usize, Option<i64>) {
+        let groups = source::shard_groups(map, &self.query);
+        let replicas = |group: &Arc<Group>| -> usize {
+            group.shards.iter().map(|it| self.query.level.required(it.owners.len())).sum()
+        };
+        let nth = |at: usize| &groups[if self.newest_first { groups.len() - 1 - at } else { at }];
+        let Some(nearest) = (!groups.is_empty()).then(|| replicas(nth(0))) else {
+            return (0, None);
+        };
+        let wanted = self.wanted(nearest);
+        // A few more shards cost less than another round trip.
+        let allowed = (wanted + (wanted / 2).max(NEAREST * nearest)).min(MANY);
+        let (mut sum, mut found) = (nearest, (nearest, 1));
+        for at in 1..groups.len() {
+            sum += replicas(nth(at));
+            if sum <= wanted {
+                found = (sum, at + 1);
+            } else if sum > allowed {
+                let (replicas, count) = found;
+                return (replicas, Some(nth(count - usize::from(self.newest_first)).start));
+            }
+        }
+        (sum, None)
+    }
+
+    /// How many replicas the next stretch should have, if its first group has `nearest`.
+    fn wanted(&self, nearest: usize) -> usize {
+        let may_stop = self.lack.is_some();
+        let Some((replicas, bytes)) = self.last else {
+            return if may_stop { (NEAREST * nearest).min(MANY) } else { FEW };
+        };
+        let room = self.run.budget.read_bytes() / SHARE;
+        let fitting = (replicas.saturating_mul(room) / bytes.max(1)).clamp(FEW, MANY);
+        if may_stop { fitting.min(replicas * GROWTH) } else { fitting }
+    }
+}
+
+/// What a scan needs, and whether from the newest end, if it keeps only the nearest rows of one group.
+fn need(scan: &Scan) -> Option<(Lack, bool)> {
+    let Scan { query, dimensions, selector, shape, work, .. } = scan;
+    let is_fixed = |tag: &String| query.condition.as_ref().is_some_and(|it| fixes(it, tag));
+    // Rows that the engine may still reject do not count.
+    if selector.filter.is_some() || shape.filter.is_some() || !dimensions.iter().all(is_fixed) {
+        return None;
+    }
+    match work {
+        Work::Sort { .. } => Some((Lack::Rows(query.limit_per_series?), query.newest_first)),
+        Work::Reduce { reductions, grid: None, .. } => {
+            let newest_first = match query.pick.as_ref()?.selector {
+                Selector::Last => true,
+                Selector::First => false,
+                Selector::Min | Selector::Max => return None,
+            };
+            let fields = reductions.iter().filter_map(|it| match shape.slots.get(it.column)? {
+                Slot::Field(id, kind) => Some((*id, *kind)),
+                _ => None,
+            });
+            Some((Lack::Values(fields.collect()), newest_first))
+        }
+        Work::Reduce { .. } => None,
+    }
+}
+
+/// Whether a condition allows only one value of a tag.
+fn fixes(condition: &Condition, tag: &str) -> bool {
+    match condition {
+        Condition::All(parts) => parts.iter().any(|part| fixes(part, tag)),
+        Condition::TagIn { key, values } => key == tag.as_bytes() && values.len() == 1,
+        _ => false,
+    }
+}
