@@ -418,6 +418,9 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
             let requests = world.metric(super::PAGES, "") - before;
             assert!(requests <= 6.0 * (2 + hours / 64) as f64, "{hours} hours: {requests}");
         }
+        let before = world.metric(super::PAGES, "");
+        asked.lines("SELECT last(n) FROM cpu", Limits::default()).await.unwrap();
+        assert!(world.metric(super::PAGES, "") - before <= 7.0, "only the first stretch is read");
         assert_eq!(asked.sent.lock().unwrap().series, 0);
         assert_eq!(world.metric("quorate_client_reads_total", "way=\"sweeps\""), 0.0);
     });

@@ -284,8 +284,10 @@ impl Scanning {
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
     fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
         let (run, source) = (Arc::clone(&self.run), Arc::clone(&self.source));
-        let (grouping, partials) = (self.scan.grouping.clone(), self.scan.partials.clone());
-        let items = Stretches::new(&self.scan, query, &self.run).read(move |query| {
+        let stretches = Stretches::new(&self.scan, query, &self.run);
+        let grouping = self.scan.grouping.clone().filter(|_| !stretches.may_stop());
+        let partials = self.scan.partials.clone();
+        let items = stretches.read(move |query| {
             let source = run.reader(&*source);
             match &grouping {
                 Some(grouping) => source.groups(query, Grouping::clone(grouping)),

@@ -82,6 +82,11 @@ impl Stretches {
         Self { run: Arc::clone(run), query, newest_first, lack, last: None, has_ended: false }
     }
 
+    /// Whether the read may stop early. It then needs rows, and cannot tell from tables that it has enough.
+    pub(super) const fn may_stop(&self) -> bool {
+        self.lack.is_some()
+    }
+
     /// The items that `read` gives for each stretch.
     pub(super) fn read(
         self,
@@ -163,7 +168,7 @@ impl Stretches {
 
     /// How many replicas the next stretch should have, if its first group has `nearest`.
     fn wanted(&self, nearest: usize) -> usize {
-        let may_stop = self.lack.is_some();
+        let may_stop = self.may_stop();
         let Some((replicas, bytes)) = self.last else {
             return if may_stop { (NEAREST * nearest).min(MANY) } else { FEW };
         };
