@@ -1,0 +1,28 @@
+# Runs what every change must pass.
+name: checks
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: checks-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      # Some tests make network namespaces and mounts.
+      - name: Run all checks on Debian 12
+        run: |
+          docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
+            rustup component add clippy rustfmt
+            git config --global safe.directory /source
+            .ci/run'

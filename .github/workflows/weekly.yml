@@ -1,0 +1,53 @@
+# Runs the checks that are too slow for every change, or whose result changes without one.
+name: weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v4
+      - name: Repeat the randomised tests many times
+        run: |
+          docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
+            apt-get update
+            apt-get install -y --no-install-recommends strace iproute2 nftables
+            QUORATE_SOAK=1 cargo test --workspace --locked --no-fail-fast'
+
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo install --locked cargo-deny
+      - run: cargo deny --locked check advisories
+
+  least-rust:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - name: Check with the Rust version that Cargo.toml promises
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install --profile minimal "$version"
+          cargo "+$version" check --workspace --all-targets --locked
+
+  upgrade:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - name: Build the last release and this commit
+        run: |
+          git worktree add "$RUNNER_TEMP/released" 2d010386
+          cargo install --locked --path "$RUNNER_TEMP/released/node/cli" --root "$RUNNER_TEMP/old"
+          cargo install --locked --path node/cli --root "$RUNNER_TEMP/new"
+      - run: tests/compatibility/rolling_upgrade.py "$RUNNER_TEMP/old/bin/quorate" "$RUNNER_TEMP/new/bin/quorate"
