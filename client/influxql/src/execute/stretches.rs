@@ -30,6 +30,8 @@ use crate::{
 const FEW: usize = 16;
 /// The most replicas of a stretch. A read always has the memory to keep so many open.
 const MANY: usize = 128;
+/// The memory of the query for each replica of a stretch. A read takes at least a fifth of this, however small the answer is.
+const REPLICA_BYTES: usize = 256 << 10;
 /// The answer of a stretch should take this fraction of a read's memory. Each shard's answer then fits into one page.
 const SHARE: usize = 8;
 /// For a scan that may stop early: the groups of the first stretch, of which the newest is often one that was made ahead of time,
@@ -150,9 +152,10 @@ impl Stretches {
         let Some(nearest) = (!groups.is_empty()).then(|| replicas(nth(0))) else {
             return (0, None);
         };
-        let wanted = self.wanted(nearest);
+        let most = (self.run.budget.most_bytes() / REPLICA_BYTES).clamp(FEW, MANY);
+        let wanted = self.wanted(nearest).min(most);
         // A few more shards cost less than another round trip.
-        let allowed = (wanted + (wanted / 2).max(NEAREST * nearest)).min(MANY);
+        let allowed = (wanted + (wanted / 2).max(NEAREST * nearest)).min(most);
         let (mut sum, mut found) = (nearest, (nearest, 1));
         for at in 1..groups.len() {
             sum += replicas(nth(at));
@@ -170,10 +173,10 @@ impl Stretches {
     fn wanted(&self, nearest: usize) -> usize {
         let may_stop = self.may_stop();
         let Some((replicas, bytes)) = self.last else {
-            return if may_stop { (NEAREST * nearest).min(MANY) } else { FEW };
+            return if may_stop { NEAREST * nearest } else { FEW };
         };
         let room = self.run.budget.read_bytes() / SHARE;
-        let fitting = (replicas.saturating_mul(room) / bytes.max(1)).clamp(FEW, MANY);
+        let fitting = (replicas.saturating_mul(room) / bytes.max(1)).max(FEW);
         if may_stop { fitting.min(replicas * GROWTH) } else { fitting }
     }
 }
