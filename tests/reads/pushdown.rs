@@ -60,11 +60,16 @@ fn in_world(seed: u64, test: impl AsyncFnOnce(&mut World)) {
 
 /// Runs a test in a new world whose groups last `group_ns`.
 fn in_world_of(seed: u64, group_ns: i64, test: impl AsyncFnOnce(&mut World)) {
+    in_world_with(seed, 3, group_ns, test);
+}
+
+/// The same on so many nodes. With four, each group has four shards, and no two of those have the same owners.
+fn in_world_with(seed: u64, nodes: u64, group_ns: i64, test: impl AsyncFnOnce(&mut World)) {
     let recorder = PrometheusBuilder::new().build_recorder();
     // All of a simulated cluster runs in this thread.
     let _guard = metrics::set_default_local_recorder(&recorder);
     simulated(async {
-        let plan = plan(3).configured(|_, config| config.compare_s = 0);
+        let plan = plan(nodes).configured(|_, config| config.compare_s = 0);
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         let (name, group_duration) = ("default".to_owned(), group_ns.cast_unsigned());
@@ -93,7 +98,9 @@ impl World {
             self.version.0 += 1;
             let (request, part) =
                 raw::encode(&map, "db", std::slice::from_ref(&point), self.version);
-            for connection in connections.iter().filter(|it| it.node() != lacking) {
+            let mut owners = map.shard(request.shard).unwrap().shard.owners.clone();
+            owners.remove(owners.iter().position(|it| *it == lacking).unwrap_or(0));
+            for connection in connections.iter().filter(|it| owners.contains(&it.node())) {
                 assert_eq!(raw::send(connection, &request, &part).await.copy.unwrap().error, None);
             }
             self.model.add(&[point]);

@@ -40,6 +40,8 @@ struct Sent {
     /// The answers for single series, and the windows in them.
     series: usize,
     windows: usize,
+    /// The rows of reads that reduce nothing.
+    rows: usize,
 }
 
 /// A cluster that is asked for tables of this size, or for none.
@@ -60,7 +62,9 @@ impl Source for Asked {
     }
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.client.rows(query)
+        let sent = Arc::clone(&self.sent);
+        let count = move |(_, rows): &(Bytes, Rows)| sent.lock().unwrap().rows += rows.len();
+        self.client.rows(query).inspect_ok(count).boxed()
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
@@ -247,13 +251,13 @@ fn only_the_groups_and_windows_that_differ_are_read_by_series() {
             let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
             check(&world.client, AMPLE, &[(text, lines.unwrap())]).await
         };
-        assert_eq!(sent(world).await, Sent { tables: 1, series: 0, windows: 0 });
+        assert_eq!(sent(world).await, Sent { tables: 1, series: 0, windows: 0, rows: 0 });
         // Each asked owner lacks one value: an old one of the first rack, and the newest of the second.
         let owners = world.owners();
         world
             .write_without([(owners[0], report(4, 7, 900)), (owners[1], report(5, 59, 900))])
             .await;
-        assert_eq!(sent(world).await, Sent { tables: 1, series: 20, windows: 20 });
+        assert_eq!(sent(world).await, Sent { tables: 1, series: 20, windows: 20, rows: 0 });
         // The tables of the owners end with different series.
         world.write_without([(owners[0], report(41, 3, 900))]).await;
         assert_eq!(sent(world).await.series, 41);
@@ -429,8 +433,8 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
 #[test]
 fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
     let (mut texts, mut answers) = (Vec::new(), Vec::new());
-    for group_ns in [1_000 * HOUR, 2 * HOUR] {
-        super::in_world_of(6_317, group_ns, async |world| {
+    for (nodes, group_ns) in [(3, 1_000 * HOUR), (4, 8 * HOUR)] {
+        super::in_world_with(6_317, nodes, group_ns, async |world| {
             let dice = Dice::new(6_317);
             let mut points = Vec::from_iter((0..900).map(|_| super::point(&dice, 12)));
             points.sort_by_key(|point| (point.time(), point.key().clone()));
@@ -443,6 +447,7 @@ fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
                 (NodeId(1 + dice.below(3)), again.at(point.time()).unwrap())
             });
             world.write_without(Vec::from_iter(overwrites)).await;
+            assert!(nodes == 3 || world.client.map().shards().count() > 128);
             texts = Vec::from_iter((0..8).map(|_| statement(&dice)));
             texts.extend(UNREDUCED.map(str::to_owned));
             let (asked, mut lines) = (Asked::new(&world.client, Some(AMPLE)), Vec::new());
@@ -456,6 +461,46 @@ fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
         assert!(!answers[0][at].is_empty(), "{text}");
         assert_eq!(answers[0][at], answers[1][at], "{text}");
     }
+}
+
+#[test]
+fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
+    in_world(6_318, async |world| {
+        let row = |minute: i64| {
+            let fields = (0..1_500).map(|n| format!("f{n:04}"));
+            let point =
+                fields.fold(Point::builder("wide"), |point, name| point.field(name, minute));
+            point.at(EPOCH + minute * HOUR / 60).unwrap()
+        };
+        world.write_all(&Vec::from_iter((1..=6).map(row))).await;
+        let ask = async |world: &World, text: &str| {
+            let asked = Asked::new(&world.client, Some(AMPLE));
+            let lines = asked.lines(text, Limits::default()).await.unwrap();
+            (lines, asked.sent.lock().unwrap().rows)
+        };
+        let mut answers = Vec::new();
+        for (text, value, rows) in [
+            ("SELECT /^f/ FROM wide ORDER BY time DESC LIMIT 1", "(6)", 1),
+            ("SELECT /^f/ FROM wide LIMIT 1", "(1)", 1),
+            ("SELECT sum(/^f/) FROM wide", "(21)", 0),
+            ("SELECT last(/^f/) FROM wide GROUP BY *", "(6)", 0),
+        ] {
+            let (lines, sent) = ask(world, text).await;
+            let values = lines[0].matches(&format!("Integer{value}")).count();
+            assert_eq!((lines.len(), values, sent), (1, 1_500, rows), "{text}");
+            answers.push((text, lines));
+        }
+        // The nodes read all fields, so these rows must neither count for a limit nor make a group.
+        let other = |hours: i64| Point::builder("wide").field("other", 1).at(EPOCH + hours * HOUR);
+        let tagged = Point::builder("wide").tag("host", "h").field("other", 1).at(EPOCH);
+        world.write_all(&[other(0).unwrap(), other(1).unwrap(), tagged.unwrap()]).await;
+        for (text, lines) in answers {
+            let values = |lines: &[String]| {
+                Vec::from_iter(lines.iter().map(|it| it.split_once("] ").unwrap().1.to_owned()))
+            };
+            assert_eq!(values(&ask(world, text).await.0), values(&lines), "{text}");
+        }
+    });
 }
 
 /// Statements for which nodes send rows.

@@ -114,7 +114,7 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
 #[test]
 fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
-        in_world_of(3_960 + seed, 4 * HOUR, async |world| {
+        in_world_with(3_960 + seed, 4, 8 * HOUR, async |world| {
             let mut points = Vec::from_iter((0..900).map(|_| point(&world.dice, 12)));
             points.sort_by_key(|point| (point.time(), point.key().clone()));
             points.dedup_by_key(|point| (point.time(), point.key().clone()));
@@ -122,6 +122,7 @@ fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_
                 world.write_all(some).await;
             }
             world.diverge().await;
+            assert!(world.client.map().shards().count() > 128);
             let least = *world.client.read_bytes(&Query::all("db")).start();
             assert!(least < 5 << 20, "a read needs {least} bytes");
             world.client = world.client.with_read_bytes(least);

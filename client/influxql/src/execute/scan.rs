@@ -16,6 +16,7 @@ use quorate_client::{
     read::{Reduced, SeriesWindows},
 };
 use quorate_protocol::{
+    id::FieldId,
     point::key::{tags_of, unescaped_tag},
     select::{Condition, Grid, Grouping, Listed, Table},
 };
@@ -133,7 +134,7 @@ impl Scanning {
             let listing = self.page().await?;
             return Ok(self.portions_of(listing));
         }
-        let Some((seen, series)) = self.read(self.scan.query.clone(), None).await? else {
+        let Some((seen, series)) = self.read(None).await? else {
             return Ok(self.portions_of(Listing::default()));
         };
         let listing = self.unfinished(&series).await?;
@@ -263,14 +264,19 @@ impl Scanning {
         Ok(())
     }
 
-    async fn read_portion(&mut self, portion: &Portion) -> Result<(), Error> {
+    /// The query for a portion.
+    fn query_of(&self, portion: &Portion) -> Query {
         let mut query =
             Query { from: portion.times.start, to: portion.times.end, ..self.scan.query.clone() };
         let tests = self.scan.dimensions.iter().zip(&portion.values).map(|(key, values)| {
             Condition::TagIn { key: key.clone().into(), values: values.clone() }
         });
         query.condition = query.condition.take().into_iter().chain(tests).reduce(Condition::and);
-        let overflow = self.read(query, Some(portion)).await?;
+        query
+    }
+
+    async fn read_portion(&mut self, portion: &Portion) -> Result<(), Error> {
+        let overflow = self.read(Some(portion)).await?;
         let Some(portions) = &mut self.portions else { return Ok(()) };
         if let Some((seen, _)) = overflow {
             self.collector.clear();
@@ -308,17 +314,20 @@ impl Scanning {
         items.map_ok(cut).try_flatten().boxed()
     }
 
-    /// Collects the answer to a query, for the groups of a portion or else for all. A divisible read stops when it
+    /// Collects the answer, for the groups of a portion or else for all. A divisible read stops when it
     /// overflows, and then also returns a key before which it has read all series.
     async fn read(
         &mut self,
-        query: Query,
         portion: Option<&Portion>,
     ) -> Result<Option<(Overflow, Bytes)>, Error> {
         loop {
-            match self.try_read(query.clone(), portion).await? {
+            match self.try_read(portion).await? {
                 Read::Done(overflow) => return Ok(overflow),
                 Read::NewTag => self.leave_out_new_tags(),
+                Read::OtherField => {
+                    self.scan.filter_rows();
+                    self.collector = Collector::for_scan(&self.scan, &self.run);
+                }
             }
         }
     }
@@ -351,8 +360,9 @@ impl Scanning {
         Ok(false)
     }
 
-    async fn try_read(&mut self, query: Query, portion: Option<&Portion>) -> Result<Read, Error> {
-        let mut items = self.items(query);
+    async fn try_read(&mut self, portion: Option<&Portion>) -> Result<Read, Error> {
+        let query = portion.map_or_else(|| self.scan.query.clone(), |it| self.query_of(it));
+        let (mut items, expected) = (self.items(query), self.scan.expected_fields());
         let Self { run, scan, grouper, collector, .. } = self;
         let (slots, limits) = (&scan.shape.slots, run.budget.limits());
         let mut seen = Seen { portion, earliest: i64::MAX, latest: i64::MIN };
@@ -362,6 +372,9 @@ impl Scanning {
         let (mut has_tables, mut is_outdated, mut ascending) = (false, false, 0);
         while let Some((place, item)) = items.try_next().await? {
             run.budget.pause().await;
+            if expected.as_ref().is_some_and(|fields| !has_only_fields(&item, fields)) {
+                return Ok(Read::OtherField);
+            }
             if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
                 &item
                 && *next != series
@@ -426,6 +439,16 @@ enum Read {
     Done(Option<(Overflow, Bytes)>),
     /// What was collected may include a series with a new tag key.
     NewTag,
+    /// The nodes have counted or reduced a field that the scan does not want.
+    OtherField,
+}
+
+fn has_only_fields(item: &Reduced, fields: &BTreeSet<FieldId>) -> bool {
+    match item {
+        Reduced::Rows(_, rows) => rows.columns.iter().all(|it| fields.contains(&it.field)),
+        Reduced::Windows(series) => series.fields.iter().all(|it| fields.contains(&it.field)),
+        Reduced::Groups(table) => table.fields().iter().all(|it| fields.contains(&it.field)),
+    }
 }
 
 /// Whether a series key, or a name in a list, has a tag key that the wildcards of the scan's statement have missed.

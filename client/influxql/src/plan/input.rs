@@ -147,11 +147,9 @@ impl Input<'_> {
         let empty = Some(Value::String(Bytes::new()));
         let mut tested = |variable: &Variable| slot(variable, empty.clone());
         let selector = self.shape(Vec::new(), &on_tags, scope, &mut tested)?;
-        let mut shape = self.shape(slots, &on_rows, scope, &mut tested)?;
-        // A pick names its fields a second time. With too many names, all fields are read, and rows are filtered here.
-        if fields.iter().map(|name| 2 * (name.len() + 2)).sum::<usize>() > REQUEST_BYTES / 3 {
+        let shape = self.shape(slots, &on_rows, scope, &mut tested)?;
+        if !fit_request(&fields) {
             fields.clear();
-            shape.filter.get_or_insert(Expression::All(Vec::new()));
         }
         let query = Query {
             measurement: Some(measurement.name.clone()),
@@ -267,6 +265,11 @@ impl Input<'_> {
     }
 }
 
+/// Whether a request has room for the names of these fields. A pick names them a second time.
+fn fit_request<'a>(fields: impl IntoIterator<Item = &'a Bytes>) -> bool {
+    fields.into_iter().map(|name| 2 * (name.len() + 2)).sum::<usize>() <= REQUEST_BYTES / 3
+}
+
 /// The first position of each name.
 fn positions(names: &[String]) -> HashMap<&String, usize> {
     names.iter().enumerate().rev().map(|(position, name)| (name, position)).collect()
@@ -301,7 +304,8 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
                 let grid = grid.as_deref().cloned().unwrap_or(Grid::WHOLE);
                 // A node stops reading at the first or last value, whereas a partial aggregate covers the whole range.
                 let pays = |it: &Selector| {
-                    needs_rows || whole && matches!(it, Selector::First | Selector::Last)
+                    (needs_rows || whole && matches!(it, Selector::First | Selector::Last))
+                        && fit_request(&fields)
                 };
                 if let Some(selector) = common_selector(reductions).filter(pays) {
                     scan.query.pick = Some(Pick { selector, fields, grid });
@@ -324,7 +328,8 @@ fn reduced_fields(
     measurement: &Measurement,
 ) -> Option<Vec<Bytes>> {
     let mut names = BTreeSet::new();
-    let read = scan.query.fields.iter().filter_map(|name| measurement.field(name));
+    let named = scan.query.fields.iter().filter_map(|name| measurement.field(name));
+    let read = named.chain(measurement.fields.iter().filter(|_| scan.query.fields.is_empty()));
     let stored: HashMap<_, _> = read.map(|it| ((it.id, it.kind), &it.name)).collect();
     for reduction in reductions {
         if let Some(Slot::Field(id, kind)) = scan.shape.slots.get(reduction.column) {

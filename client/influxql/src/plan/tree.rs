@@ -88,7 +88,7 @@ pub(crate) enum Node {
 /// A read of one measurement.
 #[derive(Debug)]
 pub(crate) struct Scan {
-    /// The query, with everything that is pushed down.
+    /// The query, with everything that is pushed down. It names no fields if their names do not fit into a request.
     pub(crate) query: Query,
     /// The windows for which nodes send partial aggregates instead of rows.
     pub(crate) partials: Option<Grid>,
@@ -109,6 +109,21 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
+    /// The fields of a scan that reads all fields, and pushes work down in the hope that there are no others.
+    pub(crate) fn expected_fields(&self) -> Option<BTreeSet<FieldId>> {
+        let id = |slot: &Slot| if let Slot::Field(id, _) = slot { Some(*id) } else { None };
+        let hopes = self.query.fields.is_empty() && self.shape.filter.is_none();
+        hopes.then(|| self.shape.slots.iter().filter_map(id).collect())
+    }
+
+    /// Gives up that hope. The nodes then send all rows, and those that have only other fields are left out here.
+    pub(crate) fn filter_rows(&mut self) {
+        self.shape.filter = Some(Expression::All(Vec::new()));
+        (self.partials, self.grouping) = (None, None);
+        (self.query.pick, self.query.limit_per_series) = (None, None);
+        self.query.newest_first = false;
+    }
+
     /// The source that the scan must read, given that of its statement.
     pub(crate) fn source(&self, source: Arc<dyn Source>, budget: &Budget) -> Arc<dyn Source> {
         self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()))
