@@ -252,6 +252,10 @@ impl<C: Consumer> Scanner<C> {
             walk.at = Position::End;
             return Ok(());
         }
+        if !walk.select(at, scope)? {
+            return Ok(());
+        }
+        blocks.keep_to(walk.ids());
         let pending = at.pending.filter(|pending| pending.concerns(scope));
         let mut reader = Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks);
         walk.page(at, scope, |key, id| {

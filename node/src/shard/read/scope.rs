@@ -3,7 +3,7 @@
 //! Invariant: a scope judges a series by its canonical key alone, so it decides the same for a fresh batch and for
 //! a run.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -13,7 +13,12 @@ use quorate_protocol::{
 };
 
 use super::filter::{ScanFilter, TagFilter};
-use crate::shard::format::block::{End, WantedRows};
+use crate::shard::format::{
+    block::{End, WantedRows},
+    series::SeriesId,
+};
+
+pub(super) const ALL_SERIES: RangeInclusive<SeriesId> = 0..=SeriesId::MAX;
 
 /// What a read wants from a shard.
 #[derive(Clone, Debug)]
@@ -97,7 +102,8 @@ impl Scope {
     /// The rows of each series that the read needs, unless it has to compare versions.
     pub(super) fn rows(&self) -> WantedRows {
         let end = if self.newest_first { End::Newest } else { End::Oldest };
-        WantedRows { times: self.times.clone(), only: self.takes_first_value.then_some(end) }
+        let only = self.takes_first_value.then_some(end);
+        WantedRows { series: ALL_SERIES, times: self.times.clone(), only }
     }
 
     /// Whether the field with this unescaped name is wanted.

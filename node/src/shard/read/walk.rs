@@ -5,7 +5,11 @@
 //! opening of the shard. A key decides nothing until a second table has confirmed it, so a flipped bit cannot invent a
 //! series, or hide one that the read asks for by key.
 
-use std::{borrow::Cow, ops::Bound, sync::Arc};
+use std::{
+    borrow::Cow,
+    ops::{Bound, RangeInclusive},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_protocol::hash::series_hash;
@@ -13,7 +17,7 @@ use quorate_protocol::hash::series_hash;
 use super::{
     access::Snapshot,
     memory::{CACHE_BYTES, Lease},
-    scope::Scope,
+    scope::{ALL_SERIES, Scope},
     selections::{KEY_BYTES, Question, Selected, Series},
     slicing::Slicing,
 };
@@ -159,6 +163,17 @@ impl Walk {
     /// Whether the walk visits only the few wanted series. The selection must be complete.
     pub(super) fn is_short(&self) -> bool {
         matches!(self.source.selected(), Some(Series::List(_)))
+    }
+
+    /// The ids between which the walk visits series. The selection must be complete.
+    pub(super) fn ids(&self) -> RangeInclusive<SeriesId> {
+        let few = match self.source.selected() {
+            Some(Series::List(list)) if list.len() <= FEW => &list[..],
+            _ => &[],
+        };
+        let ids = few.iter().map(|(_, id)| *id);
+        let ends = ids.clone().min().zip(ids.max());
+        ends.map_or(ALL_SERIES, |(least, greatest)| least..=greatest)
     }
 
     /// Whether the selection leaves open that a series is wanted.

@@ -93,25 +93,25 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
     values.iter().for_each(|value| out.extend_from_slice(&value.to_le_bytes()));
 }
 
-/// Reads an excerpt from the section of a column.
+/// Reads an excerpt from the section of a column. The result has no rows if the excerpt has no value.
 pub(super) fn decode(
     section: &[u8],
     head: &ColumnHead,
     rows: &Excerpt,
 ) -> Result<Column, BlockError> {
     let (mut reader, present) = open(section, head, rows.count)?;
-    // The positions of values are those of rows only in a column without gaps.
-    let is_direct =
-        present.is_all() && !matches!(head.kind, FieldType::Boolean | FieldType::String);
-    let whole = Excerpt::whole(present.count());
-    let (excerpt, later) = if is_direct { (rows, None) } else { (&whole, rows.ranges()) };
-    let values = decode_values(&mut reader, head.kind, excerpt, &present)?;
-    let present = if is_direct { Presence::all(values.len()) } else { present };
-    let column = Column { field: head.field, name: head.name.clone(), present, values };
-    let Some(ranges) = later else { return Ok(column) };
-    let mut some = Column::new(head.field, head.name.clone(), head.kind);
-    ranges.iter().for_each(|range| some.extend(&column, range.clone()));
-    Ok(some)
+    let (field, name) = (head.field, head.name.clone());
+    if present.is_all() {
+        let values = decode_values(&mut reader, head.kind, rows, &present)?;
+        return Ok(Column { field, name, present: Presence::all(values.len()), values });
+    }
+    let (excerpt, present) = rows.of_values(present);
+    // The series of a packed block often have different fields of the same name.
+    if !present.any() {
+        return Ok(Column::new(field, name, head.kind));
+    }
+    let values = decode_values(&mut reader, head.kind, &excerpt, &present)?;
+    Ok(Column { field, name, present, values })
 }
 
 /// Reads which of its `rows` rows a column has a value in, and a column of only those values.
@@ -163,9 +163,12 @@ fn decode_values(
             Values::Unsigned(spread(values, present))
         }
         FieldType::Boolean => {
-            Values::Boolean(spread(bits::unpack(&bits::decode(reader, count)?), present))
+            let values = bits::unpack(&bits::decode(reader, count)?);
+            Values::Boolean(spread(excerpt.take(values), present))
         }
-        FieldType::String => Values::String(spread(strings::decode(reader, count)?, present)),
+        FieldType::String => {
+            Values::String(spread(excerpt.take(strings::decode(reader, count)?), present))
+        }
     };
     if excerpt.needed() == count {
         reader.finish()?;

@@ -3,16 +3,20 @@
 //! Invariant: the ranges of an [`Excerpt`] ascend, do not overlap, and lie within the block. Numbers are decoded up to
 //! the last range, because each depends on the one before.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
+
+use quorate_protocol::batch::Presence;
 
 use super::Span;
+use crate::shard::format::series::SeriesId;
 
 /// Every encoding of numbers can stop after a multiple of this many.
 const STEP: usize = 256;
 
-/// Which rows of each series a query needs.
+/// Which rows of which series a query needs.
 #[derive(Clone, Debug)]
 pub(crate) struct WantedRows {
+    pub(crate) series: RangeInclusive<SeriesId>,
     pub(crate) times: Range<i64>,
     /// Set if one of those rows is enough, provided that it has a value in every wanted column.
     pub(crate) only: Option<End>,
@@ -37,10 +41,19 @@ impl Excerpt {
         Self { count, ranges: None }
     }
 
-    /// The wanted rows of a block with these series and times, and the series that have any, with their new positions.
-    pub(super) fn of(spans: &[Span], times: &[i64], wanted: &WantedRows) -> (Self, Vec<Span>) {
+    /// The positions before `end`.
+    pub(super) fn before(end: usize, count: usize) -> Self {
+        Self { count, ranges: (end < count).then(|| Vec::from_iter(Some(0..end))) }
+    }
+
+    /// The wanted rows of a block of `count` rows that begins with these series and times, and the series that have any, with their
+    /// new positions.
+    pub(super) fn of(
+        (spans, times, count): (&[Span], &[i64], usize),
+        wanted: &WantedRows,
+    ) -> (Self, Vec<Span>) {
         let (mut ranges, mut kept, mut end) = (Vec::new(), Vec::new(), 0);
-        for span in spans {
+        for span in spans.iter().filter(|span| wanted.series.contains(&span.series)) {
             let (start, own) = (span.range().start, &times[span.range()]);
             let before = |time: i64| start + own.partition_point(|row| *row < time);
             let rows = match (before(wanted.times.start)..before(wanted.times.end), wanted.only) {
@@ -54,8 +67,22 @@ impl Excerpt {
             end += rows.len() as u32;
             ranges.push(rows);
         }
-        let ranges = (end as usize != times.len()).then_some(ranges);
-        (Self { count: times.len(), ranges }, kept)
+        (Self { count, ranges: (end as usize != count).then_some(ranges) }, kept)
+    }
+
+    /// For a column with gaps: the positions of these rows among its values, and which of the rows have one.
+    pub(super) fn of_values(&self, present: Presence) -> (Self, Presence) {
+        let count = present.count();
+        let Some(rows) = self.ranges() else { return (Self::whole(count), present) };
+        let (mut ranges, mut kept) = (Vec::new(), Presence::all(0));
+        let (mut row, mut end) = (0, 0);
+        for rows in rows {
+            let start = end + present.slice(row..rows.start).count();
+            (row, end) = (rows.end, start + present.slice(rows.clone()).count());
+            ranges.push(start..end);
+            kept.extend(&present, rows.clone());
+        }
+        (Self { count, ranges: Some(ranges) }, kept)
     }
 
     /// The positions, unless they are all.

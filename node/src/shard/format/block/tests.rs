@@ -41,16 +41,20 @@ proptest! {
     fn an_excerpt_has_the_wanted_rows_of_the_whole_block(
         (mut group, dense) in (group(), any::<bool>()),
         (from, len, column) in (0..40_i64, 0..400_i64, any::<prop::sample::Index>()),
+        ends in any::<[prop::sample::Index; 2]>(),
         only in prop::option::of(prop_oneof![Just(End::Oldest), Just(End::Newest)]),
     ) {
         group.times = group.spans.iter().flat_map(|span| 0..span.rows.len() as i64).collect();
         let block = encoded(&group, None, density(dense));
         let column = group.columns.swap_remove(column.index(group.columns.len()));
         let is_wanted = |head: &ColumnHead| (head.field, head.kind) == (column.field, column.kind());
-        let (view, wanted) = (View::parse(&block).unwrap(), WantedRows { times: from..from + len, only });
+        let [one, other] = ends.map(|at| at.get(&group.spans).series);
+        let wanted = WantedRows { series: one.min(other)..=one.max(other), times: from..from + len, only };
+        let view = View::parse(&block).unwrap();
         let excerpt = view.decode_for(&mut LastTimes::default(), Some(&wanted), None, &is_wanted).unwrap();
         for span in &group.spans {
-            let rows = span.range().filter(|row| wanted.times.contains(&group.times[*row]));
+            let rows = span.range().filter(|_| wanted.series.contains(&span.series));
+            let rows = rows.filter(|row| wanted.times.contains(&group.times[*row]));
             let mut rows = Vec::from_iter(rows.map(|row| (group.times[row], column.get(row))));
             match only.filter(|_| column.present.is_all()) {
                 Some(End::Oldest) => rows.truncate(1),
@@ -58,7 +62,7 @@ proptest! {
                 None => {}
             }
             let found = excerpt.span_of(span.series).into_iter().flatten();
-            let found = found.map(|row| (excerpt.times[row], excerpt.columns[0].get(row)));
+            let found = found.map(|row| (excerpt.times[row], excerpt.columns.first().and_then(|it| it.get(row))));
             prop_assert_eq!(Vec::from_iter(found), rows);
         }
     }

@@ -5,7 +5,7 @@
 
 use quorate_protocol::batch::codec::{Reader, times};
 
-use super::{BlockError, Density, Span, integers};
+use super::{BlockError, Density, Span, excerpt::Excerpt, integers};
 
 /// Deviations from a regular interval.
 const DISTANCES: u8 = 0;
@@ -71,7 +71,7 @@ impl LastTimes {
     }
 }
 
-/// Reads the times of all rows, and says whether a series has several rows with the same time.
+/// Reads the times of the first series of a block of so many rows, and says whether one has several rows with the same time.
 pub(super) fn decode(
     section: &[u8],
     spans: &[Span],
@@ -79,8 +79,11 @@ pub(super) fn decode(
 ) -> Result<(Vec<i64>, bool), BlockError> {
     let mut reader = Reader::new(section);
     let form = reader.u8()?;
-    let mut times = integers::decode(&mut reader, rows)?;
-    reader.finish()?;
+    let excerpt = Excerpt::before(spans.last().map_or(0, |last| last.range().end), rows);
+    let mut times = integers::decode_excerpt(&mut reader, &excerpt)?;
+    if excerpt.needed() == rows {
+        reader.finish()?;
+    }
     match form {
         DISTANCES => times::restore(&mut times, spans.iter().map(|span| span.rows.len())),
         PLAIN => {}

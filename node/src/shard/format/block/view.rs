@@ -221,10 +221,13 @@ impl<'a> View<'a> {
         Ok((times, has_repeats))
     }
 
+    /// Compares the times of the first series, or of all, with the head.
     fn check_range(&self, times: &[i64]) -> Result<(), BlockError> {
-        let ends =
-            self.spans.iter().map(|span| (times[span.range().start], times[span.range().end - 1]));
-        if ends.reduce(|all, ends| (all.0.min(ends.0), all.1.max(ends.1))) != Some(self.range) {
+        let spans = self.spans.iter().take_while(|span| span.range().end <= times.len());
+        let ends = spans.map(|span| (times[span.range().start], times[span.range().end - 1]));
+        let others = (times.len() < self.rows).then_some(self.range);
+        let range = ends.chain(others).reduce(|all, ends| (all.0.min(ends.0), all.1.max(ends.1)));
+        if range != Some(self.range) {
             return Err(BlockError::Invalid("times are not in the range that the head says"));
         }
         Ok(())
@@ -354,10 +357,15 @@ impl<'a> View<'a> {
     ) -> Result<RowGroup, BlockError> {
         let shared = shared.into();
         let section = self.only_body()?.times(shared)?;
-        let (times, has_repeats) = last.decode(section, &self.spans, self.rows)?;
+        let is_reached = |span: &Span| rows.is_none_or(|rows| span.series <= *rows.series.end());
+        let reached = &self.spans[..self.spans.partition_point(is_reached).max(1)];
+        let (times, has_repeats) = last.decode(section, reached, self.rows)?;
         self.check_range(times)?;
         let Some(rows) = rows.filter(|_| !has_repeats) else {
-            return self.group((times.to_vec(), has_repeats), shared, wanted);
+            return match times.len() == self.rows {
+                true => self.group((times.to_vec(), has_repeats), shared, wanted),
+                false => self.decode(shared, wanted),
+            };
         };
         let sections = self.heads.iter().zip(&self.columns).filter(|(head, _)| wanted(head));
         let has_no_gaps = |(_, section): (_, &&[u8])| {
@@ -365,12 +373,13 @@ impl<'a> View<'a> {
         };
         let only = rows.only.filter(|_| sections.clone().all(has_no_gaps));
         let (excerpt, spans) =
-            Excerpt::of(&self.spans, times, &WantedRows { only, ..rows.clone() });
+            Excerpt::of((reached, times, self.rows), &WantedRows { only, ..rows.clone() });
         if spans.is_empty() {
             return Ok(RowGroup::default());
         }
         let columns = sections.map(|(head, section)| columns::decode(section, head, &excerpt));
-        let columns = columns.collect::<Result<_, _>>()?;
+        let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
+        columns.retain(|column| !column.present.is_empty());
         self.checked(RowGroup { spans, times: excerpt.copy(times), versions: Vec::new(), columns })
     }
 
