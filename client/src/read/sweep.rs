@@ -45,6 +45,8 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     let required = shards.iter().map(Shard::required).max().unwrap_or(1);
     let together = (size.owners / required.max(1)).max(1);
     let mut front: Option<Bytes> = None;
+    // Without this estimate, the first shards of each sweep would fill it with series that later shards push out again.
+    let mut fitting = usize::MAX;
     loop {
         let mut kept = Kept { series: BTreeMap::new(), bytes: 0, end: None };
         let (mut has_front, mut has_more) = (false, Vec::with_capacity(shards.len()));
@@ -78,7 +80,7 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
                         break;
                     }
                     kept.add(&reader, key, piece);
-                    kept.trim(size.kept_bytes, limit.unwrap_or(usize::MAX));
+                    kept.trim(size.kept_bytes, limit.unwrap_or(usize::MAX).min(fitting));
                 }
                 has_more.push(has_later);
             }
@@ -86,6 +88,7 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
         if let Some(front) = front.as_ref().filter(|_| has_front) {
             outlet.end(front).await;
         }
+        fitting = (kept.series.len().saturating_mul(size.kept_bytes) / kept.bytes.max(1)).max(1);
         let after = kept.series.keys().next_back().cloned().or(front);
         for (key, (pieces, _)) in kept.series {
             for piece in pieces {
