@@ -168,11 +168,11 @@ mod tests {
     proptest! {
         #[test]
         fn one_series_is_encoded_from_its_key_as_from_its_columns(
-            tags in prop::collection::btree_map("[a-z ,=]{1,3}", "[a-z ,=\\\\]{0,3}[a-z]", 0..200),
+            tags in prop::collection::btree_map("[a-z ,=]{1,3}", "([a-z ,=]|\\\\[a-z]){1,3}", 0..200),
         ) {
             let mut batch = Batch::new();
             let measurement = batch.measurement("m, n")?;
-            let Ok(series) = measurement.series(&Vec::from_iter(tags)) else { return Ok(()) };
+            let series = measurement.series(&Vec::from_iter(tags))?;
             let (mut from_key, mut from_columns) = (Vec::new(), Vec::new());
             encode_key(&mut from_key, measurement.series_key(series));
             encode(&mut from_columns, measurement, &[series.index()], &mut Scratch::default());
