@@ -3,7 +3,7 @@
 //! Keys are far cheaper than rows, so a read first lists the keys and tests them here. If most series pass, it reads all
 //! of them and drops the others. Otherwise it reads the chosen ones in batches, each with a condition made of their own
 //! tags. If the test has a list of values, and the measurement has many more series than that, the index is asked for
-//! that list in parts. Every request is an ordinary one, which nodes of all versions answer.
+//! that list in parts. A scan sends the parts of a short list with its reads instead, and lists no keys. Every request is an ordinary one, which nodes of all versions answer.
 //!
 //! Invariant: the answers are those of the source, in its order, without the series that fail the test.
 
@@ -35,8 +35,10 @@ use crate::{
 };
 
 /// The bytes that this file adds to a request, and what a value or a test takes there beside its text.
-const REQUEST_BYTES: usize = 16 << 10;
+pub(crate) const REQUEST_BYTES: usize = 16 << 10;
 const OVERHEAD: usize = 4;
+/// What the length of a value that fits into a request takes there.
+const LENGTH_BYTES: usize = 2;
 /// What a key takes in memory beside its text.
 const KEY_BYTES: usize = 96;
 /// The memory for the keys of one batch, and for the keys that the parts of a list select.
@@ -44,6 +46,8 @@ const BATCH_BYTES: usize = 512 << 10;
 const LISTED_BYTES: usize = 4 << 20;
 /// So many keys cost about as much as one more request.
 const SPARE_KEYS: usize = 1_024;
+/// The most parts of a short list. The read for each part may decode the blocks of all.
+const FEW_PARTS: usize = 8;
 
 type Accepts = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
@@ -52,19 +56,49 @@ type Accepts = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 pub struct SeriesFilter {
     accepts: Accepts,
     among: Option<(Bytes, Arc<[Bytes]>)>,
+    /// Whether all series with these values are accepted, and the values are distinct.
+    is_list: bool,
 }
 
 impl SeriesFilter {
     /// Accepts the series whose canonical key passes this test.
     pub fn new(accepts: impl Fn(&[u8]) -> bool + Send + Sync + 'static) -> Self {
-        Self { accepts: Arc::new(accepts), among: None }
+        Self { accepts: Arc::new(accepts), among: None, is_list: false }
     }
 
     /// Promises that in every accepted series this tag has one of these values, so that the index can find them. The key
     /// and the values are unescaped.
     #[must_use]
     pub fn among(self, key: Bytes, values: Arc<[Bytes]>) -> Self {
-        Self { among: Some((key, values)), ..self }
+        Self { among: Some((key, values)), is_list: false, ..self }
+    }
+
+    /// Promises that every series is accepted which has one of the values of [`Self::among`].
+    pub(crate) fn without_other_tests(self) -> Self {
+        let ascend = |(_, values): &(_, Arc<[Bytes]>)| values.is_sorted_by(|one, next| one < next);
+        Self { is_list: self.among.as_ref().is_some_and(ascend), ..self }
+    }
+
+    /// A few conditions that can replace the filter. Each accepted series meets exactly one of them.
+    pub(crate) fn few_parts(&self) -> Option<impl ExactSizeIterator<Item = Condition>> {
+        self.is_list.then(|| self.parts())?.filter(|parts| parts.len() <= FEW_PARTS)
+    }
+
+    /// The list of values in parts that fit into a request, unless there is no list or a value is too long.
+    fn parts(&self) -> Option<impl ExactSizeIterator<Item = Condition> + Send> {
+        let (key, values) = self.among.as_ref()?;
+        let (mut parts, mut rest) = (Vec::new(), &values[..]);
+        while !rest.is_empty() {
+            let mut bytes = key.len() + 2 * OVERHEAD;
+            let fitting = rest.iter().take_while(|value| {
+                bytes += value.len() + LENGTH_BYTES;
+                bytes <= REQUEST_BYTES
+            });
+            let count = Some(fitting.count()).filter(|count| *count > 0)?;
+            parts.push(rest.split_off(..count)?);
+        }
+        let test = |part: &[Bytes]| Condition::TagIn { key: key.clone(), values: part.to_vec() };
+        Some(parts.into_iter().map(test))
     }
 
     /// A source that has only the accepted series of another one. Its queries must leave 16 KiB of a request free, and
@@ -150,8 +184,22 @@ impl Filtered {
     }
 
     async fn names(self, query: Query, listed: Listed) -> Result<Items<Bytes>, Error> {
-        let share =
-            if self.filter.among.is_some() { self.share(&query).await? } else { Share::Few };
+        if self.filter.is_list
+            && listed != Listed::Series
+            && let Some(parts) = self.filter.parts()
+        {
+            let mut names = Names::new(&self.budget);
+            for test in parts {
+                let mut some = self.source.list(narrowed(&query, test), listed.clone());
+                while let Some(name) = some.try_next().await? {
+                    names.insert(&name)?;
+                    self.budget.pause().await;
+                }
+            }
+            return Ok(names.into_items());
+        }
+        let has_choice = self.filter.among.is_some() && self.filter.few_parts().is_none();
+        let share = if has_choice { self.share(&query).await? } else { Share::Few };
         let mut keys = self.keys(&query, share).await?;
         if listed == Listed::Series {
             return Ok(keys);
@@ -198,21 +246,10 @@ impl Filtered {
     /// Asks the index for each part of the list. Returns `None` if there is no list, or if its series are too many to
     /// sort them here. Reading those costs more than listing all keys does.
     async fn keys_by_parts(&self, query: &Query) -> Result<Option<Names>, Error> {
-        let Some((key, values)) = &self.filter.among else { return Ok(None) };
+        let Some(parts) = self.filter.parts() else { return Ok(None) };
         let most = LISTED_BYTES.min(self.budget.limits().memory_bytes as usize / 8);
-        let (mut found, mut rest) = (Names::new(&self.budget), &values[..]);
-        while !rest.is_empty() {
-            let mut bytes = key.len();
-            let fitting = rest.iter().take_while(|value| {
-                bytes += value.len() + OVERHEAD;
-                bytes <= REQUEST_BYTES
-            });
-            let part;
-            (part, rest) = rest.split_at(fitting.count());
-            if part.is_empty() {
-                return Ok(None);
-            }
-            let test = Condition::TagIn { key: key.clone(), values: part.to_vec() };
+        let mut found = Names::new(&self.budget);
+        for test in parts {
             let mut keys = self.accepted_keys(&narrowed(query, test));
             while let Some(key) = keys.try_next().await? {
                 found.insert(&key)?;
@@ -255,7 +292,7 @@ impl Filtered {
     }
 }
 
-fn narrowed(query: &Query, test: Condition) -> Query {
+pub(crate) fn narrowed(query: &Query, test: Condition) -> Query {
     let mut query = query.clone();
     query.condition = Some(query.condition.take().unwrap_or_default().and(test));
     query

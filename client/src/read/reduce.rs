@@ -39,7 +39,7 @@ pub struct ReducedStream {
 /// A share of an aggregate. The reader merges the shares that have the same group and window.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reduced {
-    /// Many series of one shard. [`Table::series`] includes those of the shard's earlier tables.
+    /// Many series of one shard. [`Table::series`] includes those of the shard's earlier tables of the same times.
     Groups(Table),
     /// Some windows of one series, which the owners could not reduce by group.
     Windows(SeriesWindows),

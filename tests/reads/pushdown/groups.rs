@@ -503,6 +503,51 @@ fn nodes_limit_and_reduce_more_fields_than_a_request_can_name() {
     });
 }
 
+#[test]
+fn windows_that_do_not_fit_into_one_table_come_in_a_few() {
+    in_world(6_319, async |world| {
+        let points = (0..20 * 160).map(|it| report(it % 20, it / 20, it));
+        world.write_all(&Vec::from_iter(points)).await;
+        let end = EPOCH + 160 * HOUR / 60;
+        for (tags, tables) in [("none", 2..8), ("rack", 2..100)] {
+            let text = format!(
+                "SELECT sum(n) FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(1m), {tags}"
+            );
+            let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
+            assert!(lines.as_ref().unwrap().len() >= 160);
+            let asked = Asked::new(&world.client, Some(SMALL));
+            assert_eq!(asked.lines(&text, Limits::default()).await, lines);
+            let sent = asked.sent.lock().unwrap().clone();
+            assert!(tables.contains(&sent.tables) && sent.series == 0, "{sent:?}");
+        }
+    });
+}
+
+#[test]
+fn a_list_that_is_too_long_for_one_request_is_read_in_parts() {
+    in_world(6_320, async |world| {
+        world.write_all(&Vec::from_iter((0..60).map(|it| report(it * 100, it % 7, it)))).await;
+        let hosts = Vec::from_iter((0..5_000).map(|host| format!("h{host:02}"))).join("|");
+        let (listed, same) = (format!("host =~ /^({hosts})$/"), "n < 50");
+        for (head, tail) in [
+            ("SELECT sum(n) FROM cpu", "GROUP BY rack"),
+            ("SELECT last(n) FROM cpu", "GROUP BY host"),
+            ("SELECT max(n) FROM cpu", "ORDER BY time DESC"),
+            ("SELECT n FROM cpu", "GROUP BY host ORDER BY time DESC LIMIT 1"),
+        ] {
+            let (asked, before) =
+                (Asked::new(&world.client, Some(AMPLE)), world.metric(super::PAGES, ""));
+            let text = |condition: &str| format!("{head} WHERE {condition} {tail}");
+            let lines = asked.lines(&text(&listed), Limits::default()).await.unwrap();
+            let requests = world.metric(super::PAGES, "") - before;
+            assert!(requests <= 3.0 * 2.0 && !lines.is_empty(), "{head}: {requests}");
+            let Sent { tables, rows, .. } = *asked.sent.lock().unwrap();
+            assert!(if head.contains('(') { tables > 1 } else { rows == 50 }, "{head}");
+            assert_eq!(asked.lines(&text(same), Limits::default()).await.unwrap(), lines, "{head}");
+        }
+    });
+}
+
 /// Statements for which nodes send rows.
 const UNREDUCED: [&str; 6] = [
     "SELECT n FROM cpu GROUP BY host",

@@ -35,6 +35,7 @@ use crate::{
     error::{Error, Limit},
     limits::{Budget, Held},
     plan::tree::{Scan, Slot, Work},
+    series_filter::narrowed,
     source::{self, Items, Keys, Source, by_series},
 };
 
@@ -44,6 +45,8 @@ const ATTEMPTS: usize = 20;
 pub(super) struct Scanning {
     run: Arc<Run>,
     scan: Box<Scan>,
+    /// The source without the filter of the scan, and with it.
+    unfiltered: Arc<dyn Source>,
     source: Arc<dyn Source>,
     grouper: Grouper,
     collector: Collector,
@@ -90,6 +93,7 @@ impl Scanning {
     pub(super) fn new(scan: Box<Scan>, sharing: Option<Sharing>, run: &Arc<Run>) -> Self {
         Self {
             run: Arc::clone(run),
+            unfiltered: Arc::clone(&run.source),
             source: scan.source(Arc::clone(&run.source), &run.budget),
             grouper: Grouper::new(&scan.dimensions),
             collector: Collector::for_scan(&scan, run),
@@ -289,17 +293,26 @@ impl Scanning {
 
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
     fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
-        let (run, source) = (Arc::clone(&self.run), Arc::clone(&self.source));
-        let stretches = Stretches::new(&self.scan, query, &self.run);
-        let grouping = self.scan.grouping.clone().filter(|_| !stretches.may_stop());
-        let partials = self.scan.partials.clone();
-        let items = stretches.read(move |query| {
-            let source = run.reader(&*source);
-            match &grouping {
-                Some(grouping) => source.groups(query, Grouping::clone(grouping)),
-                None => by_series(source, query, partials.clone()),
-            }
-        });
+        let (source, queries) = match self.scan.filter.as_ref().and_then(SeriesFilter::few_parts) {
+            Some(parts) => (&self.unfiltered, parts.map(|test| narrowed(&query, test)).collect()),
+            None => (&self.source, vec![query]),
+        };
+        let mut left = queries.len();
+        let read = |query| {
+            left -= 1;
+            let stretches = Stretches::new(&self.scan, query, &self.run, left == 0);
+            let grouping = self.scan.grouping.clone().filter(|_| !stretches.may_stop());
+            let (run, source) = (Arc::clone(&self.run), Arc::clone(source));
+            let partials = self.scan.partials.clone();
+            stretches.read(move |query| {
+                let source = run.reader(&*source);
+                match &grouping {
+                    Some(grouping) => source.groups(query, Grouping::clone(grouping)),
+                    None => by_series(source, query, partials.clone()),
+                }
+            })
+        };
+        let items = stream::iter(Vec::from_iter(queries.into_iter().map(read))).flatten();
         let most = self.run.rows_at_once(self.scan.shape.slots.len());
         let cut = move |(place, item): (Bytes, Reduced)| match item {
             Reduced::Rows(key, rows) if rows.len() > most => {
@@ -338,8 +351,8 @@ impl Scanning {
         self.collector.clear();
         if let Some(known) = self.scan.known_tags.take() {
             let filter = SeriesFilter::new(move |series| has_only(&known, series));
-            let source = filter.over(Arc::clone(&self.run.source), self.run.budget.clone());
-            self.source = self.scan.source(source, &self.run.budget);
+            self.unfiltered = filter.over(Arc::clone(&self.run.source), self.run.budget.clone());
+            self.source = self.scan.source(Arc::clone(&self.unfiltered), &self.run.budget);
         }
     }
 

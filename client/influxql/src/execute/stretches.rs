@@ -6,7 +6,7 @@
 //! A scan that keeps only the first or last rows of one group begins at that end, and stops when it has them.
 //!
 //! Invariants: the stretches together are the times of the read, whatever the map says. One is left out only if the nearer
-//! ones have all the rows that the scan keeps. Only the last stretch passes on the keys of its items, so these never descend,
+//! ones have all the rows that the scan keeps. Only the last stretch of a scan passes on the keys of its items, so these never descend,
 //! and all series before a key have been delivered whole.
 
 use std::{ops::Range, sync::Arc};
@@ -75,13 +75,16 @@ pub(super) struct Stretches {
     /// The replicas of the last stretch, and the memory of its answer. `None` before the first.
     last: Option<(usize, usize)>,
     has_ended: bool,
+    /// Whether the scan has no further read, of other series.
+    is_final: bool,
 }
 
 impl Stretches {
-    pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>) -> Self {
+    pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>, is_final: bool) -> Self {
         let (lack, newest_first) = need(scan).unzip();
         let newest_first = newest_first.unwrap_or(run.descending);
-        Self { run: Arc::clone(run), query, newest_first, lack, last: None, has_ended: false }
+        let run = Arc::clone(run);
+        Self { run, query, newest_first, lack, last: None, has_ended: false, is_final }
     }
 
     /// Whether the read may stop early. It then needs rows, and cannot tell from tables that it has enough.
@@ -99,7 +102,7 @@ impl Stretches {
             loop {
                 if let Some((key, item)) = items.try_next().await? {
                     rest.note(&item);
-                    let key = if rest.has_ended { key } else { Bytes::new() };
+                    let key = if rest.has_ended && rest.is_final { key } else { Bytes::new() };
                     return Ok::<_, Error>(Some(((key, item), (rest, read, items))));
                 }
                 // The memory of a read is free before the next one is sized.

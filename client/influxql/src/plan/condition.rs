@@ -141,7 +141,7 @@ impl<'p> Division<'p> {
             }
         }
         let pushed = conditions.into_iter().reduce(Condition::and);
-        Self { pushed, filter: TagTest::filter(tests), rest }
+        Self { pushed, filter: TagTest::filter(tests, headroom), rest }
     }
 }
 

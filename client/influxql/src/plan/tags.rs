@@ -14,6 +14,7 @@ use super::{condition::pushed, scope::Role};
 use crate::{
     SeriesFilter,
     ast::{Expr, Operator, Pattern},
+    series_filter,
 };
 
 /// A tag, and values of which it must have one.
@@ -54,12 +55,15 @@ impl TagTest {
         Some(Self { among: test.among(), test })
     }
 
-    /// The filter for the series that pass all of these tests, unless there are none.
-    pub(super) fn filter(tests: Vec<Arc<Self>>) -> Option<SeriesFilter> {
+    /// The filter for the series that pass all of these tests, unless there are none. `headroom` is what is left of a request.
+    pub(super) fn filter(tests: Vec<Arc<Self>>, headroom: usize) -> Option<SeriesFilter> {
         let among = shortest(tests.iter().filter_map(|test| test.among.clone()));
-        tests.first()?;
+        let is_list = matches!(tests.first()?.test, Test::Matches { .. } | Test::Plain(_))
+            && tests.len() == 1
+            && headroom >= series_filter::REQUEST_BYTES;
         let filter = SeriesFilter::new(move |key| tests.iter().all(|it| it.test.holds(key)));
-        Some(among.into_iter().fold(filter, |filter, (key, values)| filter.among(key, values)))
+        let filter = among.into_iter().fold(filter, |all, (key, values)| all.among(key, values));
+        Some(if is_list { filter.without_other_tests() } else { filter })
     }
 }
 

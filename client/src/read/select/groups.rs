@@ -1,8 +1,9 @@
 //! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
 //!
 //! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series.
-//! So is the whole rest of the shard if too few owners know tables, if an owner declines, or if
-//! the owners' tables do not cover the same series.
+//! If the owners decline, because the windows of a group do not fit into a table, the times are halved, and each half is read by itself.
+//! The whole rest of the shard is read by series if that does not help, if too few owners know tables, or if the owners' tables do not
+//! cover the same series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
 //! emptied in its table, so no value counts twice.
@@ -67,11 +68,13 @@ pub(in crate::read) fn reading(
         let Select { selection, digest, .. } = &**tables.as_ref().unwrap_or(&by_series.request);
         Question::Select { selection: selection.clone(), digest: *digest }
     });
-    let shared = Arc::new(Shared { grouping, by_series });
+    let (shared, times) = (Arc::new(Shared { grouping, by_series, tables }), query.from..query.to);
     let open = move |shard: Shard| Reducing {
         shared: Arc::clone(&shared),
         place: shard.floor.clone(),
-        source: match &tables {
+        times: times.clone(),
+        later: Vec::new(),
+        source: match &shared.tables {
             Some(request) => {
                 Source::Tables(Box::new(Owners::new(shard, Arc::clone(request), None)))
             }
@@ -87,6 +90,8 @@ pub(in crate::read) fn reading(
 struct Shared {
     grouping: Grouping,
     by_series: Comparison,
+    /// The request for tables, unless it would be too large.
+    tables: Option<Arc<Select>>,
 }
 
 /// Reads the tables of a shard, each followed by its corrections.
@@ -95,9 +100,21 @@ pub(in crate::read) struct Reducing {
     source: Source,
     /// The key under which the last table is merged with other shards. None of its series sorts before it.
     place: Bytes,
-    /// The number of series in the tables so far.
+    /// The times that the source reads, and the halves that remain, with the next one last.
+    times: Range<i64>,
+    later: Vec<Half>,
+    /// The number of series in the tables of these times so far.
     series: u64,
     corrections: VecDeque<Correction>,
+}
+
+/// Some times of the series after a key.
+struct Half {
+    shard: Shard,
+    times: Range<i64>,
+    after: Option<Bytes>,
+    /// The number of series in the tables up to that key.
+    series: u64,
 }
 
 enum Source {
@@ -116,6 +133,12 @@ struct Correction {
 
 /// One owner's table, and the start and the group of each cell in which some owner differs from it.
 type Compared = (Table, Vec<(i64, Bytes)>);
+
+/// Why the answers of the owners give no table.
+enum NoTable {
+    Declined,
+    OtherSeries,
+}
 
 impl Reader for Reducing {
     type Piece = Reduced;
@@ -144,10 +167,12 @@ impl Reader for Reducing {
                 Source::Tables(owners) => owners,
                 Source::Series(reader) => {
                     let Some((key, content)) = Box::pin(reader.read()).await? else {
-                        return Ok(None);
+                        let Some(half) = self.later.pop() else { return Ok(None) };
+                        self.read_series(half)?;
+                        continue;
                     };
                     match piece(&key, content) {
-                        Some(piece) => return Ok(Some((key, piece))),
+                        Some(piece) => return Ok(Some((self.reach(key), piece))),
                         None => consume_budget().await,
                     }
                     continue;
@@ -155,25 +180,68 @@ impl Reader for Reducing {
             };
             let after = owners.last_key().cloned();
             let next = owners.next(compare).await;
-            let shard = owners.shard().clone();
+            let (shard, times) = (owners.shard().clone(), self.times.clone());
             match next {
-                Ok(None) => return Ok(None),
-                Ok(Some((last, Some(compared)))) if compared.0.fits(&self.shared.grouping) => {
+                Ok(None) => match self.later.pop() {
+                    Some(half) => self.read_tables(half)?,
+                    None => return Ok(None),
+                },
+                Ok(Some((last, Ok(compared)))) if compared.0.fits(&self.shared.grouping) => {
                     let table = self.corrected(compared, shard, (after.as_ref(), &last))?;
-                    self.place = after.unwrap_or_default().max(self.place.clone());
-                    return Ok(Some((self.place.clone(), Reduced::Groups(table))));
+                    let place = after.unwrap_or_default().max(self.place.clone());
+                    return Ok(Some((self.reach(place), Reduced::Groups(table))));
+                }
+                Ok(Some((_, Err(NoTable::Declined)))) => {
+                    self.halve(Half { shard, times, after, series: self.series })?;
                 }
                 Err(error) if !needs_scan(&error) => return Err(error),
-                _ => {
-                    let by_series = self.shared.by_series.clone();
-                    self.source = Source::Series(Selecting::new(shard, by_series, after));
-                }
+                _ => self.read_series(Half { shard, times, after, series: self.series })?,
             }
         }
     }
 }
 
 impl Reducing {
+    /// The place of a piece with this key. Until the last half is read, no further series has been delivered whole.
+    fn reach(&mut self, key: Bytes) -> Bytes {
+        if self.later.is_empty() {
+            self.place = key;
+        }
+        self.place.clone()
+    }
+
+    /// Reads the earlier half of some times next, or all of them by series if they lie within one window.
+    fn halve(&mut self, whole: Half) -> Result<(), Error> {
+        let (Range { start, end }, map) = (whole.times.clone(), whole.shard.core.topology.map());
+        let used =
+            map.shard(whole.shard.id).map(|it| it.group.start.max(start)..it.group.end.min(end));
+        let middle = used.and_then(|used| {
+            let (before, after) = self.shared.grouping.grid.bounds(used.start.midpoint(used.end));
+            [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
+        });
+        let Some(middle) = middle else { return self.read_series(whole) };
+        let (shard, after) = (whole.shard.clone(), whole.after.clone());
+        self.later.push(Half { shard, times: middle..end, after, series: whole.series });
+        self.read_tables(Half { times: start..middle, ..whole })
+    }
+
+    fn read_tables(&mut self, half: Half) -> Result<(), Error> {
+        let Some(whole) = &self.shared.tables else { return self.read_series(half) };
+        let Half { shard, times, after, series } = half;
+        let selection = Selection { from: times.start, to: times.end, ..whole.selection.clone() };
+        let owners = Owners::new(shard, request(selection, whole.digest), after);
+        (self.source, self.times, self.series) = (Source::Tables(Box::new(owners)), times, series);
+        Ok(())
+    }
+
+    fn read_series(&mut self, Half { shard, times, after, .. }: Half) -> Result<(), Error> {
+        let by_series = &self.shared.by_series;
+        let whole = by_series.evaluator.selection().clone();
+        let evaluator = compile(Selection { from: times.start, to: times.end, ..whole }, 0)?;
+        self.source = Source::Series(Selecting::new(shard, by_series.with(evaluator), after));
+        Ok(())
+    }
+
     /// Empties the cells that differ in a table of the series after `after` up to `last`, and plans to read them again.
     fn corrected(
         &mut self,
@@ -181,7 +249,7 @@ impl Reducing {
         shard: Shard,
         (after, last): (Option<&Bytes>, &Bytes),
     ) -> Result<Table, Error> {
-        let Shared { grouping, by_series } = &*self.shared;
+        let Shared { grouping, by_series, .. } = &*self.shared;
         if differences.is_empty() {
             by_series.agreed.increment(table.series);
         }
@@ -233,23 +301,27 @@ pub(in crate::read) fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
     }
 }
 
-/// Returns `None` unless every owner has a table that ends with this series.
-fn compare(entries: &[Option<&EncodedAnswer>]) -> Result<Option<Compared>, (usize, BlockError)> {
+/// Gives a table only if every owner has one that ends with this series.
+fn compare(
+    entries: &[Option<&EncodedAnswer>],
+) -> Result<Result<Compared, NoTable>, (usize, BlockError)> {
     let Some(entries) = entries.iter().copied().collect::<Option<Vec<_>>>() else {
-        return Ok(None);
+        return Ok(Err(NoTable::OtherSeries));
     };
     let decode = |source: usize| entries[source].table().map_err(|error| (source, error.into()));
-    let Some(first) = entries.iter().position(|it| !it.has_only_digests()) else { return Ok(None) };
-    let Some(table) = decode(first)? else { return Ok(None) };
+    let Some(first) = entries.iter().position(|it| !it.has_only_digests()) else {
+        return Ok(Err(NoTable::OtherSeries));
+    };
+    let Some(table) = decode(first)? else { return Ok(Err(NoTable::Declined)) };
     let mut differences = Vec::new();
     for source in (0..entries.len()).filter(|source| *source != first) {
         if !entries[source].confirms(&table, entries[first]) {
-            let Some(other) = decode(source)? else { return Ok(None) };
+            let Some(other) = decode(source)? else { return Ok(Err(NoTable::Declined)) };
             let found = table.differences(&other);
             differences.extend(found.into_iter().map(|(start, group)| (start, group.clone())));
         }
     }
-    Ok(Some((table, differences)))
+    Ok(Ok((table, differences)))
 }
 
 /// Joins the windows of some cells into a few ranges of time, each with the groups that have one of those cells in it.
