@@ -80,7 +80,11 @@ pub use self::{
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
     usage::{DatabaseUsage, Figure, MeasurementUsage},
 };
-use crate::{cluster, config::deadline_in, core::Core, error::Error};
+use crate::{
+    config::deadline_in,
+    core::{Core, cluster},
+    error::Error,
+};
 
 /// The largest answer of a single node, in bytes.
 const MAX_ANSWER: usize = 64 << 20;

@@ -26,9 +26,8 @@ use tokio_util::sync::DropGuard;
 pub use self::builder::ClientBuilder;
 use crate::{
     admin::{Admin, DeleteQuery, PolicyOptions},
-    cluster,
     config::{WriteOptions, deadline_in},
-    core::Core,
+    core::{Core, cluster},
     error::{Error, LinesError, NotConverged, SpoolError, WriteError},
     lines::{self, LineOptions, LinesReceipt},
     read::{

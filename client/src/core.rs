@@ -1,4 +1,5 @@
 //! The state that all calls of a client share: connections, the map, versions, the write budget and the tasks.
+//! Everything that keeps the map is in `cluster`.
 //!
 //! Invariant: a call that needs a node or the map waits for [`Core::reached`] first. The client may have started before
 //! its cluster, and its connections may have died while its process was suspended.
@@ -6,19 +7,17 @@
 mod any_node;
 pub(crate) mod backlog;
 mod clock_check;
+pub(crate) mod cluster;
 mod connection_check;
 mod health;
 mod hedge;
-mod lineage;
 mod lockout;
 pub(crate) mod metadata_requests;
 mod patience;
 mod probes;
 mod ranking;
 mod refusals;
-mod shard_finder;
 mod subscribers;
-pub(crate) mod topology;
 mod trusted_time;
 pub(crate) mod versions;
 
@@ -39,9 +38,17 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog, clock_check::ClockCheck, connection_check::ClientGreeter, lineage::Lineage,
-    lockout::Lockout, metadata_requests::MetadataRequests, probes::Probes, refusals::Refusals,
-    subscribers::Subscribers, topology::Topology, trusted_time::TrustedTime, versions::Versions,
+    backlog::Backlog,
+    clock_check::ClockCheck,
+    cluster::{lineage::Lineage, topology::Topology},
+    connection_check::ClientGreeter,
+    lockout::Lockout,
+    metadata_requests::MetadataRequests,
+    probes::Probes,
+    refusals::Refusals,
+    subscribers::Subscribers,
+    trusted_time::TrustedTime,
+    versions::Versions,
 };
 pub(crate) use self::{hedge::Asking, ranking::Rank};
 use crate::{config::ClientConfig, error::Error};

@@ -64,7 +64,6 @@
 //   writer, spool, lines, subscribe, read
 //   write
 //   admin
-//   cluster
 //   core, lookup
 //   error, config, receipt, history
 
@@ -73,7 +72,6 @@ pub mod admin;
 pub mod blocking;
 mod certainty;
 mod client;
-mod cluster;
 mod concurrent;
 pub mod config;
 mod core;

@@ -110,9 +110,9 @@ pub use self::{
 };
 use self::{deduplicate::Seen, events::Events, filter::Filter, forwarding::Kind, shards::Shards};
 use crate::{
-    Client, cluster,
+    Client,
     config::{bound, deadline_in, setters},
-    core::Core,
+    core::{Core, cluster},
     error::Error,
 };
 

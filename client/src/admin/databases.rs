@@ -15,7 +15,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{cluster, error::Error};
+use crate::{core::cluster, error::Error};
 
 /// The name of the policy that a new database gets. `quorate db create` uses the same name.
 const FIRST_POLICY: &str = "autogen";

@@ -246,7 +246,7 @@ impl Admin<'_> {
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
         if self.core.topology.map().index < deleted.index {
             // The stream of the map may come from a sick node.
-            crate::cluster::refresh(self.core, deadline).await;
+            crate::core::cluster::refresh(self.core, deadline).await;
         }
         // The deletion is in force even if the map arrives later.
         self.core.topology.reach(deleted.index, deadline).await;

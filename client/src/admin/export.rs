@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_protocol::{code::Code, map::NotWhole, message::MetaExport, restore::Metadata};
 
 use super::Admin;
-use crate::{cluster::current::current_map, error::Error};
+use crate::{core::cluster::current::current_map, error::Error};
 
 impl Admin<'_> {
     /// Returns the databases with their policies, groups and fields, and the deletions, grants, token hashes and definitions.

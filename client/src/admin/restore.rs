@@ -29,7 +29,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{cluster, concurrent::concurrently, error::Error};
+use crate::{concurrent::concurrently, core::cluster, error::Error};
 
 /// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
 const COMMAND_BYTES: usize = 256 << 10;

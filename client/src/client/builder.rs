@@ -10,9 +10,8 @@ use tokio::{runtime::Handle, time::Instant};
 
 use super::{Client, early_clock};
 use crate::{
-    cluster,
     config::{ClientConfig, TransportConfig, WriteOptions},
-    core::Core,
+    core::{Core, cluster},
     error::{Error, SetupError},
 };
 

@@ -14,7 +14,7 @@ use quorate_transport::{
     env::BoxFuture,
 };
 
-use super::{Core, topology::Topology, versions::Versions};
+use super::{Core, cluster::topology::Topology, versions::Versions};
 
 /// How long after choosing its cluster the client waits for the first map, before it follows a successor unchecked.
 const FIRST_MAP: Duration = Duration::from_secs(2);

@@ -14,8 +14,10 @@ use tokio::time::Instant;
 
 use super::{plan::is_connected, query::Query};
 use crate::{
-    cluster::{self, current::confirm},
-    core::Core,
+    core::{
+        Core,
+        cluster::{self, current::confirm},
+    },
     error::Error,
 };
 

@@ -12,7 +12,12 @@ use quorate_protocol::{
 };
 
 use super::Query;
-use crate::{admin::DeleteQuery, cluster::current::current_map, core::Core, error::Error, lookup};
+use crate::{
+    admin::DeleteQuery,
+    core::{Core, cluster::current::current_map},
+    error::Error,
+    lookup,
+};
 
 /// What a deletion would remove from one measurement in one retention policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -37,10 +37,9 @@ use super::{
 };
 use crate::{
     admin::PolicyOptions,
-    cluster,
     config::WriteOptions,
     core::{
-        Core,
+        Core, cluster,
         versions::{Reported, Ticket},
     },
     error::{Certainty, Error, FailedRows, RowId, WriteError},

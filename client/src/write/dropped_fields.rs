@@ -26,7 +26,7 @@ use super::{
     selection,
 };
 use crate::{
-    cluster,
+    core::cluster,
     error::{Error, FailedRows, RowId},
 };
 

@@ -27,8 +27,10 @@ use super::{
     rows::{by_time, row_ids, selection},
 };
 use crate::{
-    cluster,
-    core::metadata_requests::{MissingItem, OtherRequest},
+    core::{
+        cluster,
+        metadata_requests::{MissingItem, OtherRequest},
+    },
     error::{Error, RowId},
     history::Step as Note,
     write::route::Selection,

@@ -13,9 +13,8 @@ use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap, name::shell_wo
 use super::{Call, Full, route::Selection};
 use crate::{
     admin::PolicyOptions,
-    cluster,
     config::WriteOptions,
-    core::{Core, versions::Ticket},
+    core::{Core, cluster, versions::Ticket},
     error::{Error, WriteError},
     receipt::Receipt,
 };

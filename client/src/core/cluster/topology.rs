@@ -1,4 +1,4 @@
-//! The cached cluster map. `cluster/follow.rs` keeps it up to date.
+//! The cached cluster map. [`super::follow`] keeps it up to date.
 //!
 //! Invariants: the map goes back only if the cluster's history has ([`super::lineage`]), and belongs to the client's own
 //! cluster. The pool knows every node of the map.
@@ -114,7 +114,7 @@ impl Topology {
 
     /// Takes a whole map that may be of another history, and returns whether it did. A map with a lower index needs
     /// `goes_back`, which is the number of reloads from before it was asked for.
-    pub(crate) fn replace(
+    pub(super) fn replace(
         &self,
         pool: &Pool,
         own: &Identity,
@@ -136,7 +136,7 @@ impl Topology {
     }
 
     /// Applies the updates that a node has sent to the identity `own`.
-    pub(crate) fn update(
+    pub(super) fn update(
         &self,
         pool: &Pool,
         own: &Identity,

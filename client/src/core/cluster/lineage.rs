@@ -24,8 +24,7 @@ use quorate_protocol::{
 use quorate_transport::connection::{Connection, RequestError};
 use tokio::time::{Instant, sleep};
 
-use super::Core;
-use crate::concurrent::concurrently;
+use crate::{concurrent::concurrently, core::Core};
 
 /// How long a node that is behind the client gets to confirm its map, in ms.
 const CONFIRM_MS: u32 = 500;
@@ -65,7 +64,7 @@ impl Core {
 
     /// Checks a new connection before it is used. Otherwise a write could name a shard by an id that has another meaning
     /// there. A node that is behind the client accepts no such request, so its check may end later.
-    pub(super) async fn admit(&self, connection: &Arc<Connection>) {
+    pub(in crate::core) async fn admit(&self, connection: &Arc<Connection>) {
         if !self.is_witnessed(connection).await {
             let is_behind = connection.welcome().meta_index < self.topology.map().index;
             self.reload(connection, is_behind).await;

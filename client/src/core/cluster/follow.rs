@@ -20,8 +20,9 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, sleep};
 
+use super::topology::MapError;
 use crate::{
-    core::{Asking, Core, topology::MapError},
+    core::{Asking, Core},
     error::Error,
 };
 
