@@ -3,7 +3,7 @@
 //! A sender shows the secret of a token, and the token says in which databases it may write and read, and whether it
 //! may create any. A user shows a password instead, and has the same kind of rights. `credentials` finds the secret in a
 //! request, `token_cache` follows which tokens and users there are, `passwords` checks those of users, and `browser`
-//! recognises the requests of web pages.
+//! recognises the requests of web pages. `audit` logs who has changed what, and `senders` counts the points of each token.
 //!
 //! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the
 //! certificate of this gateway alone, which may be that of a node. A cluster before its first token is open to programs on
@@ -12,11 +12,13 @@
 //! An `open` gateway asks nobody for a token. Without a token, no page but the gateway's own reads, hides or deletes data.
 //! No answer has anything of a secret.
 
+pub(crate) mod audit;
 mod browser;
 mod confirm;
 mod credentials;
 pub(crate) mod fuzzing;
 mod passwords;
+pub(crate) mod senders;
 mod token_cache;
 
 use std::{
@@ -34,7 +36,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::browser::is_browser;
 use self::{passwords::Passwords, token_cache::Known};
-use crate::{config::GatewayConfig, parameters::Parameters, refusal::Refusal};
+use crate::{
+    config::GatewayConfig,
+    http::{parameters::Parameters, refusal::Refusal},
+};
 
 /// How long a gateway that starts waits for the tokens: requests that come before them are told to come back.
 const FIRST: Duration = Duration::from_secs(2);

@@ -1,20 +1,16 @@
 //! Addresses that may be names: where a gateway listens, and where it sends datagrams.
 //!
-//! Invariants: a name stands for all of its addresses, of both families, and a missing host for all addresses of this machine.
-//! An IP address stands only for itself, so `0.0.0.0` takes no IPv6.
+//! Invariant: an address keeps its name, and is not resolved before it is used. `sockets` resolves those to listen on.
 
 use std::{
     fmt, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     str::FromStr,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, Socket, Type};
 use tokio::{io::Interest, net::UdpSocket, time::timeout};
-
-use crate::server::GatewayError;
 
 /// How long an address of a name has to refuse its first datagram, before it counts as the right one.
 const REFUSAL: Duration = Duration::from_millis(250);
@@ -22,10 +18,10 @@ const REFUSAL: Duration = Duration::from_millis(250);
 /// An address to listen on, as InfluxDB's configuration has it: `127.0.0.1:2003`, `localhost:2003` or `:2003`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct ListenAddress(Form);
+pub struct ListenAddress(pub(crate) Form);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Form {
+pub(crate) enum Form {
     Ip(SocketAddr),
     /// A host, which may be empty, and a port.
     Name(String, u16),
@@ -57,57 +53,6 @@ impl ListenAddress {
             Form::Name(_, port) => *port = new,
         }
     }
-
-    /// The addresses of this machine for which it stands. There is at least one. The call may wait for DNS.
-    ///
-    /// # Errors
-    /// [`GatewayError::Name`].
-    pub fn resolve(&self) -> Result<Vec<SocketAddr>, GatewayError> {
-        let (host, port) = match &self.0 {
-            Form::Ip(addr) => return Ok(vec![*addr]),
-            Form::Name(host, port) if host.is_empty() => {
-                return Ok(wildcards().into_iter().map(|ip| (ip, *port).into()).collect());
-            }
-            Form::Name(host, port) => (host.as_str(), *port),
-        };
-        let failed = |why| GatewayError::Name { address: self.clone(), why };
-        let found = (host, 0).to_socket_addrs().map_err(|error| failed(error.to_string()))?;
-        // `localhost` has ::1 also where IPv6 is turned off.
-        let mut own = Vec::from_iter(found.filter(|addr| std::net::UdpSocket::bind(addr).is_ok()));
-        own.iter_mut().for_each(|addr| addr.set_port(port));
-        own.sort();
-        own.dedup();
-        if own.is_empty() {
-            return Err(failed("the name has no address of this machine".to_owned()));
-        }
-        Ok(own)
-    }
-}
-
-/// The wildcards that together take every family of this machine.
-fn wildcards() -> Vec<IpAddr> {
-    let (four, six) = (Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
-    match Socket::new(Domain::IPV6, Type::DGRAM, None).and_then(|socket| socket.only_v6()) {
-        Ok(false) => vec![six],
-        Ok(true) => vec![four, six],
-        Err(_) => vec![four],
-    }
-}
-
-/// Binds each address with `bind`, which also returns its port. With port 0, all get the port of the first. Returns the sockets,
-/// and the address of the first.
-pub(crate) fn bind_all<S>(
-    addrs: &[SocketAddr],
-    bind: impl Fn(SocketAddr) -> io::Result<(S, SocketAddr)>,
-) -> Result<(Vec<S>, SocketAddr), GatewayError> {
-    let (mut sockets, mut first) = (Vec::new(), None::<SocketAddr>);
-    for mut addr in addrs.iter().copied() {
-        addr.set_port(first.unwrap_or(addr).port());
-        let (socket, local) = bind(addr).map_err(|source| GatewayError::Bind { addr, source })?;
-        first.get_or_insert(local);
-        sockets.push(socket);
-    }
-    Ok((sockets, first.ok_or(GatewayError::Contradiction("there is no address to listen on"))?))
 }
 
 impl From<SocketAddr> for ListenAddress {

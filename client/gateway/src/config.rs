@@ -1,4 +1,6 @@
-//! Settings of a gateway.
+//! Settings of a gateway. `memory` derives their defaults from a limit of memory.
+
+mod memory;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 

@@ -5,29 +5,22 @@
 
 use futures_util::FutureExt;
 use hyper::{HeaderMap, Method};
-use quorate_client::Batch;
 
 use crate::{
-    access, answer::Dialect, batching::Batches, body, config::GatewayConfig, connection::head,
-    destination, memory_budget::MemoryBudget, parameters::Parameters, route,
+    access,
+    config::GatewayConfig,
+    http::{answer::Dialect, body, head, memory_budget::MemoryBudget, parameters::Parameters},
+    request::destination,
+    server::route,
 };
 pub use crate::{
     listeners::fuzzing::{collectd, graphite},
-    otlp::fuzzing::{otlp_json, otlp_protobuf},
-    prometheus::fuzzing::{remote_write, remote_write_cached},
-    remote_read::fuzzing::remote_read,
+    read::remote_read::fuzzing::remote_read,
+    write::{
+        otlp::fuzzing::{otlp_json, otlp_protobuf},
+        prometheus::fuzzing::{remote_write, remote_write_cached},
+    },
 };
-
-/// Passes each batch of a request to `each`. Returns the number of refused points, or `None` if the request is malformed.
-pub(crate) fn drain(request: &mut impl Batches, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
-    while let Some(batch) = request.next_batch().ok()? {
-        each(&batch);
-        request.give_back(batch);
-    }
-    let rejected = &request.intake().rejected;
-    drop((rejected.reasons(), rejected.hint()));
-    Some(rejected.points)
-}
 
 /// Reads bytes as a head that is too long for hyper. Returns whether the head is accepted.
 #[must_use]

@@ -25,10 +25,11 @@ use self::{
     queue::Queue,
 };
 use crate::{
-    address::{ListenAddress, bind_all},
+    address::ListenAddress,
     config::GatewayConfig,
-    server::{GatewayError, listen},
+    error::GatewayError,
     shared::Shared,
+    sockets::{bind_all, listen},
     store::{Destination, quoted},
 };
 

@@ -1,6 +1,8 @@
-//! A request as the endpoints see it.
+//! A request as the endpoints see it. `destination` finds its database and its policy.
 //!
 //! Invariant: a request cannot be printed, because its headers and parameters contain passwords.
+
+pub(crate) mod destination;
 
 use std::net::SocketAddr;
 
@@ -8,8 +10,8 @@ use hyper::{HeaderMap, Method};
 use tokio::time::Instant;
 
 use crate::{
-    access::Caller, audit::Author, body::Body, memory_budget::MemoryBudget, parameters::Parameters,
-    timeouts::Pace,
+    access::{Caller, audit::Author},
+    http::{body::Body, memory_budget::MemoryBudget, parameters::Parameters, timeouts::Pace},
 };
 
 /// A request whose caller has been admitted and whose body has been read.

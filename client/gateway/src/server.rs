@@ -1,47 +1,54 @@
 //! Accepts connections and serves them until it is stopped.
 //!
+//! `tls` protects a connection, `connection` serves it, and `reject` answers one that is not served. `exchange` takes a
+//! request from its headers to its answer, and `route` picks its endpoint.
+//!
 //! Invariants: the number of connections is bounded, handshakes included. A further sender gets the place of an idle
 //! one, or else a 503, so no connection waits in the kernel for long. Other machines are served without TLS only if the
 //! settings allow it. A stopping gateway accepts no new requests, answers the requests in progress, delivers the queues of
 //! subscriptions, and only then hands its turn over.
 
+mod connection;
+mod exchange;
+mod reject;
+pub(crate) mod route;
+mod tls;
+
 use std::{
-    future::poll_fn,
-    io,
     net::SocketAddr,
     sync::{Arc, OnceLock},
-    task::Poll,
     time::{Duration, SystemTime},
 };
 
 use quorate_client::Client;
 use quorate_influxql::Engine;
 use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpListener, TcpStream},
     sync::{Semaphore, oneshot},
     task::JoinHandle,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{
-    access::Access,
-    address::{ListenAddress, bind_all},
-    config::GatewayConfig,
-    connection::{Connection, Connections, Place, Places},
-    jobs,
-    known_series::KnownSeries,
-    listeners::Listener,
-    memory_budget::MemoryBudget,
-    refusal::Refusal,
+use self::{
+    connection::{Connection, Place, Places},
     reject::dismiss,
-    senders::Senders,
-    series_cache_memory::Allowance,
-    shared::Shared,
-    spare_batches::SpareBatches,
-    statistics::Counters,
-    store::Store,
-    tls::{Pair, Tls, TlsError},
+    tls::{Pair, Tls},
+};
+use crate::{
+    access::{Access, senders::Senders},
+    address::ListenAddress,
+    config::GatewayConfig,
+    error::GatewayError,
+    http::{connection_memory::Connections, memory_budget::MemoryBudget, refusal::Refusal},
+    jobs,
+    listeners::Listener,
+    shared::{Shared, counters::Counters},
+    sockets::{accept, bind_all, listen},
+    store::{
+        Store, known_series::KnownSeries, series_cache_memory::Allowance,
+        spare_batches::SpareBatches,
+    },
 };
 
 /// Maximum number of connections beyond `max_connections` that are being answered with 503. Further ones are closed at
@@ -51,53 +58,9 @@ const MAX_DISMISSALS: usize = 256;
 const RETRY_AFTER_SECONDS: u32 = 2;
 /// The timeout of the TLS handshake before that answer.
 const DISMISSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause after a connection that could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the listeners may take to count and report their losses, after a stop has run out of time. They wait for
 /// no write then, so they need it only on an overloaded machine.
 const LAST_COUNT: Duration = Duration::from_secs(4);
-
-/// Why a gateway does not start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum GatewayError {
-    /// The address cannot be listened on.
-    #[error("cannot listen on {addr}: {source}; choose another address")]
-    Bind {
-        /// The address.
-        addr: SocketAddr,
-        /// The error from the operating system.
-        source: io::Error,
-    },
-    /// Other machines would send without TLS.
-    #[error(
-        "other machines reach {0}, and without TLS everybody on the way could read data and tokens; set tls_cert and \
-         tls_key, or plain = true to allow it"
-    )]
-    Unprotected(SocketAddr),
-    /// Two settings contradict each other.
-    #[error("{0}")]
-    Contradiction(&'static str),
-    /// The certificate for HTTPS cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The value of a setting cannot be used.
-    #[error("{name}: {why}")]
-    Setting {
-        /// The setting.
-        name: &'static str,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// A name to listen on has no usable address.
-    #[error("cannot listen on {address}: {why}; correct the name, or write :{} for all addresses", address.port())]
-    Name {
-        /// The name and its port.
-        address: ListenAddress,
-        /// What is wrong with it.
-        why: String,
-    },
-}
 
 /// A running gateway. Dropping it closes all connections at once; [`Self::stop`] lets requests finish first.
 pub struct Gateway {
@@ -287,17 +250,6 @@ fn protection(addrs: &[SocketAddr], config: &GatewayConfig) -> Result<Option<Pai
     }
 }
 
-/// Listens with a backlog of `waiting` connections. With a smaller backlog, the kernel resets some connections of a
-/// burst.
-pub(crate) fn listen(addr: SocketAddr, waiting: u32) -> io::Result<(TcpListener, SocketAddr)> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A restarted gateway need not wait until the kernel has forgotten the old connections.
-    socket.set_reuseaddr(true)?;
-    socket.bind(addr)?;
-    let local = socket.local_addr()?;
-    Ok((socket.listen(waiting.max(1))?, local))
-}
-
 async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
     let (mut places, dismissals) = (
@@ -335,28 +287,6 @@ async fn accept_all(mut listeners: Vec<TcpListener>, service: Service, connectio
         }
     };
     service.stop.run_until_cancelled(accepting).await;
-}
-
-/// The next connection at any of the sockets, which take turns.
-pub(crate) async fn accept(listeners: &mut [TcpListener]) -> Option<(TcpStream, SocketAddr)> {
-    listeners.rotate_left(listeners.len().min(1));
-    let next = poll_fn(|cx| {
-        listeners.iter().map(|it| it.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-    });
-    match next.await {
-        Ok((stream, peer)) => {
-            // Answers are small, and senders wait for them.
-            let _ = stream.set_nodelay(true);
-            // A listener for both families shows a peer of IPv4 as ::ffff:a.b.c.d.
-            Some((stream, (peer.ip().to_canonical(), peer.port()).into()))
-        }
-        Err(error) => {
-            // The process may be out of file descriptors, for example. The pause prevents a busy loop.
-            tracing::warn!(%error, "cannot accept a connection");
-            sleep(ACCEPT_PAUSE).await;
-            None
-        }
-    }
 }
 
 /// The state that the tasks of all connections share.
@@ -412,7 +342,10 @@ pub(crate) mod tests {
         Role,
         certs::{Authority, Config, UnixTime},
     };
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        time::sleep,
+    };
 
     use super::*;
 
@@ -456,7 +389,7 @@ pub(crate) mod tests {
         second.read_to_string(&mut body).await.unwrap();
         assert!(body.contains("max_connections"), "{body}");
         let open = first.try_read(&mut [0]).unwrap_err();
-        assert_eq!(open.kind(), io::ErrorKind::WouldBlock, "a request keeps its place");
+        assert_eq!(open.kind(), std::io::ErrorKind::WouldBlock, "a request keeps its place");
 
         drop(first);
         let served = async {

@@ -1,6 +1,11 @@
-//! The state of a gateway that its endpoints use.
+//! The state of a gateway that its endpoints, listeners and jobs use.
+//!
+//! `counters` counts requests, and `usages` keeps the measured sizes of databases.
 //!
 //! Invariant: a gateway has one such value, which lives until its last request has ended.
+
+pub(crate) mod counters;
+mod usages;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -10,10 +15,15 @@ use std::{
 use quorate_influxql::Engine;
 use tokio::time::{Instant, sleep};
 
+use self::{counters::Counters, usages::Usages};
 use crate::{
-    access::Access, config::GatewayConfig, connection::Connections, known_series::KnownSeries,
-    memory_budget::MemoryBudget, senders::Senders, series_cache_memory::UNUSED_FOR,
-    spare_batches::SpareBatches, statistics::Counters, store::Store, usage::Usages,
+    access::{Access, senders::Senders},
+    config::GatewayConfig,
+    http::{connection_memory::Connections, memory_budget::MemoryBudget},
+    store::{
+        Store, known_series::KnownSeries, series_cache_memory::UNUSED_FOR,
+        spare_batches::SpareBatches,
+    },
 };
 
 /// The state that all requests of a gateway share.

@@ -1,5 +1,8 @@
 //! Writes batches to the cluster, and reports the results of their points.
 //!
+//! `known_series` and `spare_batches` keep batches with their series for later requests. `series_cache_memory` divides the
+//! memory between these two caches, and `active_series` finds the batches whose series have ended.
+//!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level, or was refused
 //! permanently and is named. If any point may still succeed, the whole request gets 503, and sending it again does not
 //! change stored points. Requests with few points share batches through one [`Writer`] for each destination, and each
@@ -18,11 +21,18 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use self::series_cache_memory::UNUSED_FOR;
 use crate::{
-    audit::Author, config::GatewayConfig, refusal::Refusal, series_cache_memory::UNUSED_FOR,
+    access::audit::Author,
+    config::GatewayConfig,
+    http::refusal::{Refusal, stays},
 };
 
+mod active_series;
+pub(crate) mod known_series;
 mod reasons;
+pub(crate) mod series_cache_memory;
+pub(crate) mod spare_batches;
 
 pub(crate) use reasons::{Rejected, quoted};
 
@@ -177,7 +187,7 @@ impl Store {
         let outcome = self.client.write(&to.database, batch, &options).await;
         written.add(batch.rows(), &outcome);
         let Err(error) = outcome else { return Ok(()) };
-        let first = error.failed.iter().min_by_key(|it| crate::refusal::stays(it.code));
+        let first = error.failed.iter().min_by_key(|it| stays(it.code));
         written.failed_row = first.and_then(|it| it.rows.first().copied());
         passing(&error)?;
         for failed in &error.failed {
@@ -219,7 +229,7 @@ impl Store {
             match outcome {
                 Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
                 Some(Ok(_)) => written.stored += 1,
-                Some(Err(error)) if crate::refusal::stays(error.code) => {
+                Some(Err(error)) if stays(error.code) => {
                     let reason = || self.reason(to, error.code, &error.detail, Some(point));
                     written.rejected.refuse(1, reason);
                 }
@@ -326,7 +336,7 @@ fn refused(error: &Error) -> Refusal {
 
 /// An error if any of the rows that failed may still succeed.
 pub(crate) fn passing(error: &WriteError) -> Result<(), Refusal> {
-    match error.failed.iter().find(|failed| !crate::refusal::stays(failed.code)) {
+    match error.failed.iter().find(|failed| !stays(failed.code)) {
         Some(failed) if failed.detail.is_empty() => Err(Refusal::passing(failed.code.to_string())),
         Some(failed) => Err(Refusal::passing(format!("{}: {}", failed.code, failed.detail))),
         None => Ok(()),

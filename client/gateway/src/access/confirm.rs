@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_client::{Client, Code, Error, admin::Definitions};
 
 use super::{Access, Caller, token_cache::Known};
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
 
 const NO_ADMIN: &str = "authorization failed: this gateway's certificate lacks the role admin, so it cannot drop, delete \
                         or create continuous queries for a user; send the statement to a gateway inside a node";

@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
 use quorate_client::{TokenHash, token_hash};
 
-use crate::parameters::Parameters;
+use crate::http::parameters::Parameters;
 
 /// The user and the password that PyPI's `influxdb` sends if nobody has set any.
 const UNSET: (&str, &str) = ("root", "root");

@@ -5,7 +5,7 @@
 use hyper::HeaderMap;
 
 use super::{browser, credentials};
-use crate::parameters::Parameters;
+use crate::http::parameters::Parameters;
 
 pub(crate) fn shows_secret(headers: &HeaderMap, parameters: &Parameters) -> bool {
     let _ = (browser::is_from_other_origin(headers), browser::is_from_page(headers));

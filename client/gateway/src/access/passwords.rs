@@ -27,7 +27,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{credentials::Login, token_cache::Account};
-use crate::refusal::Refusal;
+use crate::http::refusal::Refusal;
 
 /// An address may show this many different wrong passwords at once, and then one in each [`ATTEMPT`].
 const BURST: u32 = 5;

@@ -15,7 +15,7 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 use super::lock;
-use crate::memory_budget::{MemoryBudget, Share};
+use crate::http::memory_budget::{MemoryBudget, Share};
 
 /// The most bytes that wait in one queue.
 const QUEUE_BYTES: usize = 4 << 20;

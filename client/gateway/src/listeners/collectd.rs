@@ -12,7 +12,7 @@ use super::{
     losses::{Dropped, Loss},
     wrong,
 };
-use crate::{config::GatewayConfig, server::GatewayError};
+use crate::{config::GatewayConfig, error::GatewayError};
 
 mod types;
 

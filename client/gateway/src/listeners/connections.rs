@@ -23,8 +23,8 @@ use tokio::{
 use super::{Inlet, losses::Loss, queue::reserve};
 use crate::{
     config::GatewayConfig,
-    memory_budget::{MemoryBudget, Share},
-    server::accept,
+    http::memory_budget::{MemoryBudget, Share},
+    sockets::accept,
 };
 
 /// The longest line, and the most bytes that are read at once.

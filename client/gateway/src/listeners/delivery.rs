@@ -22,12 +22,11 @@ use super::{
     queue::{Parcel, Parcels, reserve},
 };
 use crate::{
-    access::Caller,
-    audit::Author,
-    lines::point_without_time,
-    refusal::Refusal,
+    access::{Caller, audit::Author},
+    http::refusal::Refusal,
     shared::Shared,
     store::{self, Destination, Rejected, Written},
+    write::lines::point_without_time,
 };
 
 /// How long a batch waits for more points. No sender waits for it, and each batch costs the nodes a sync.

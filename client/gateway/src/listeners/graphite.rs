@@ -11,7 +11,7 @@ use super::{
     losses::Dropped,
     wrong,
 };
-use crate::{config::GatewayConfig, server::GatewayError, store::quoted};
+use crate::{config::GatewayConfig, error::GatewayError, store::quoted};
 
 mod templates;
 

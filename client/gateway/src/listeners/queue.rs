@@ -14,8 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    lines::now,
-    memory_budget::{MemoryBudget, Share},
+    http::memory_budget::{MemoryBudget, Share},
+    write::lines::now,
 };
 
 /// The most bytes of a queue. A small gateway gives it a sixteenth of `buffer_bytes`.

@@ -20,11 +20,11 @@ use super::{
     lines::{Lines, Spelling},
 };
 use crate::{
+    http::memory_budget::MemoryBudget,
     jobs::{
         destination::{Destination, Failure},
         queue::{Pool, Taken},
     },
-    memory_budget::MemoryBudget,
 };
 
 /// Waiting batches are sent together, until their lines have this many bytes.

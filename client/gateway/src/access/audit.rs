@@ -1,0 +1,75 @@
+//! Writes the log line that says which sender has changed what. The node's own line can name only the gateway.
+//!
+//! Invariants: a change that has begun gets one line, also if its sender hangs up before the answer. A line has the name
+//! of the token, and never a secret. Its texts are escaped and bounded, so no sender can forge a line.
+
+use std::{borrow::Cow, fmt::Display, net::SocketAddr};
+
+use quorate_client::ClusterMap;
+use quorate_influxql::{
+    Command, Statement,
+    ast::{Action, Manage},
+};
+use quorate_protocol::text::abridged;
+
+use super::{Caller, senders::NO_TOKEN};
+
+/// The sender of a request.
+#[derive(Clone)]
+pub(crate) struct Author {
+    pub(crate) caller: Caller,
+    pub(crate) address: SocketAddr,
+}
+
+/// A change that is under way. Dropping it writes its line.
+pub(crate) struct Entry {
+    author: Author,
+    action: String,
+    outcome: Cow<'static, str>,
+}
+
+impl Author {
+    pub(crate) fn begin(&self, action: String) -> Entry {
+        Entry { author: self.clone(), action, outcome: "unknown: the request was abandoned".into() }
+    }
+
+    /// Begins the entry of a statement that manages or deletes. `database` is the default of its request.
+    pub(crate) fn begin_statement(
+        &self,
+        command: &Command,
+        database: Option<&str>,
+        map: &ClusterMap,
+    ) -> Option<Entry> {
+        let Some(statement) = command.as_statement() else {
+            return command.changes().then(|| self.begin(command.to_string()));
+        };
+        let action = match statement {
+            // Telegraf sends this at every start, and it changes nothing.
+            Statement::Manage(Manage { database, action: Action::CreateDatabase { .. } })
+                if map.database_named(database).is_some() =>
+            {
+                return None;
+            }
+            Statement::Manage(_) => statement.to_string(),
+            Statement::Delete(_) => format!("in database {}: {statement}", database?),
+            _ => return None,
+        };
+        Some(self.begin(action))
+    }
+}
+
+impl Entry {
+    /// Ends the change. One that has failed may still have taken effect.
+    pub(crate) fn end(mut self, error: Option<impl Display>) {
+        self.outcome = error.map_or("done".into(), |error| format!("failed: {error}").into());
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        let (action, outcome) = (&*abridged(&self.action), &*abridged(&self.outcome));
+        let token = self.author.caller.token_name().unwrap_or(NO_TOKEN);
+        let address = self.author.address.to_string();
+        tracing::info!(target: "quorate::audit", action, token, address, outcome, "change");
+    }
+}

@@ -1,0 +1,231 @@
+//! Responses, with the headers that clients look at.
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use hyper::{
+    HeaderMap, Response, StatusCode,
+    header::{
+        ACCEPT_ENCODING, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+        ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ALLOW, CONTENT_ENCODING,
+        CONTENT_TYPE, HeaderName, HeaderValue, ORIGIN, RETRY_AFTER, VARY, WWW_AUTHENTICATE,
+        X_CONTENT_TYPE_OPTIONS,
+    },
+};
+use quorate_influxql::format::message_pack_error;
+use serde_json::{Value, json};
+
+use super::{
+    content::{Content, Unsent},
+    refusal::Refusal,
+};
+
+/// The version of InfluxDB whose write API this is. Clients decide by it what they may send.
+pub(crate) const INFLUXDB: &str = "1.8.10";
+
+pub(crate) const MESSAGE_PACK: &str = "application/x-msgpack";
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+const VERSION_HEADER: HeaderName = HeaderName::from_static("x-influxdb-version");
+const BUILD_HEADER: HeaderName = HeaderName::from_static("x-influxdb-build");
+const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
+
+/// The error header has at most this many bytes: some proxies refuse longer heads.
+const MAX_ERROR_HEADER: usize = 1_024;
+/// Shorter bodies hardly get shorter.
+const WORTH_PACKING: usize = 300;
+
+pub(crate) type Answer = Response<Content>;
+
+/// Who reads an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// Clients of InfluxDB 1, which read `error`.
+    V1,
+    /// Clients of InfluxDB 2, which read `code` and `message` too.
+    V2,
+    /// Clients of InfluxDB 3, which get the errors of version 2.
+    V3,
+}
+
+/// Done, and nothing to say.
+pub(crate) fn done() -> Answer {
+    with_status(StatusCode::NO_CONTENT, Bytes::new())
+}
+
+pub(crate) fn json(status: StatusCode, value: &Value) -> Answer {
+    let mut answer = with_status(status, format!("{value}\n").into());
+    answer.headers_mut().insert(CONTENT_TYPE, JSON);
+    answer
+}
+
+/// Any body, with its type.
+pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> Answer {
+    let mut answer = with_status(status, content);
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer
+}
+
+/// A 200 whose body is computed as fast as the client reads it. A failure near the beginning replaces the answer, in
+/// [`begin`], and a later one breaks the connection. The stream is dropped when the client hangs up or stops reading.
+pub(crate) async fn streamed(
+    kind: &'static str,
+    pieces: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+) -> Result<Answer, Refusal> {
+    Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| Content::Stream(pieces.boxed())))
+}
+
+/// Computes the beginning of an answer that is streamed.
+pub(crate) async fn begin(answer: Answer, unsent: &mut Unsent) -> Result<Answer, Refusal> {
+    let (head, content) = answer.into_parts();
+    let content = match content {
+        Content::Stream(pieces) => Content::begin(pieces, unsent).await?,
+        whole @ Content::Whole(_) => whole,
+    };
+    Ok(Response::from_parts(head, content))
+}
+
+pub(crate) fn text(status: StatusCode, text: &str) -> Answer {
+    let mut answer = with_status(status, text.to_owned().into());
+    answer.headers_mut().insert(CONTENT_TYPE, TEXT);
+    answer
+}
+
+pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
+    let text = &refusal.text;
+    let mut answer = match dialect {
+        Dialect::V1 => json(refusal.status, &json!({ "error": text })),
+        Dialect::V2 | Dialect::V3 => {
+            let value = json!({ "error": text, "code": refusal.code(), "message": text });
+            json(refusal.status, &value)
+        }
+    };
+    explain(&mut answer, refusal);
+    answer
+}
+
+/// A refusal for a client of InfluxDB 1 that has asked for MessagePack.
+pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
+    let mut answer = body(refusal.status, MESSAGE_PACK, message_pack_error(&refusal.text).into());
+    explain(&mut answer, refusal);
+    answer
+}
+
+/// Says in headers why something was refused, and what to do about it.
+pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
+    let headers = answer.headers_mut();
+    headers.insert(ERROR_HEADER, header(&refusal.text));
+    if let Some(seconds) = refusal.retry_after() {
+        headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
+    }
+    if refusal.status == StatusCode::METHOD_NOT_ALLOWED {
+        headers.insert(ALLOW, HeaderValue::from_static("POST"));
+    }
+    if refusal.status == StatusCode::UNAUTHORIZED {
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"InfluxDB\""));
+    }
+}
+
+/// A text as a header can have it: in one line, not too long.
+fn header(text: &str) -> HeaderValue {
+    let line = text.chars().map(|it| if it.is_control() { ' ' } else { it });
+    let mut value = String::new();
+    for character in line {
+        if value.len() + character.len_utf8() > MAX_ERROR_HEADER {
+            break;
+        }
+        value.push(character);
+    }
+    HeaderValue::from_bytes(value.as_bytes()).unwrap_or(HeaderValue::from_static("error"))
+}
+
+/// What a browser asks before it sends something.
+pub(crate) fn options() -> Answer {
+    text(StatusCode::OK, "")
+}
+
+/// Asks for a token in a way that opens no login dialog. A browser would keep a password from that dialog, and would
+/// send it with the requests of every other page too.
+pub(crate) fn avoid_dialog(answer: &mut Answer) {
+    if let Some(challenge) = answer.headers_mut().get_mut(WWW_AUTHENTICATE) {
+        *challenge = HeaderValue::from_static("Bearer realm=\"InfluxDB\"");
+    }
+}
+
+/// Lets the page that has sent a request read the answer, whatever its origin is.
+pub(crate) fn share(answer: &mut Answer, request: &HeaderMap) {
+    let Some(origin) = request.get(ORIGIN) else { return };
+    let allow =
+        "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type";
+    let expose = "Date, X-InfluxDB-Version, X-InfluxDB-Build";
+    let methods = "GET, HEAD, OPTIONS, POST";
+    let headers = answer.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(allow));
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static(methods));
+    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(expose));
+    headers.append(VARY, HeaderValue::from_static("Origin"));
+}
+
+/// Adds what every answer has, and packs the body if the client asked for that.
+pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
+    let packs = is_worth_packing(&answer, request);
+    let headers = answer.headers_mut();
+    headers.insert(VERSION_HEADER, HeaderValue::from_static(INFLUXDB));
+    headers.insert(BUILD_HEADER, HeaderValue::from_static("OSS"));
+    // Without this, a foreign page could load an answer as a script.
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if !packs {
+        return answer;
+    }
+    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+    answer.map(Content::packed)
+}
+
+/// Whether [`finish`] packs this answer.
+pub(crate) fn is_worth_packing(answer: &Answer, request: &HeaderMap) -> bool {
+    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < WORTH_PACKING);
+    !is_short && !answer.headers().contains_key(CONTENT_ENCODING) && accepts_gzip(request)
+}
+
+fn accepts_gzip(request: &HeaderMap) -> bool {
+    let lists = request.get_all(ACCEPT_ENCODING).iter().filter_map(|it| it.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|it| {
+        let (name, quality) = it.split_once(';').unwrap_or((it, ""));
+        name.trim().eq_ignore_ascii_case("gzip") && quality.replace(' ', "") != "q=0"
+    })
+}
+
+fn with_status(status: StatusCode, content: Bytes) -> Answer {
+    let mut answer = Response::new(Content::Whole(content));
+    *answer.status_mut() = status;
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use flate2::read::GzDecoder;
+
+    use super::*;
+
+    #[test]
+    fn any_long_answer_is_packed_for_those_who_ask_for_it() {
+        let long = "unable to parse 'm': missing fields\n".repeat(20);
+        let answered = |text: &str, accepted: &'static str| {
+            let asked =
+                HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accepted))]);
+            let answer = finish(refused(&Refusal::invalid(text), Dialect::V2), &asked);
+            let is_packed = answer.headers().contains_key(CONTENT_ENCODING);
+            (is_packed, answer.into_body().into_inner().unwrap_or_default())
+        };
+        let (is_packed, body) = answered(&long, "deflate, gzip;q=0.5");
+        let mut text = String::new();
+        GzDecoder::new(&body[..]).read_to_string(&mut text).unwrap();
+        assert!(is_packed && text.contains("missing fields"), "{text}");
+        for (text, accepted) in [("short", "gzip"), (&long, "identity"), (&long, "gzip;q=0")] {
+            assert!(!answered(text, accepted).0, "{accepted}");
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! Bodies of requests, read and unpacked within their limits.
+//!
+//! Invariants: a body is read whole or refused, never cut short, because a cut line can still be a valid one. A buffer
+//! counts against the room of all requests before it is allocated, also while a body is unpacked. Who sends too much is
+//! listened to until the end, within limits, because most clients read no answer before they have sent everything.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
+use http_body_util::BodyExt;
+use hyper::{
+    HeaderMap,
+    body::{Body as _, Incoming},
+    header::{CONTENT_ENCODING, EXPECT},
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    memory_budget::{MemoryBudget, Share},
+    refusal::Refusal,
+};
+use crate::config::GatewayConfig;
+
+/// A body is unpacked in pieces of this size.
+const PIECE: usize = 64 << 10;
+/// The buffer of a body of known length grows by this factor.
+const GROWTH: usize = 8;
+/// Packed bodies from this size on are unpacked on a thread that may be busy for long.
+const LONG: usize = 256 << 10;
+
+/// What a request brought, and its share of the room.
+#[derive(Debug)]
+pub(crate) struct Body {
+    pub(crate) bytes: Bytes,
+    pub(crate) share: Share,
+}
+
+impl Body {
+    /// Nothing.
+    pub(crate) fn empty(memory_budget: &MemoryBudget) -> Self {
+        Self { bytes: Bytes::new(), share: memory_budget.share() }
+    }
+}
+
+/// Bytes that are being collected. Memory is taken as they come, so that slow senders keep little from others.
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    bytes: Vec<u8>,
+    share: Share,
+    /// The final length that the sender has announced, and the largest length that the caller allows.
+    expected: usize,
+    limit: usize,
+}
+
+impl Buffer {
+    pub(crate) fn new(memory_budget: &MemoryBudget, expected: usize, limit: usize) -> Self {
+        Self { bytes: Vec::new(), share: memory_budget.share(), expected, limit }
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(crate) fn push(&mut self, more: &[u8]) -> Result<(), Refusal> {
+        let needed = self.bytes.len() + more.len();
+        if needed > self.bytes.capacity() {
+            // The steps end at the expected length, so the last copy is a small part of it.
+            let steps = std::iter::successors(Some(self.expected), |it| Some(it / GROWTH));
+            let step = steps.take_while(|step| *step >= needed).last();
+            let wanted = step.unwrap_or(self.bytes.len() + self.bytes.len() / 2);
+            self.share.reserve(&mut self.bytes, needed, wanted.min(self.limit))?;
+        }
+        self.bytes.extend_from_slice(more);
+        Ok(())
+    }
+
+    fn finish(self) -> Body {
+        Body { bytes: self.bytes.into(), share: self.share }
+    }
+}
+
+/// Reads a body, and unpacks it if it is packed by gzip or deflate. What is packed otherwise stays packed.
+pub(crate) async fn read(
+    headers: &HeaderMap,
+    incoming: Incoming,
+    memory_budget: &MemoryBudget,
+    config: &GatewayConfig,
+) -> Result<Body, Refusal> {
+    let encoding = encoding(headers).ok().flatten();
+    let deadline = Instant::now() + config.body_timeout();
+    let packed = collect(headers, incoming, memory_budget, config, deadline).await?;
+    let Some(encoding) = encoding else { return Ok(packed) };
+    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    work(packed.bytes.len(), move || unpack(packed, encoding, &memory_budget, limit)).await
+}
+
+/// Unpacks a body in the block format of snappy.
+pub(crate) async fn unpack_snappy(
+    packed: Body,
+    memory_budget: &MemoryBudget,
+    config: &GatewayConfig,
+) -> Result<Body, Refusal> {
+    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    work(packed.bytes.len(), move || unpack_block(&packed.bytes, &memory_budget, limit)).await
+}
+
+/// Runs work that grows with the length of a body. For a long body it runs on a thread that may be busy for long.
+pub(crate) async fn work<T: Send + 'static>(
+    length: usize,
+    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+) -> Result<T, Refusal> {
+    if length < LONG {
+        return work();
+    }
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|_| Err(Refusal::passing("the gateway is stopping")))
+}
+
+/// Listens to a body that nobody wants, within limits, so that its sender gets to read the answer.
+pub(crate) async fn discard(headers: &HeaderMap, mut incoming: Incoming, config: &GatewayConfig) {
+    if headers.contains_key(EXPECT) {
+        return;
+    }
+    let deadline = Instant::now() + config.body_timeout();
+    let mut left = config.max_body_bytes as usize;
+    while let Ok(Some(Ok(frame))) = timeout_at(deadline, incoming.frame()).await {
+        let length = frame.data_ref().map_or(0, Bytes::len);
+        if length > left {
+            return;
+        }
+        left -= length;
+    }
+}
+
+async fn collect(
+    headers: &HeaderMap,
+    mut incoming: Incoming,
+    memory_budget: &MemoryBudget,
+    config: &GatewayConfig,
+    deadline: Instant,
+) -> Result<Body, Refusal> {
+    let limit = config.max_body_bytes as usize;
+    let expected = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
+    let mut read = Buffer::new(memory_budget, expected, limit);
+    // What can never fit is too large, not busy.
+    let most = memory_budget.most();
+    let check = |length| match length {
+        _ if length > limit => Err(too_large(limit, "max_body_bytes")),
+        _ if length > most => Err(memory_budget.too_small()),
+        _ => Ok(()),
+    };
+    let mut refused = check(expected).err();
+    let mut discarded = 0;
+    loop {
+        if refused.is_some() && (headers.contains_key(EXPECT) || discarded > 4 * limit) {
+            break;
+        }
+        let frame = match timeout_at(deadline, incoming.frame()).await {
+            Ok(None) => break,
+            Ok(Some(Ok(frame))) => frame,
+            Ok(Some(Err(_))) => return Err(Refusal::invalid("the body ended early")),
+            Err(_) => {
+                let told = "the body took longer than body_timeout_ms";
+                return Err(refused.unwrap_or_else(|| Refusal::passing(told)));
+            }
+        };
+        let Ok(data) = frame.into_data() else { continue };
+        if refused.is_none() {
+            refused = check(read.bytes.len() + data.len()).and_then(|()| read.push(&data)).err();
+        }
+        if refused.is_some() {
+            discarded += data.len();
+            read = Buffer::new(memory_budget, 0, 0);
+        }
+    }
+    refused.map_or(Ok(read.finish()), Err)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Encoding {
+    Gzip,
+    Deflate,
+}
+
+/// How a body is packed; an error if [`read`] cannot unpack it.
+fn encoding(headers: &HeaderMap) -> Result<Option<Encoding>, Refusal> {
+    let lists = headers.get_all(CONTENT_ENCODING).iter();
+    let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let mut found = None;
+    for name in names {
+        found = match (&name.trim_ascii().to_ascii_lowercase()[..], found) {
+            (b"" | b"identity", _) => found,
+            (b"gzip" | b"x-gzip", None) => Some(Encoding::Gzip),
+            (b"deflate", None) => Some(Encoding::Deflate),
+            _ => {
+                return Err(Refusal::unsupported(
+                    "this Content-Encoding is not supported; send the body packed by gzip, or not packed",
+                ));
+            }
+        };
+    }
+    Ok(found)
+}
+
+/// Refuses a body that [`read`] leaves packed. Parts of it could pass for valid lines.
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Refusal> {
+    encoding(headers).map(drop)
+}
+
+fn unpack(
+    packed: Body,
+    encoding: Encoding,
+    memory_budget: &MemoryBudget,
+    limit: usize,
+) -> Result<Body, Refusal> {
+    let source = &packed.bytes[..];
+    if source.is_empty() {
+        return Ok(packed);
+    }
+    let mut decoder: Box<dyn Read + '_> = match encoding {
+        Encoding::Gzip => Box::new(MultiGzDecoder::new(source)),
+        Encoding::Deflate => Box::new(ZlibDecoder::new(source)),
+    };
+    // Gzip ends with the length of its last member.
+    let told = source.last_chunk().filter(|_| encoding == Encoding::Gzip);
+    let mut bytes =
+        Buffer::new(memory_budget, told.map_or(0, |it| u32::from_le_bytes(*it) as usize), limit);
+    let mut piece = vec![0; PIECE];
+    loop {
+        let length = match decoder.read(&mut piece) {
+            Ok(0) => break,
+            Ok(length) => length,
+            Err(error) => return Err(damaged(encoding, &error)),
+        };
+        if bytes.bytes.len() + length > limit {
+            return Err(too_large(limit, "max_unpacked_bytes"));
+        }
+        bytes.push(&piece[..length])?;
+    }
+    Ok(bytes.finish())
+}
+
+fn unpack_block(
+    packed: &[u8],
+    memory_budget: &MemoryBudget,
+    limit: usize,
+) -> Result<Body, Refusal> {
+    let damaged = |error| Refusal::invalid(format!("the body is no block of snappy: {error}"));
+    let mut body = Body::empty(memory_budget);
+    if packed.is_empty() {
+        return Ok(body);
+    }
+    let length = snap::raw::decompress_len(packed).map_err(damaged)?;
+    if length > limit {
+        return Err(too_large(limit, "max_unpacked_bytes"));
+    }
+    // Three bytes of a block stand for at most 64, so a longer length is false, and gets no room.
+    if length / 22 > packed.len() {
+        return Err(Refusal::invalid(
+            "the body is no block of snappy: it is too short for its length",
+        ));
+    }
+    body.share.grow(length)?;
+    let mut bytes = vec![0; length];
+    snap::raw::Decoder::new().decompress(packed, &mut bytes).map_err(damaged)?;
+    body.bytes = bytes.into();
+    Ok(body)
+}
+
+fn damaged(encoding: Encoding, error: &std::io::Error) -> Refusal {
+    if error.kind() == std::io::ErrorKind::UnexpectedEof {
+        return Refusal::invalid("unexpected EOF");
+    }
+    let name = if encoding == Encoding::Gzip { "gzip" } else { "deflate" };
+    Refusal::invalid(format!("the body is no {name} data, as Content-Encoding says: {error}"))
+}
+
+/// A body that is larger than a setting allows.
+pub(crate) fn too_large(limit: usize, setting: &str) -> Refusal {
+    Refusal::too_large(format!(
+        "the body has more than {limit} bytes ({setting}); send less at once"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_counts_what_it_has_allocated() {
+        for expected in [0, 70_000, 1_000_000, usize::MAX] {
+            let mut buffer = Buffer::new(&MemoryBudget::new(1_100_000), expected, 2_000_000);
+            for _ in 0..1_000 {
+                buffer.push(&[0; 1_000]).unwrap();
+                assert_eq!(buffer.share.bytes(), buffer.bytes.capacity());
+                assert!(buffer.bytes.capacity() <= GROWTH * buffer.bytes.len() + GROWTH);
+            }
+            assert_eq!(buffer.push(&[0; 100_001]).unwrap_err().status.as_u16(), 413);
+        }
+    }
+
+    #[test]
+    fn a_block_of_snappy_is_unpacked_within_its_limits() {
+        let plain = b"up{job=\"a\"} ".repeat(1_000);
+        let packed = snap::raw::Encoder::new().compress_vec(&plain).unwrap();
+        let memory_budget = MemoryBudget::new(plain.len() as u32);
+        let body = unpack_block(&packed, &memory_budget, plain.len()).unwrap();
+        assert_eq!(body.bytes, plain);
+        // Its room is taken until it is gone.
+        let other = memory_budget.for_request();
+        assert_eq!(unpack_block(&packed, &other, plain.len()).unwrap_err().status.as_u16(), 503);
+        drop(body);
+        assert_eq!(
+            unpack_block(&packed, &memory_budget, plain.len() - 1).unwrap_err().status.as_u16(),
+            413
+        );
+        assert!(unpack_block(b"", &memory_budget, 10).unwrap().bytes.is_empty());
+    }
+
+    #[test]
+    fn an_encoding_that_cannot_be_unpacked_is_refused() {
+        let found = |values: &[&[u8]]| {
+            let value = |it: &&[u8]| (CONTENT_ENCODING, (*it).try_into().unwrap());
+            encoding(&values.iter().map(value).collect()).map_err(|it| it.status.as_u16())
+        };
+        assert_eq!([found(&[]), found(&[b""]), found(&[b"identity"])], [Ok(None); 3]);
+        assert_eq!(found(&[b"identity, GZIP"]), Ok(Some(Encoding::Gzip)));
+        for unknown in [&b"snappy"[..], b"zstd", b"br", b"gzip, gzip", b"\xff"] {
+            assert_eq!(found(&[unknown]), Err(415));
+        }
+        assert_eq!(found(&[b"gzip", b"zstd"]), Err(415));
+    }
+
+    #[test]
+    fn a_false_length_gets_no_room() {
+        // 64 MiB, says the head, and one byte follows.
+        let false_length = b"\x80\x80\x80\x20\x00";
+        let memory_budget = MemoryBudget::new(0);
+        assert_eq!(
+            unpack_block(false_length, &memory_budget, 64 << 20).unwrap_err().status.as_u16(),
+            400
+        );
+        let cut = snap::raw::Encoder::new().compress_vec(b"no repetition").unwrap();
+        let refusal =
+            unpack_block(&cut[..cut.len() - 1], &MemoryBudget::new(100), 100).unwrap_err();
+        assert_eq!(refusal.status.as_u16(), 400);
+    }
+}

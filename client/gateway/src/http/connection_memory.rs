@@ -1,0 +1,109 @@
+//! Counts the memory of connections.
+//!
+//! Invariants: an open connection holds a share for its task, and one that is in use a further share for its buffers.
+//! Large buffers only make a connection faster, so they take at most half of the connections' memory. A connection that
+//! finds no room for small buffers borrows it from the requests.
+
+use super::{
+    head::{self, STEP},
+    memory_budget::{MemoryBudget, Share},
+    refusal::Refusal,
+};
+use crate::config::GatewayConfig;
+
+/// The largest buffer for reading bodies.
+const WIDE: usize = 64 << 10;
+/// Hyper's buffer exists up to three times: with the head, with a piece of the body, and for the next piece.
+const COPIES: usize = 3;
+/// What a request takes beside those buffers: its state, its headers, and the buffer for the head of its answer.
+const REQUEST_BYTES: usize = 16 << 10;
+/// What a waiting connection takes, and what TLS adds to that and to a connection in use.
+const TASK_BYTES: usize = 3 << 10;
+const TLS_STATE_BYTES: usize = 7 << 10;
+const TLS_BUFFER_BYTES: usize = 64 << 10;
+
+/// The memory of a gateway's connections.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    memory_budget: MemoryBudget,
+    has_tls: bool,
+    wide: usize,
+}
+
+/// The right to the buffers of a connection that is in use.
+#[derive(Debug)]
+pub(crate) struct Buffers {
+    head_bytes: usize,
+    is_wide: bool,
+    _share: Share,
+    /// What a long head has added.
+    more: Option<Share>,
+}
+
+impl Connections {
+    pub(crate) fn new(config: &GatewayConfig) -> Self {
+        Self {
+            memory_budget: MemoryBudget::new(
+                u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX),
+            ),
+            has_tls: config.tls_cert.is_some(),
+            wide: WIDE.min(head::max_bytes(config)),
+        }
+    }
+
+    /// The share of a connection that has just been accepted.
+    pub(crate) fn open(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
+        self.take(TASK_BYTES + usize::from(self.has_tls) * TLS_STATE_BYTES, requests)
+    }
+
+    /// The share of a TLS handshake.
+    pub(crate) fn handshake(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
+        self.take(TLS_BUFFER_BYTES, requests)
+    }
+
+    /// Large buffers while memory is plentiful, and otherwise small ones.
+    pub(crate) fn buffers(&self, requests: &MemoryBudget) -> Result<Buffers, Refusal> {
+        let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
+        let wide = self
+            .memory_budget
+            .take_within(fixed + COPIES * self.wide, self.memory_budget.total() / 2);
+        let (head_bytes, is_wide, share) = match wide {
+            Some(share) => (self.wide, true, share),
+            None => (STEP, false, self.take(fixed + COPIES * STEP, requests)?),
+        };
+        Ok(Buffers { head_bytes, is_wide, _share: share, more: None })
+    }
+
+    fn take(&self, bytes: usize, requests: &MemoryBudget) -> Result<Share, Refusal> {
+        let own = self.memory_budget.take_within(bytes, self.memory_budget.total());
+        own.or_else(|| requests.take_within(bytes, requests.total()))
+            .ok_or_else(|| Refusal::busy("too many requests at once (buffer_bytes)"))
+    }
+}
+
+impl Buffers {
+    /// The size of hyper's buffer, and so of the longest head that hyper reads.
+    pub(crate) const fn head_bytes(&self) -> usize {
+        self.head_bytes
+    }
+
+    /// The most bytes that hyper may read at once. Every head that is too long for hyper has at least as many.
+    pub(crate) fn step(&self) -> usize {
+        self.head_bytes.min(WIDE)
+    }
+
+    /// Whether the buffers were granted because memory is plentiful, so that they may be kept between requests.
+    pub(crate) const fn is_wide(&self) -> bool {
+        self.is_wide
+    }
+
+    /// Makes hyper's buffer large enough for a head of `bytes` bytes.
+    pub(crate) fn widen(&mut self, bytes: usize, requests: &MemoryBudget) -> Result<(), Refusal> {
+        if bytes > self.head_bytes {
+            let more = self.more.get_or_insert_with(|| requests.for_query().share());
+            more.grow(COPIES * (bytes - self.head_bytes))?;
+            self.head_bytes = bytes;
+        }
+        Ok(())
+    }
+}

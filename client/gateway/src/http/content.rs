@@ -1,0 +1,359 @@
+//! The body of an answer: either whole, or a stream that is computed as fast as the client reads it.
+//!
+//! Invariants: a stream is asked for its next piece only when the connection has taken the previous ones. A stream that
+//! fails breaks the connection before the end of the body, so that no client takes the body for complete. What a
+//! client has not taken counts as memory of queries.
+
+use std::{
+    io::Write,
+    mem::take,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream, stream::BoxStream};
+use hyper::body::{Body, Frame, SizeHint};
+use quorate_influxql::{Governor, Held};
+use tokio::{task::yield_now, time::sleep};
+
+use super::{refusal::Refusal, timeouts::Answering};
+
+/// An answer is held back until it has this many bytes, so that a failure until then still decides its status.
+pub(crate) const HELD_BYTES: usize = 256 << 10;
+/// Smaller pieces are joined, because each piece costs a system call and a block of gzip.
+const PIECE_BYTES: usize = 64 << 10;
+/// The memory of a body up to this size is counted with its connection.
+const SMALL_BYTES: usize = 8 << 10;
+/// The state of a gzip encoder.
+const GZIP_BYTES: usize = 320 << 10;
+/// How often, and how many times, a failed stream checks whether its last piece has left.
+const LINGER: (Duration, usize) = (Duration::from_millis(10), 500);
+
+/// The pieces of a body. An error is the last item.
+pub(crate) type Pieces = BoxStream<'static, Result<Bytes, Refusal>>;
+
+/// The body of an answer.
+pub(crate) enum Content {
+    Whole(Bytes),
+    Stream(Pieces),
+}
+
+/// Counts the bytes of an answer that its client has not taken. They exist already, so counting never fails: the
+/// queries that follow find less room.
+pub(crate) struct Unsent {
+    governor: Governor,
+    held: Option<Held>,
+}
+
+impl Unsent {
+    pub(crate) fn new(governor: &Governor) -> Self {
+        Self { governor: governor.clone(), held: None }
+    }
+
+    fn set(&mut self, bytes: usize) {
+        if bytes > SMALL_BYTES || self.held.is_some() {
+            self.held.get_or_insert_with(|| self.governor.budget().hold()).force(bytes);
+        }
+    }
+}
+
+/// A whole body, which is counted until the connection has sent it.
+struct Counted {
+    bytes: Bytes,
+    _unsent: Unsent,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// A body as hyper gets it. Hyper drops it once it has all pieces.
+pub(crate) struct Sending {
+    content: Content,
+    _answering: Answering,
+}
+
+impl Content {
+    /// Computes the beginning of a body. A body of less than [`HELD_BYTES`] is returned whole, or fails here.
+    pub(crate) async fn begin(pieces: Pieces, unsent: &mut Unsent) -> Result<Self, Refusal> {
+        let mut pieces = pieces.map_ok(slices).try_flatten().boxed();
+        match gather(&mut pieces, HELD_BYTES, |bytes| unsent.set(bytes)).await {
+            (whole, Some(end)) => end.map(|()| Self::Whole(whole)),
+            (first, None) => {
+                let rest = stream::unfold(Some(pieces), |pieces| async {
+                    let mut pieces = pieces?;
+                    let (piece, end) = gather(&mut pieces, PIECE_BYTES, |_| ()).await;
+                    let rest = end.is_none().then_some(pieces);
+                    let failure = end.and_then(Result::err).map(Err);
+                    Some((stream::iter([Ok(piece)].into_iter().chain(failure)), rest))
+                });
+                Ok(Self::Stream(stream::iter([Ok(first)]).chain(rest.flatten()).boxed()))
+            }
+        }
+    }
+
+    /// Compresses the body with gzip. Each piece is flushed, so the client can read everything before a failure.
+    pub(crate) fn packed(self) -> Self {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        // Writing into a `Vec` cannot fail.
+        let pieces = match self {
+            Self::Whole(plain) => {
+                let _ = encoder.write_all(&plain);
+                return Self::Whole(encoder.finish().unwrap_or_default().into());
+            }
+            Self::Stream(pieces) => pieces,
+        };
+        let packed = stream::unfold(Some((pieces, encoder)), |state| async {
+            let (mut pieces, mut encoder) = state?;
+            Some(match pieces.next().await {
+                Some(Ok(plain)) => {
+                    let _ = encoder.write_all(&plain).and_then(|()| encoder.flush());
+                    (Ok(Bytes::from(take(encoder.get_mut()))), Some((pieces, encoder)))
+                }
+                Some(Err(refusal)) => (Err(refusal), None),
+                None => (Ok(Bytes::from(encoder.finish().unwrap_or_default())), None),
+            })
+        });
+        Self::Stream(packed.boxed())
+    }
+
+    /// Changes the stream, if the body is one.
+    pub(crate) fn map_stream<S>(self, change: impl FnOnce(Pieces) -> S) -> Self
+    where
+        S: Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+    {
+        match self {
+            Self::Stream(pieces) => Self::Stream(change(pieces).boxed()),
+            whole @ Self::Whole(_) => whole,
+        }
+    }
+
+    /// Counts the body while it is being sent. `is_packed` says whether it comes from [`Self::packed`].
+    pub(crate) fn counted(self, mut unsent: Unsent, is_packed: bool) -> Self {
+        let pieces = match self {
+            Self::Whole(bytes) if bytes.len() <= SMALL_BYTES => return Self::Whole(bytes),
+            Self::Whole(bytes) => {
+                unsent.set(bytes.len());
+                return Self::Whole(Bytes::from_owner(Counted { bytes, _unsent: unsent }));
+            }
+            Self::Stream(pieces) => pieces,
+        };
+        // Hyper asks for a piece when it has less than a piece left to send, so it holds the last two.
+        let (fixed, mut last) = (usize::from(is_packed) * GZIP_BYTES, 0);
+        let counted = pieces.inspect_ok(move |piece| {
+            unsent.set(fixed + (last + piece.len()).max(2 * PIECE_BYTES));
+            last = piece.len();
+        });
+        Self::Stream(counted.boxed())
+    }
+
+    /// Prepares the body for hyper. At a failure hyper discards what it has not sent yet, which would be the text that
+    /// explains the failure. So a failure waits for the piece before it.
+    pub(crate) fn for_sending(self, answering: Answering) -> Sending {
+        let content = self.map_stream(|pieces| {
+            stream::unfold((pieces, None), |(mut pieces, last)| async move {
+                let next = pieces.next().await?;
+                let last = match &next {
+                    Ok(piece) if piece.is_empty() => last,
+                    Ok(piece) => Some(piece.clone()),
+                    Err(_) => {
+                        linger(last).await;
+                        None
+                    }
+                };
+                Some((next, (pieces, last)))
+            })
+        });
+        Sending { content, _answering: answering }
+    }
+
+    /// The bytes of a body that is not a stream.
+    #[cfg(test)]
+    pub(crate) fn into_inner(self) -> Option<Bytes> {
+        match self {
+            Self::Whole(bytes) => Some(bytes),
+            Self::Stream(_) => None,
+        }
+    }
+}
+
+/// Cuts a large piece, so that no copy of all of it is made.
+fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, Refusal>> {
+    stream::iter(std::iter::from_fn(move || match piece.len() {
+        0 => None,
+        length if length < 2 * PIECE_BYTES => Some(Ok(take(&mut piece))),
+        _ => Some(Ok(piece.split_to(PIECE_BYTES))),
+    }))
+}
+
+/// Joins pieces until they have `bytes` bytes, and tells `count` their memory meanwhile. The second value says how the
+/// stream has ended, if it has.
+async fn gather(
+    pieces: &mut Pieces,
+    bytes: usize,
+    mut count: impl FnMut(usize),
+) -> (Bytes, Option<Result<(), Refusal>>) {
+    let (mut joined, mut end) = (Vec::new(), None);
+    while joined.len() < bytes && end.is_none() {
+        match pieces.next().await {
+            Some(Ok(piece)) if joined.is_empty() => joined = piece.into(),
+            Some(Ok(piece)) => joined.extend_from_slice(&piece),
+            Some(Err(refusal)) => end = Some(Err(refusal)),
+            None => end = Some(Ok(())),
+        }
+        count(joined.capacity());
+    }
+    if end.is_none() {
+        // A stream that is always ready would otherwise keep its thread.
+        yield_now().await;
+    }
+    // A piece counts by its length from here on.
+    let is_tight = joined.capacity() - joined.len() <= joined.len() / 8 + SMALL_BYTES;
+    (if is_tight { joined.into() } else { Bytes::copy_from_slice(&joined) }, end)
+}
+
+/// Waits until hyper has dropped its handle on a piece, which it does when the piece is sent.
+async fn linger(piece: Option<Bytes>) {
+    for _ in 0..LINGER.1 {
+        sleep(LINGER.0).await;
+        if piece.as_ref().is_none_or(Bytes::is_unique) {
+            return;
+        }
+    }
+}
+
+impl Default for Content {
+    fn default() -> Self {
+        Self::Whole(Bytes::new())
+    }
+}
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Content").finish_non_exhaustive()
+    }
+}
+
+impl Body for Sending {
+    type Data = Bytes;
+    type Error = Refusal;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Refusal>>> {
+        match &mut self.get_mut().content {
+            Content::Whole(bytes) => {
+                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(take(bytes)))))
+            }
+            Content::Stream(pieces) => pieces.poll_next_unpin(context).map_ok(Frame::data),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(&self.content, Content::Whole(bytes) if bytes.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            Content::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Content::Stream(_) => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::Read,
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering::Relaxed},
+        },
+    };
+
+    use flate2::read::GzDecoder;
+    use http_body_util::BodyExt;
+
+    use quorate_influxql::Limits;
+
+    use super::*;
+    use crate::http::timeouts::Pace;
+
+    async fn begin(pieces: Pieces) -> Result<Content, Refusal> {
+        Content::begin(pieces, &mut Unsent::new(&Governor::new(Limits::default()))).await
+    }
+
+    fn sending(content: Content) -> Sending {
+        content.for_sending(Pace::new().begins())
+    }
+
+    /// So many pieces of 1 KiB, and then a failure if `fails`.
+    fn pieces(count: usize, fails: bool) -> Pieces {
+        let pieces = (0..count).map(|piece| Ok(Bytes::from(vec![piece as u8; 1_024])));
+        stream::iter(pieces.chain(fails.then(|| Err(Refusal::passing("gone"))))).boxed()
+    }
+
+    /// The bytes that a client gets, and whether the body was complete.
+    async fn sent(content: Content) -> (Vec<u8>, bool) {
+        let (mut content, mut bytes) = (sending(content), Vec::new());
+        while let Some(frame) = content.frame().await {
+            let Ok(frame) = frame else { return (bytes, false) };
+            bytes.extend_from_slice(frame.data_ref().unwrap());
+        }
+        (bytes, true)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_body_fails_with_a_status_and_a_large_one_breaks_off() {
+        let small = begin(pieces(255, false)).await.unwrap();
+        assert_eq!(sending(small).size_hint().exact(), Some(255 << 10));
+        assert_eq!(begin(pieces(255, true)).await.unwrap_err().status, 503);
+        for (count, fails) in [(256, true), (700, true), (700, false)] {
+            let (plain, complete) = sent(begin(pieces(count, fails)).await.unwrap()).await;
+            assert_eq!((plain.len(), complete), (count << 10, !fails));
+            let packed = begin(pieces(count, fails)).await.unwrap().packed();
+            let (packed, complete) = sent(packed).await;
+            let mut unpacked = Vec::new();
+            let ended = GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).is_ok();
+            assert!(unpacked == plain && complete != fails && ended != fails, "{count}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_nobody_reads_counts_as_memory_of_queries() {
+        let governor = Governor::new(Limits { total_memory_bytes: 8 << 20, ..Limits::default() });
+        let has_room = || governor.budget().hold().set(2 << 20).is_ok();
+        for (count, is_packed) in [(200, false), (1_000, false), (1_000, true)] {
+            let mut unread = Vec::new();
+            while has_room() {
+                let mut unsent = Unsent::new(&governor);
+                let content = Content::begin(pieces(count, false), &mut unsent).await.unwrap();
+                let content = if is_packed { content.packed() } else { content };
+                let mut body = sending(content.counted(unsent, is_packed));
+                unread.push((body.frame().await, body));
+                assert!(unread.len() < 40, "{count}");
+            }
+            assert!(unread.len() > 4, "{count}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_computed_only_as_far_as_it_is_read() {
+        let made = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&made);
+        let counted = pieces(100_000, false).inspect(move |_| {
+            counter.fetch_add(1_024, Relaxed);
+        });
+        let mut content = sending(begin(counted.boxed()).await.unwrap().packed());
+        for _ in 0..3 {
+            content.frame().await.unwrap().unwrap();
+        }
+        assert_eq!(made.load(Relaxed), HELD_BYTES + 2 * PIECE_BYTES);
+    }
+}

@@ -1,0 +1,75 @@
+//! The endpoints of a gateway, as metrics, counters and error answers tell them apart.
+//!
+//! Invariant: the name of an endpoint has nothing of a request's URL, so it may stand in logs and metrics.
+
+use super::answer::Dialect;
+
+/// What the gateway serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    /// Whether somebody is there.
+    Ping,
+    /// Whether writes can succeed.
+    Health,
+    /// Since when it has been running.
+    Ready,
+    /// The metrics of the process, for Prometheus to scrape.
+    Metrics,
+    /// Line protocol, from clients of InfluxDB 1, 2 or 3.
+    Lines(Dialect),
+    /// Statements in InfluxQL.
+    Query,
+    /// Prometheus remote write.
+    Prometheus,
+    /// OpenTelemetry metrics.
+    Otlp,
+    /// Prometheus remote read.
+    RemoteRead,
+    /// The web page, or one of its files.
+    Page,
+    /// The state of the cluster, for the web page.
+    Overview,
+    /// What takes the space in a database, for the web page.
+    Usage,
+    /// The counters of `SHOW STATS`, as JSON.
+    Variables,
+}
+
+impl Endpoint {
+    /// The name in metrics.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Ping => "ping",
+            Self::Health => "health",
+            Self::Ready => "ready",
+            Self::Metrics => "metrics",
+            Self::Lines(Dialect::V1) => "write",
+            Self::Lines(Dialect::V2) => "write_v2",
+            Self::Lines(Dialect::V3) => "write_v3",
+            Self::Query => "query",
+            Self::Prometheus => "prometheus",
+            Self::Otlp => "otlp",
+            Self::RemoteRead => "remote_read",
+            Self::Page => "page",
+            Self::Overview => "overview",
+            Self::Usage => "usage",
+            Self::Variables => "debug_vars",
+        }
+    }
+
+    /// Whether it answers with what the cluster holds.
+    pub(crate) const fn reads(self) -> bool {
+        matches!(
+            self,
+            Self::Query | Self::RemoteRead | Self::Overview | Self::Usage | Self::Variables
+        )
+    }
+
+    /// Who reads its errors.
+    pub(crate) const fn dialect(self) -> Dialect {
+        match self {
+            Self::Lines(dialect) => dialect,
+            _ => Dialect::V1,
+        }
+    }
+}

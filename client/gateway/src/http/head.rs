@@ -1,0 +1,125 @@
+//! Reads a head that is too long for hyper, and takes the query string out of it. Grafana sends queries by GET, and
+//! hyper refuses a URL of more than 64 KiB.
+//!
+//! Invariants: the head is counted as the text of a query while it arrives, and each byte is searched once. Nothing
+//! but the query string is changed or judged here.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use super::{
+    body::{self, Buffer},
+    memory_budget::MemoryBudget,
+    parameters::{MAX_ENCODED_BYTES, Parameters},
+    refusal::Refusal,
+};
+use crate::config::GatewayConfig;
+
+/// The bytes that are read at a time, and the smallest buffer that hyper accepts.
+pub(crate) const STEP: usize = 8 << 10;
+/// The longest request line without its query string. Hyper accepts every URL of this length.
+const MAX_LINE: usize = 60 << 10;
+
+/// A head in its parts.
+pub(crate) struct LongHead {
+    /// The head without its query string.
+    pub(crate) short: Bytes,
+    pub(crate) query: Parameters,
+    /// What was read behind the head.
+    pub(crate) rest: Bytes,
+}
+
+/// The most bytes of a head apart from its query string.
+pub(crate) fn max_bytes(config: &GatewayConfig) -> usize {
+    (config.max_head_bytes as usize).max(STEP)
+}
+
+/// Reads a head whose first byte is the next one of `stream`.
+pub(crate) async fn read(
+    mut stream: impl AsyncRead + Unpin,
+    memory_budget: MemoryBudget,
+    config: &GatewayConfig,
+) -> Result<LongHead, Refusal> {
+    let (mut buffer, mut piece) = (Buffer::new(&memory_budget, 0, usize::MAX), vec![0; STEP]);
+    let (mut scan, most) = (Scan::default(), max_bytes(config));
+    let end = loop {
+        match stream.read(&mut piece).await {
+            Ok(0) | Err(_) => return Err(Refusal::invalid("the head of the request ended early")),
+            Ok(length) => buffer.push(&piece[..length])?,
+        }
+        let end = scan.advance(buffer.bytes());
+        let (query, line) = (scan.query.len(), scan.line_end.unwrap_or(scan.at));
+        if query > MAX_ENCODED_BYTES || line - query > MAX_LINE {
+            let text = "the URL is too long; a query may have 1 MiB, and a path 60 KiB";
+            return Err(Refusal::new(StatusCode::URI_TOO_LONG, text));
+        }
+        if scan.at - query > most {
+            let text = format!("the headers have more than {most} bytes (max_head_bytes)");
+            return Err(Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
+        }
+        if let Some(end) = end {
+            break end;
+        }
+    };
+    body::work(end, move || {
+        let (bytes, cut) = (buffer.bytes(), scan.query);
+        let query = std::str::from_utf8(&bytes[cut.clone()]).ok();
+        let query = query.filter(|query| !query.bytes().any(|byte| byte.is_ascii_control()));
+        let query = query.ok_or_else(|| Refusal::invalid("the URL has an invalid character"))?;
+        let query = query.split_once('#').map_or(query, |(query, _)| query);
+        let mut parameters = Parameters::default();
+        parameters.add_counted(query, &memory_budget, Parameters::add)?;
+        Ok(LongHead {
+            short: [&bytes[..cut.start], &bytes[cut.end..end]].concat().into(),
+            query: parameters,
+            rest: Bytes::copy_from_slice(&bytes[end..]),
+        })
+    })
+    .await
+}
+
+/// The answer to a head that hyper finds too large although it fits into its buffer.
+pub(crate) fn too_many_headers() -> Refusal {
+    let text = "the request has more than 100 headers, or a header that is too large";
+    Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text)
+}
+
+/// The search for the parts of a head.
+#[derive(Default)]
+struct Scan {
+    /// The bytes that have been searched.
+    at: usize,
+    /// The query string so far, without its question mark.
+    query: Range<usize>,
+    is_in_query: bool,
+    /// The end of the request line.
+    line_end: Option<usize>,
+}
+
+impl Scan {
+    /// Searches the bytes that are new. Returns the length of the head once that is complete.
+    fn advance(&mut self, bytes: &[u8]) -> Option<usize> {
+        while let Some(&byte) = bytes.get(self.at) {
+            self.at += 1;
+            match byte {
+                b' ' | b'\n' if self.is_in_query => self.is_in_query = false,
+                _ if self.is_in_query => self.query.end = self.at,
+                b'?' if self.line_end.is_none() && self.query.start == 0 => {
+                    (self.query, self.is_in_query) = (self.at..self.at, true);
+                }
+                _ => {}
+            }
+            if byte == b'\n' {
+                self.line_end.get_or_insert(self.at);
+                let head = &bytes[..self.at];
+                if head.ends_with(b"\n\n") || head.ends_with(b"\n\r\n") {
+                    return Some(self.at);
+                }
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,202 @@
+//! The memory that all requests share: `buffer_bytes`.
+//!
+//! Invariants: a request holds a share for everything that it keeps while it waits: its body in every form, and its
+//! batches. No request waits for room, because it would hold what others need meanwhile. A request that would not fit even
+//! into an idle gateway gets 413; one that only finds the room in use gets 503. The long texts of queries take at most
+//! half of the room, so that queries cannot keep writes out.
+
+use quorate_memory::{Counter, Purpose, advice, can_allocate};
+
+use super::refusal::Refusal;
+
+/// A query with a text of at most this many bytes does not compete with the long ones.
+const SHORT_QUERY: usize = 16 << 10;
+
+/// The room as one request sees it. Clones belong to the same request.
+#[derive(Clone, Debug)]
+pub(crate) struct MemoryBudget {
+    by_all: Counter,
+    by_queries: Counter,
+    /// Its limit is the most bytes of one request.
+    own: Counter,
+    purpose: Purpose,
+}
+
+/// Bytes that a request holds until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Share {
+    memory_budget: MemoryBudget,
+    of_all: quorate_memory::Share,
+    of_queries: quorate_memory::Share,
+    own: quorate_memory::Share,
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(bytes: u32) -> Self {
+        let [by_all, by_queries, own] =
+            [bytes, bytes / 2, bytes].map(|it| Counter::new(it as usize));
+        Self { by_all, by_queries, own, purpose: Purpose::Write }
+    }
+
+    /// The same room for a new request, which holds nothing yet.
+    pub(crate) fn for_request(&self) -> Self {
+        Self { own: Counter::new(self.total()), purpose: Purpose::Write, ..self.clone() }
+    }
+
+    /// The same room for a new query.
+    pub(crate) fn for_query(&self) -> Self {
+        Self { own: Counter::new(self.by_queries.limit()), purpose: Purpose::Query, ..self.clone() }
+    }
+
+    /// The bytes of all requests together.
+    pub(crate) const fn total(&self) -> usize {
+        self.by_all.limit()
+    }
+
+    /// A share that belongs to no request, unless more than `ceiling` bytes would then be in use.
+    pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
+        let mut share = self.for_request().share();
+        share.own.resize(bytes);
+        share.of_all.grow_if(bytes, |then| then <= ceiling).then_some(share)
+    }
+
+    /// An empty share.
+    pub(crate) fn share(&self) -> Share {
+        let [of_all, of_queries, own] =
+            [&self.by_all, &self.by_queries, &self.own].map(Counter::share);
+        Share { memory_budget: self.clone(), of_all, of_queries, own }
+    }
+
+    /// A share for something that the gateway builds, such as a batch. The sender has no say in its size, so it never makes
+    /// a request too large: it counts as half of the room at most. Batches are cut to about a quarter.
+    pub(crate) fn take_for_work(&self, bytes: usize) -> Result<Share, Refusal> {
+        let mut share = self.share();
+        share.grow(bytes.min(self.total() / 2).min(self.most()))?;
+        Ok(share)
+    }
+
+    /// Whether [`Self::take_for_work`] would succeed now for a batch of the usual sizes.
+    pub(crate) fn has_spare(&self) -> bool {
+        self.by_all.used() + self.total() / 4 <= self.total()
+    }
+
+    /// How many more bytes this request could take if it were the only one.
+    pub(crate) fn most(&self) -> usize {
+        self.own.limit().saturating_sub(self.own.used())
+    }
+
+    /// The answer to a request that needs more than [`Self::most`].
+    pub(crate) fn too_small(&self) -> Refusal {
+        Refusal::too_large(format!(
+            "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once{}",
+            self.own.limit(),
+            advice()
+        ))
+    }
+}
+
+impl Share {
+    /// Takes more bytes, before they are kept.
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
+        let memory_budget = &self.memory_budget;
+        if bytes > memory_budget.most() {
+            return Err(memory_budget.too_small());
+        }
+        let MemoryBudget { by_all, own, purpose, .. } = memory_budget;
+        let is_short = own.used() + bytes <= SHORT_QUERY;
+        // Some requests always get through, because the process may stay short of memory whatever they do.
+        let is_much = !is_short && by_all.used() + bytes > by_all.limit() / 8;
+        if is_much && !can_allocate(*purpose, bytes as u64) {
+            return Err(Refusal::busy("the process is short of memory"));
+        }
+        if !self.of_all.grow(bytes) {
+            return Err(Refusal::busy("too many bytes of requests at once (buffer_bytes)"));
+        }
+        let fits = |then| is_short || then <= own.limit();
+        if *purpose == Purpose::Query && !self.of_queries.grow_if(bytes, fits) {
+            self.of_all.resize(self.own.bytes());
+            return Err(Refusal::busy("too many long queries at once (buffer_bytes)"));
+        }
+        self.own.resize(self.of_all.bytes());
+        Ok(())
+    }
+
+    /// Gives back what it has beyond so many bytes.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        for share in [&mut self.of_all, &mut self.of_queries, &mut self.own] {
+            share.resize(share.bytes().min(bytes));
+        }
+    }
+
+    /// Takes or gives back bytes, so that it has so many.
+    pub(crate) fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
+        self.shrink_to(bytes);
+        if bytes > self.bytes() { self.grow(bytes - self.bytes()) } else { Ok(()) }
+    }
+
+    /// Gives `vector` the capacity `wanted`, or as much of it as a request may have, but at least `needed`. The share
+    /// then counts that capacity.
+    pub(crate) fn reserve(
+        &mut self,
+        vector: &mut Vec<u8>,
+        needed: usize,
+        wanted: usize,
+    ) -> Result<(), Refusal> {
+        let most = self.bytes() + self.memory_budget.most();
+        let capacity = wanted.min(most).max(needed);
+        // The old allocation lives until it has been copied. That alone makes no request too large.
+        self.set((capacity + vector.capacity()).min(most).max(capacity))?;
+        vector.reserve_exact(capacity - vector.len());
+        self.shrink_to(capacity);
+        Ok(())
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.own.bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(taken: Result<(), Refusal>) -> u16 {
+        taken.map_or_else(|refusal| refusal.status.as_u16(), |()| 200)
+    }
+
+    #[test]
+    fn a_request_is_too_large_by_its_own_bytes_and_busy_by_those_of_others() {
+        let mine = MemoryBudget::new(100);
+        let (mut packed, mut unpacked, mut other) =
+            (mine.share(), mine.share(), mine.for_request().share());
+        assert_eq!([status(packed.grow(30)), status(other.grow(50))], [200, 200]);
+        assert_eq!([status(unpacked.grow(71)), status(unpacked.grow(70))], [413, 503]);
+        drop(other);
+        assert_eq!(status(unpacked.grow(70)), 200);
+        drop(packed);
+        assert_eq!([status(unpacked.grow(31)), status(unpacked.grow(30))], [413, 200]);
+    }
+
+    #[test]
+    fn long_queries_leave_room_for_short_ones_and_for_writes() {
+        let memory_budget = MemoryBudget::new(1 << 20);
+        let [mut long, mut other] = [(); 2].map(|()| memory_budget.for_query().share());
+        assert_eq!([status(long.grow(513 << 10)), status(long.grow(512 << 10))], [413, 200]);
+        assert_eq!([status(other.grow(17 << 10)), status(other.grow(16 << 10))], [503, 200]);
+        assert_eq!(status(memory_budget.for_request().share().grow(496 << 10)), 200);
+        drop(long);
+        assert_eq!(status(other.grow(400 << 10)), 200);
+    }
+
+    #[test]
+    fn batches_take_room_and_never_make_a_request_too_large() {
+        let mine = MemoryBudget::new(100);
+        let mut body = mine.share();
+        body.grow(90).unwrap();
+        assert!(!mine.has_spare());
+        let batch = mine.take_for_work(1_000).unwrap();
+        assert_eq!(status(mine.for_request().take_for_work(1).map(drop)), 503);
+        drop((batch, body));
+        assert!(mine.has_spare());
+    }
+}

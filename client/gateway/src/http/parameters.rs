@@ -1,0 +1,145 @@
+//! The parameters of a request: those in its URL, and those of a form in its body.
+//!
+//! Invariant: they may hold passwords, so nothing here can be printed.
+
+use std::sync::Arc;
+
+use super::{
+    memory_budget::{MemoryBudget, Share},
+    refusal::Refusal,
+};
+
+/// The most bytes of a form or a query string. A query and its bound values have 1 MiB each, and a byte can be encoded
+/// as three.
+pub(crate) const MAX_ENCODED_BYTES: usize = (6 << 20) + (64 << 10);
+/// The most parameters that are read; no client sends as many.
+const MOST: usize = 64;
+
+/// Names and values, decoded. A parameter that is there and empty counts as absent: some clients always send all.
+#[derive(Clone, Default)]
+pub(crate) struct Parameters {
+    pairs: Vec<Arc<(String, String)>>,
+    /// The memory of those from a long URL or a form. Clones share it, as they share the texts.
+    shares: Vec<Arc<Share>>,
+}
+
+impl Parameters {
+    /// Those of a URL's query, or of a form.
+    pub(crate) fn read(encoded: &str) -> Self {
+        let mut all = Self::default();
+        all.add(encoded);
+        all
+    }
+
+    /// Takes in those of a form. What the URL says counts.
+    pub(crate) fn add(&mut self, encoded: &str) {
+        let memory_budget = MOST.saturating_sub(self.pairs.len());
+        let pairs = encoded.split('&').filter(|pair| !pair.is_empty()).take(memory_budget);
+        self.pairs.extend(pairs.map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Arc::new((decode(name), decode(value)))
+        }));
+    }
+
+    /// Takes in those of a multipart form that has this content type. None if the form is malformed.
+    pub(crate) fn add_multipart(&mut self, kind: &str, form: &str) -> Option<()> {
+        let delimiter = format!("\r\n--{}", attribute(kind, "boundary")?);
+        // The first delimiter needs no line break before it.
+        let form = format!("\r\n{form}");
+        let (parts, _) = form.split_once(&format!("{delimiter}--"))?;
+        for part in parts.split(&delimiter).skip(1).take(MOST.saturating_sub(self.pairs.len())) {
+            let (head, value) = part.split_once("\r\n\r\n")?;
+            let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+            let (_, about) = headers.find(|it| it.0.eq_ignore_ascii_case("content-disposition"))?;
+            self.pairs.push(Arc::new((attribute(about, "name")?.to_owned(), value.to_owned())));
+        }
+        Some(())
+    }
+
+    /// Takes in those of `encoded` by calling `add`, and counts their memory.
+    pub(crate) fn add_counted<T>(
+        &mut self,
+        encoded: &str,
+        memory_budget: &MemoryBudget,
+        add: impl FnOnce(&mut Self, &str) -> T,
+    ) -> Result<T, Refusal> {
+        let (mut share, before) = (memory_budget.share(), self.pairs.len());
+        share.grow(decoded_length(encoded))?;
+        let added = add(self, encoded);
+        share.set(self.pairs[before..].iter().map(|it| it.0.capacity() + it.1.capacity()).sum())?;
+        self.shares.push(Arc::new(share));
+        Ok(added)
+    }
+
+    /// The first value of this name that is not empty.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        let values = self.pairs.iter().filter(|pair| pair.0 == name);
+        values.map(|pair| pair.1.as_str()).find(|value| !value.is_empty())
+    }
+}
+
+/// The value of `name=value` behind a semicolon in a header, without its quotes.
+fn attribute<'h>(header: &'h str, name: &str) -> Option<&'h str> {
+    let mut pairs = header.split(';').filter_map(|pair| pair.split_once('='));
+    let (_, value) = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
+    Some(value.trim().trim_matches('"'))
+}
+
+/// Undoes percent-encoding, and `+` for a space. What is no encoding stands for itself.
+fn decode(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(decoded_length(text));
+    let mut rest = text.as_bytes();
+    while let Some((first, behind)) = rest.split_first() {
+        rest = behind;
+        bytes.push(match first {
+            b'+' => b' ',
+            b'%' => match behind.first_chunk::<2>().and_then(hex) {
+                Some(byte) => {
+                    rest = &behind[2..];
+                    byte
+                }
+                None => b'%',
+            },
+            other => *other,
+        });
+    }
+    String::from_utf8(bytes)
+        .unwrap_or_else(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+}
+
+/// The length of a text after it is decoded, if its encoding is valid.
+fn decoded_length(text: &str) -> usize {
+    text.len().saturating_sub(2 * text.bytes().filter(|byte| *byte == b'%').count())
+}
+
+fn hex(digits: &[u8; 2]) -> Option<u8> {
+    let digit = |digit: u8| char::from(digit).to_digit(16);
+    u8::try_from(digit(digits[0])? * 16 + digit(digits[1])?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_decoded_and_empty_ones_are_absent() {
+        let all = Parameters::read("db=a%20b+c&rp=&precision=s&x&q=100%&u=%C3%A4%zz&db=second");
+        assert_eq!(all.get("db"), Some("a b c"));
+        assert_eq!((all.get("rp"), all.get("x"), all.get("nothing")), (None, None, None));
+        assert_eq!((all.get("q"), all.get("u")), (Some("100%"), Some("ä%zz")));
+    }
+
+    #[test]
+    fn a_form_adds_to_the_url_and_does_not_replace_it() {
+        let mut all = Parameters::read("db=url&epoch=");
+        all.add("db=form&q=SHOW+DATABASES&epoch=ms");
+        assert_eq!((all.get("db"), all.get("epoch")), (Some("url"), Some("ms")));
+        assert_eq!(all.get("q"), Some("SHOW DATABASES"));
+    }
+
+    #[test]
+    fn what_nobody_needs_takes_no_memory() {
+        let all = Parameters::read(&"a=1&".repeat(100_000));
+        assert_eq!(all.pairs.len(), MOST);
+    }
+}

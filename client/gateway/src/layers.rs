@@ -1,0 +1,24 @@
+//! Tests that the top-level modules of this crate depend on each other in one direction only.
+//!
+//! Invariant: a module imports only modules that stand after it in [`ORDER`].
+
+#[path = "../../../tests/layers.rs"]
+mod check;
+
+/// The modules from top to bottom, one layer on each line.
+#[rustfmt::skip]
+const ORDER: &[&str] = &[
+    "fuzzing", "server",
+    "jobs", "listeners",
+    "monitoring", "read", "write",
+    "request", "shared",
+    "store",
+    "access",
+    "http", "encoding",
+    "config", "sockets", "error", "address",
+];
+
+#[test]
+fn modules_import_only_the_modules_below_them() {
+    check::assert_order(ORDER, &[]);
+}

@@ -1,0 +1,49 @@
+//! `/ping`, `/health` and `/ready`: the endpoints for probes and load balancers.
+//!
+//! Invariant: these endpoints need no credentials, and send no request to the cluster.
+
+use hyper::StatusCode;
+use serde_json::json;
+
+use crate::{
+    http::{
+        answer::{self, Answer, INFLUXDB},
+        parameters::Parameters,
+    },
+    shared::Shared,
+};
+
+/// The reason why writes fail until the gateway has received the list of tokens.
+pub(crate) const STARTING: &str = "no node has said yet which tokens there are";
+
+/// Confirms that the gateway runs. With `verbose`, the answer includes the version.
+pub(crate) fn ping(parameters: &Parameters) -> Answer {
+    match parameters.get("verbose") {
+        None | Some("0" | "false") => answer::done(),
+        Some(_) => answer::json(StatusCode::OK, &json!({ "version": INFLUXDB })),
+    }
+}
+
+/// Passes while writes at the gateway's consistency level can succeed, and no node in this process has withdrawn.
+pub(crate) fn health(shared: &Shared) -> Answer {
+    let trouble = shared.store.client().cannot_write(shared.config.consistency);
+    let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
+    let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
+    let (status, name, message) = match trouble {
+        None => (StatusCode::OK, "pass", "ready for queries and writes"),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, "fail", why),
+    };
+    let value = json!({
+        "name": "influxdb", "message": message, "status": name, "checks": [], "version": INFLUXDB,
+    });
+    answer::json(status, &value)
+}
+
+/// Reports when the gateway started, and its uptime.
+pub(crate) fn ready(shared: &Shared) -> Answer {
+    let (wall, since) = shared.started;
+    let seconds = since.elapsed().as_secs();
+    let up = format!("{}h{}m{}s", seconds / 3_600, seconds / 60 % 60, seconds % 60);
+    let started = humantime::format_rfc3339_seconds(wall).to_string();
+    answer::json(StatusCode::OK, &json!({ "status": "ready", "started": started, "up": up }))
+}

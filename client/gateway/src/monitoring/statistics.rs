@@ -1,0 +1,35 @@
+//! `/debug/vars`: the figures of `SHOW STATS` as JSON.
+//!
+//! Invariant: the answer needs the same rights as the metrics do.
+
+use hyper::StatusCode;
+use quorate_influxql::Statistic;
+use serde_json::{Map, Value, json};
+
+use crate::{
+    access::Caller,
+    http::{
+        answer::{self, Answer},
+        refusal::Refusal,
+    },
+    shared::Shared,
+};
+
+/// Answers `/debug/vars`, which Telegraf's input for InfluxDB reads.
+pub(crate) async fn variables(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+    caller.may_monitor()?;
+    let all = shared.engine.statistics().await.map_err(|error| Refusal::of_query(&error))?;
+    let (started, since) = shared.started;
+    let [started, now] = [started, started + since.elapsed()]
+        .map(|it| humantime::format_rfc3339_nanos(it).to_string());
+    let system =
+        json!({"currentTime": now, "started": started, "uptime": since.elapsed().as_secs()});
+    let mut object = Map::from_iter([("system".to_owned(), system)]);
+    for Statistic { name, tags, values } in all {
+        let key =
+            Vec::from_iter([name].into_iter().chain(tags.iter().map(|(_, value)| value.as_str())))
+                .join(":");
+        object.insert(key, json!({"name": name, "tags": Value::from_iter(tags), "values": Value::from_iter(values)}));
+    }
+    Ok(answer::json(StatusCode::OK, &object.into()))
+}

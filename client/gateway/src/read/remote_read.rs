@@ -1,0 +1,252 @@
+//! `/api/v1/read` and `/api/v1/prom/read`: Prometheus remote read, as samples and as streamed chunks.
+//!
+//! Invariants: an answer has exactly the samples that match, because Prometheus does not filter them again. A request
+//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The hints of a
+//! request are ignored, so the answer always has raw samples.
+//!
+//! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
+//! them. `select` reads one selector from the cluster, and `order` sorts its series. `samples` makes a whole answer of
+//! them, `chunks` encodes them for streaming, and `resume` streams them. `buffer` counts encoded bytes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use hyper::header::{CONTENT_ENCODING, HeaderValue, USER_AGENT};
+use prost::Message;
+use quorate_influxql::{
+    Error, Governor, Held, Limit,
+    source::{Items, Source},
+};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::query_metrics;
+use crate::{
+    encoding::protobuf::{Fields, Malformed, Value},
+    http::{
+        answer::{self, Answer},
+        body,
+        refusal::Refusal,
+    },
+    request::{Request, destination},
+    shared::Shared,
+    store::Destination,
+};
+
+mod buffer;
+mod chunks;
+pub(crate) mod fuzzing;
+mod matcher;
+mod message;
+mod naming;
+mod order;
+mod resume;
+mod samples;
+mod select;
+#[cfg(test)]
+mod tests;
+
+use self::{
+    matcher::Matcher,
+    message::{ReadRequest, SAMPLES, STREAMED_XOR_CHUNKS},
+    naming::Reader,
+    select::Selector,
+};
+
+/// The most bytes of an unpacked request.
+const MAX_REQUEST_BYTES: usize = 4 << 20;
+/// The most matchers of a request, and what one takes beside its text and its pattern. A query counts as one too.
+const MAX_MATCHERS: usize = 1_024;
+const MATCHER_BYTES: usize = 1 << 10;
+/// How often a request that finds no memory for its patterns tries again.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// The form of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    Samples,
+    Chunks,
+}
+
+/// A request that has been decoded.
+struct Asked {
+    form: Form,
+    selectors: Arc<[Selector]>,
+    /// The memory of the selectors.
+    held: Held,
+}
+
+/// Why a request was not decoded.
+enum Undecoded {
+    /// Other queries have the memory.
+    Crowded(Error),
+    Refused(Refusal),
+}
+
+impl From<Error> for Undecoded {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Limit { limit: Limit::TotalMemory, .. } => Self::Crowded(error),
+            _ => Self::Refused(refusal(error)),
+        }
+    }
+}
+
+impl From<Refusal> for Undecoded {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// Answers a request with the samples that it selects.
+pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+    let pace = request.pace.clone();
+    let Asked { form, selectors, held } = receive(shared, request).await?;
+    let source = Arc::new(shared.store.client().clone());
+    if form == Form::Chunks {
+        // Prometheus reads this stream only when those of its other selectors have begun, which a busy gateway delays.
+        pace.allow_late_reading();
+    }
+    let is_unread = Arc::new(move || pace.is_unread());
+    let pieces = respond(shared.engine.governor(), form, selectors, source, is_unread);
+    let pieces = pieces.inspect(move |_| _ = held.bytes()).boxed();
+    let pieces = query_metrics::metered("remote_read", pieces).map_err(refusal);
+    if form == Form::Chunks {
+        let kind = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
+        return answer::streamed(kind, pieces).await.map(|answer| encoded(answer, "identity"));
+    }
+    answer::streamed("application/x-protobuf", pieces).await.map(|answer| encoded(answer, "snappy"))
+}
+
+/// Names the encoding of an answer, which also keeps it from being packed again by gzip.
+fn encoded(mut answer: Answer, encoding: &'static str) -> Answer {
+    answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(encoding));
+    answer
+}
+
+/// Checks and decodes a request, and gives its memory back to the writes.
+async fn receive(shared: &Shared, request: Request) -> Result<Asked, Refusal> {
+    let level = destination::of_reading(&request.parameters)?;
+    let from =
+        Destination { level, ..destination::of_metrics(&shared.config, &request.parameters)? };
+    request.caller.may_read(&from.database)?;
+    let agent = request.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+    let reader =
+        if agent.starts_with(b"Prometheus/2.") { Reader::Prometheus2 } else { Reader::Current };
+    let body = body::unpack_snappy(request.body, &request.memory_budget, &shared.config).await?;
+    let (body, begun, gone) = (Arc::new(body), Instant::now(), CancellationToken::new());
+    let _cancels = gone.clone().drop_guard();
+    loop {
+        let (body, from, gone) = (Arc::clone(&body), from.clone(), gone.clone());
+        let held = shared.engine.governor().budget().hold();
+        // Even a short pattern can take long to compile.
+        let decoding = move || Ok(decode(&body.bytes, &from, reader, held, &gone));
+        match body::work(usize::MAX, decoding).await? {
+            Ok(asked) => return Ok(asked),
+            Err(Undecoded::Refused(refusal)) => return Err(refusal),
+            Err(Undecoded::Crowded(error)) if begun.elapsed() >= shared.config.body_timeout() => {
+                return Err(refusal(error));
+            }
+            Err(Undecoded::Crowded(_)) => sleep(RETRY).await,
+        }
+    }
+}
+
+/// Decodes a request and compiles its matchers, unless its client is `gone` meanwhile.
+fn decode(
+    body: &[u8],
+    from: &Destination,
+    reader: Reader,
+    mut held: Held,
+    gone: &CancellationToken,
+) -> Result<Asked, Undecoded> {
+    let invalid = |why: &dyn std::fmt::Display| {
+        Refusal::invalid(format!("the body is no prometheus.ReadRequest: {why}"))
+    };
+    let too_large = |what| {
+        Refusal::too_large(format!("the request has more than {what}; ask for less at once"))
+    };
+    if body.len() > MAX_REQUEST_BYTES {
+        return Err(too_large(format!("{MAX_REQUEST_BYTES} bytes")).into());
+    }
+    let matchers = count_matchers(body).map_err(|error| invalid(&error))?;
+    if matchers > MAX_MATCHERS {
+        return Err(too_large(format!("{MAX_MATCHERS} matchers")).into());
+    }
+    held.set(body.len() + matchers * MATCHER_BYTES)?;
+    let ReadRequest { queries, accepted } = ReadRequest::decode(body).map_err(|it| invalid(&it))?;
+    let form = match accepted.iter().find(|kind| matches!(**kind, SAMPLES | STREAMED_XOR_CHUNKS)) {
+        Some(&STREAMED_XOR_CHUNKS) => Form::Chunks,
+        None if !accepted.is_empty() => {
+            let text = "accept the response type SAMPLES or STREAMED_XOR_CHUNKS";
+            return Err(Refusal::invalid(text).into());
+        }
+        _ => Form::Samples,
+    };
+    let mut selectors = Vec::new();
+    for mut query in queries {
+        let compiled = query.matchers.drain(..).map(|matcher| {
+            if gone.is_cancelled() {
+                return Err(Error::Interrupted);
+            }
+            // Compiling frees the text of a pattern.
+            let freed = if matcher.operator < 2 { 0 } else { matcher.value.len() };
+            let matcher = Matcher::new(matcher, reader, &mut held)?;
+            held.set(held.bytes() - freed).map(|()| matcher)
+        });
+        let matchers = compiled.collect::<Result<_, _>>()?;
+        selectors.push(Selector::new(&query, matchers, from, reader));
+    }
+    Ok(Asked { form, selectors: selectors.into(), held })
+}
+
+/// Counts the matchers of a request without decoding it. A query without any counts as one, and so do 16 response types.
+fn count_matchers(body: &[u8]) -> Result<usize, Malformed> {
+    let (mut matchers, mut types) = (0, 0);
+    for field in Fields::of(body) {
+        match field? {
+            (1, Value::Bytes(query)) => {
+                let (mut fields, mut own) = (Fields::of(query), 0);
+                while fields.next_bytes(3)?.is_some() {
+                    own += 1;
+                }
+                matchers += own.max(1);
+            }
+            (2, Value::Bytes(packed)) => types += packed.len(),
+            (2, _) => types += 1,
+            _ => {}
+        }
+    }
+    Ok(matchers + types / 16)
+}
+
+/// The body of the answer, in pieces.
+fn respond(
+    governor: &Governor,
+    form: Form,
+    selectors: Arc<[Selector]>,
+    source: Arc<dyn Source>,
+    is_unread: resume::IsUnread,
+) -> Items<Bytes> {
+    if form == Form::Chunks {
+        return resume::frames(governor.clone(), selectors, source, is_unread);
+    }
+    governor.run_repeatable(move |budget| {
+        let source = budget.reading(Arc::clone(&source));
+        let pieces = samples::answer(Arc::clone(&selectors), source, budget);
+        pieces.map_ok(|pieces| stream::iter(pieces).map(Ok)).try_flatten_stream()
+    })
+}
+
+fn refusal(error: Error) -> Refusal {
+    match error {
+        // The usual advice for a limit is about InfluxQL.
+        Error::Limit { limit, most } if !error.retryable() => Refusal::invalid(format!(
+            "the read exceeds the limit {} = {most}; shorten the time range, or select fewer series{}",
+            limit.setting(),
+            if limit == Limit::Memory { quorate_memory::advice() } else { String::new() }
+        )),
+        _ => Refusal::of_query(&error),
+    }
+}

@@ -1,0 +1,177 @@
+//! The matchers of a selector, and the conditions with which nodes apply them.
+//!
+//! Invariants: a regular expression matches the whole value, and an absent label has the empty value. Tags are not
+//! quite labels, so a condition may let more series pass than its matcher, but never fewer. The matcher has the last word.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_influxql::{Error, Held, Pattern};
+use quorate_protocol::select::Condition;
+
+use super::{
+    message::{Label, LabelMatcher},
+    naming::{self, Reader},
+};
+use crate::encoding::escape;
+
+/// Matches every value that is not ASCII. It may be invalid UTF-8, and then differs from its label.
+const NOT_ASCII: &str = r"(?-u:[\x80-\xff])";
+
+/// A test of one label.
+#[derive(Clone, Debug)]
+pub(super) struct Matcher {
+    pub(super) name: String,
+    test: Test,
+    is_negated: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Test {
+    /// Values in ascending order.
+    OneOf(Arc<[Bytes]>),
+    Pattern(Pattern),
+}
+
+impl Matcher {
+    /// Compiles a matcher, and adds its memory to `held`.
+    pub(super) fn new(
+        matcher: LabelMatcher,
+        reader: Reader,
+        held: &mut Held,
+    ) -> Result<Self, Error> {
+        let LabelMatcher { operator, name, value } = matcher;
+        let test = match operator {
+            0 | 1 => Ok(Test::OneOf([value.into()].into())),
+            2 | 3 => anchored(&value, reader, held),
+            _ => Err(Error::statement(format!("its type is {operator}; use =, !=, =~ or !~"))),
+        };
+        let test = test.map_err(|error| match error {
+            Error::Statement(why) => {
+                Error::Statement(format!("the matcher for label {name:?}: {why}"))
+            }
+            other => other,
+        })?;
+        Ok(Self { name, test, is_negated: operator % 2 == 1 })
+    }
+
+    pub(super) fn accepts(&self, value: &str) -> bool {
+        let is_found = match &self.test {
+            Test::OneOf(values) => {
+                values.binary_search_by(|it| it[..].cmp(value.as_bytes())).is_ok()
+            }
+            Test::Pattern(pattern) => pattern.is_match(value),
+        };
+        is_found != self.is_negated
+    }
+
+    pub(super) fn accepts_series(&self, labels: &[Label]) -> bool {
+        let label = labels.iter().find(|label| label.name == self.name);
+        self.accepts(label.map_or("", |label| &label.value))
+    }
+
+    /// All values that the matcher accepts, if it lists them.
+    pub(super) fn values(&self) -> Option<&Arc<[Bytes]>> {
+        match &self.test {
+            Test::OneOf(values) if !self.is_negated => Some(values),
+            _ => None,
+        }
+    }
+
+    /// The bytes of its condition in a request, roughly. None if nodes refuse the pattern.
+    pub(super) fn request_bytes(&self) -> Option<usize> {
+        let test = match &self.test {
+            Test::OneOf(values) => values.iter().map(|value| value.len() + 4).sum(),
+            Test::Pattern(pattern) => pattern.for_nodes()?.len(),
+        };
+        Some(test + 2 * self.name.len() + 64)
+    }
+
+    /// Whether the label may come from a tag with another key, as `host_name` does from `host.name`.
+    pub(super) fn may_be_renamed(&self) -> bool {
+        self.name.contains('_')
+    }
+
+    /// Whether the label can come from the tag with this key.
+    pub(super) fn concerns(&self, key: &[u8]) -> bool {
+        key == self.name.as_bytes() || naming::label_name(key) == self.name
+    }
+
+    /// The condition for the nodes, if there is a safe one. If the label [may be renamed](Self::may_be_renamed), `keys`
+    /// must have all stored tag keys that it [concerns](Self::concerns), and the marker of escaped labels if it is stored.
+    pub(super) fn condition(&self, keys: &BTreeSet<Vec<u8>>) -> Option<Condition> {
+        let key = self.source(keys)?;
+        let test = match &self.test {
+            Test::Pattern(pattern) => Condition::tag_matches(key, pattern.for_nodes()?),
+            Test::OneOf(values) => {
+                Condition::TagIn { key: Bytes::copy_from_slice(key), values: values.to_vec() }
+            }
+        };
+        if self.stored_values(keys).is_some() {
+            return Some(test);
+        }
+        let test = if self.is_negated { !test } else { test };
+        Some(
+            test.or(!Condition::tag(escape::MARKER, "")).or(Condition::tag_matches(key, NOT_ASCII)),
+        )
+    }
+
+    /// A tag key and values, one of which every matching series has. `keys` are as for [`Self::condition`].
+    pub(super) fn stored_values(&self, keys: &BTreeSet<Vec<u8>>) -> Option<(Bytes, Arc<[Bytes]>)> {
+        let (key, values) = (self.source(keys)?, self.values()?);
+        let is_stored_as_is = |value: &Bytes| {
+            escape::is_plain(key, value)
+                && !String::from_utf8_lossy(value).contains(char::REPLACEMENT_CHARACTER)
+        };
+        let may_have_escaped_key = self.may_be_renamed() && keys.contains(escape::MARKER);
+        (!may_have_escaped_key && values.iter().all(is_stored_as_is))
+            .then(|| (Bytes::copy_from_slice(key), Arc::clone(values)))
+    }
+
+    /// The key of the tag that decides, if a single one does.
+    fn source<'a>(&'a self, keys: &'a BTreeSet<Vec<u8>>) -> Option<&'a [u8]> {
+        let name = self.name.as_bytes();
+        let mut sources = keys.iter().filter(|key| self.concerns(key));
+        let key = sources.next().map_or(name, Vec::as_slice);
+        // Whether a tag is renamed depends on its series, so a series with the tag may still lack this label.
+        let is_certain = key == name && naming::label_name(key) == self.name;
+        (sources.next().is_none() && (is_certain || !self.accepts(""))).then_some(key)
+    }
+}
+
+/// The test for a pattern that matches whole values.
+fn anchored(text: &str, reader: Reader, held: &mut Held) -> Result<Test, Error> {
+    let before = held.bytes();
+    // The group below would balance a pattern such as `a)|(b`, and lose its anchors. A translation is up to seven times
+    // as long as its text, but only for classes.
+    held.set(before + 4 * text.len() + 32 * text.matches('\\').count())?;
+    Pattern::translate(text).map_err(Error::Statement)?;
+    held.set(before + text.len())?;
+    let flags = if reader == Reader::Prometheus2 { "" } else { "s" };
+    let pattern = Pattern::counted(&format!("^(?{flags}:{text}{})$", end_of_quote(text)), held)?;
+    let Some(count) = pattern.values().map(Iterator::count) else {
+        held.set(held.bytes() - text.len())?;
+        return Ok(Test::Pattern(pattern));
+    };
+    held.set(held.bytes() + 3 * count * size_of::<Bytes>())?;
+    let values: Arc<[Bytes]> = pattern.values().into_iter().flatten().collect();
+    drop(pattern);
+    held.set(
+        before + values.iter().map(|value| size_of::<Bytes>() + value.len() + 4).sum::<usize>(),
+    )?;
+    Ok(Test::OneOf(values))
+}
+
+/// What ends a quote that the pattern leaves open, as in `\Qa.b`. The quote would take in what follows the pattern.
+fn end_of_quote(mut text: &str) -> &'static str {
+    while let Some((_, escaped)) = text.split_once('\\') {
+        let mut characters = escaped.chars();
+        let is_quote = characters.next() == Some('Q');
+        text = characters.as_str();
+        if is_quote {
+            let Some((_, behind)) = text.split_once("\\E") else { return "\\E" };
+            text = behind;
+        }
+    }
+    ""
+}

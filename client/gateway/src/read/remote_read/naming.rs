@@ -1,0 +1,243 @@
+//! Gives stored series their names and labels in Prometheus. Each numeric or boolean field is a metric.
+//!
+//! Invariants: a series that came by remote write gets its own labels back, unless the reader would refuse them. All
+//! other series get classic names, which stay the same when the reader is upgraded. Metrics whose stored names differ in
+//! more than their separators get different names. Labels are valid UTF-8, sorted by
+//! name, and have each name once, because a single bad label makes Prometheus reject the whole answer.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use quorate_client::FieldType;
+use quorate_influxql::{Budget, Error, Held};
+use quorate_protocol::{
+    map::{Field, Measurement, Schema},
+    point::key::SeriesName,
+};
+
+use super::message::Label;
+use crate::{
+    encoding::escape,
+    write::prometheus::{BITS_FIELD, FIELD, NAME, NAMELESS},
+};
+
+/// The label that has the metric's name.
+pub(super) const NAME_LABEL: &str = "__name__";
+/// The label for a tag `__name__` that differs from its measurement, as after `SELECT INTO`.
+const EXPORTED_NAME: &str = "exported_name";
+/// The measurement in whose fields Telegraf can keep all metrics that it scrapes.
+const SCRAPED: &[u8] = b"prometheus";
+/// The characters that only separate words. Senders exchange them for each other, so they do not tell metrics apart.
+const SEPARATORS: &str = "_.-/ ";
+/// What a name takes in tables beside its text.
+const NAME_BYTES: usize = 192;
+
+/// The program that reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reader {
+    /// It accepts only classic names, and the dot of its regular expressions matches no newline.
+    Prometheus2,
+    /// It accepts any name in UTF-8, as Prometheus 3 does.
+    Current,
+}
+
+/// How a series was written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    RemoteWrite,
+    Other,
+}
+
+impl Origin {
+    pub(super) fn of(series: &SeriesName) -> Self {
+        let is_named = series.tag(NAME) == Some(&series.measurement[..]);
+        if is_named || series.measurement == NAMELESS { Self::RemoteWrite } else { Self::Other }
+    }
+
+    fn keeps_names(self, reader: Reader) -> bool {
+        self == Self::RemoteWrite && reader == Reader::Current
+    }
+}
+
+/// A field as a metric, in the series of one origin.
+#[derive(Debug)]
+pub(super) struct Metric {
+    pub(super) origin: Origin,
+    pub(super) field: Bytes,
+    /// Whether the integers of the field are the bits of floats.
+    pub(super) is_bits: bool,
+    /// The name, which is empty for samples that were written without one.
+    pub(super) name: String,
+    /// The name that replaces an [ambiguous](ambiguous_names) one, if `name` has lost characters other than separators.
+    pub(super) spelled: Option<String>,
+    /// The label `le` or `quantile`, if the field is a bucket or a quantile.
+    pub(super) part: Option<Label>,
+}
+
+/// All metrics that the series of a measurement can have.
+pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterator<Item = Metric> {
+    let numeric = measurement.fields.iter().filter(|field| field.kind != FieldType::String);
+    numeric.flat_map(move |field| {
+        [Origin::RemoteWrite, Origin::Other]
+            .map(|origin| metric(measurement, field, origin, reader))
+    })
+}
+
+/// The classic names that stand for different metrics of a policy, such as `_` for both `%` and `€`. Only a name that
+/// has lost characters can be one, and `held` counts those.
+pub(super) async fn ambiguous_names(
+    schema: Schema<'_>,
+    reader: Reader,
+    (budget, held): (&Budget, &mut Held),
+) -> Result<HashSet<String>, Error> {
+    let (mut spellings, mut ambiguous) = (HashMap::new(), HashSet::new());
+    for is_first_pass in [true, false] {
+        for measurement in schema.measurements {
+            for Metric { name, spelled, .. } in metrics(measurement, reader) {
+                match (spellings.get(&name), spelled) {
+                    (Some(known), spelled) if Some(known) != spelled.as_ref() => {
+                        ambiguous.insert(name);
+                    }
+                    (None, Some(spelled)) if is_first_pass => {
+                        held.set(held.bytes() + NAME_BYTES + 2 * name.len() + spelled.len())?;
+                        spellings.insert(name, spelled);
+                    }
+                    _ => {}
+                }
+            }
+            budget.pause().await;
+        }
+    }
+    Ok(ambiguous)
+}
+
+/// How many of these ascending measurements, from the first on, can have no metric with one of these names. This spares a
+/// read the names of nearly all other measurements.
+pub(super) fn count_without(measurements: &[Arc<Measurement>], names: &[Bytes]) -> usize {
+    let Some(first) = measurements.first().map(|it| &it.name[..]) else { return 0 };
+    let longest =
+        names.iter().try_fold(0, |most, name| Some(excluding_prefix(first, name)?.max(most)));
+    let Some(prefix) = longest.map(|len| &first[..len]) else { return 0 };
+    // These two have metrics of any name.
+    let special = [NAMELESS, SCRAPED].into_iter().filter(|it| *it >= first).min();
+    measurements.partition_point(|it| {
+        it.name.starts_with(prefix) && special.is_none_or(|special| &it.name[..] < special)
+    })
+}
+
+/// The number of first bytes of a measurement that show it to have no metric of this name, if any do.
+fn excluding_prefix(measurement: &[u8], name: &[u8]) -> Option<usize> {
+    let mut letters = name.iter().copied().filter(u8::is_ascii_alphanumeric);
+    // A character that is spelled out adds letters to the name.
+    let mut plain = measurement.iter().copied().take_while(|byte| !is_spelled(char::from(*byte)));
+    plain
+        .position(|byte| byte.is_ascii_alphanumeric() && letters.next() != Some(byte))
+        .map(|at| at + 1)
+}
+
+fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Reader) -> Metric {
+    let is_bits = origin == Origin::RemoteWrite
+        && field.name == BITS_FIELD
+        && field.kind == FieldType::Integer;
+    let is_main = is_bits || matches!(&field.name[..], FIELD | b"gauge" | b"counter");
+    let (base, suffix) = (&measurement.name[..], text(&field.name));
+    let has = |name: &[u8]| measurement.field(name).is_some();
+    // OTLP and Telegraf name the fields of histograms and summaries after their bounds and quantiles.
+    let is_part = has(b"count") && suffix.parse::<f64>().is_ok_and(|number| !number.is_nan());
+    let part = |name: &str| Some(Label { name: name.to_owned(), value: suffix.clone() });
+    let (name, part) = match &measurement.name[..] {
+        NAMELESS if is_main => (Vec::new(), None),
+        _ if is_main => (base.to_vec(), None),
+        _ if is_part && has(b"+Inf") => ([base, b"_bucket"].concat(), part("le")),
+        _ if is_part && has(b"sum") => (base.to_vec(), part("quantile")),
+        SCRAPED => (field.name.to_vec(), None),
+        _ => ([base, b"_", &field.name].concat(), None),
+    };
+    let (name, spelled) = if origin.keeps_names(reader) {
+        (text(&name), None)
+    } else {
+        (classic(&text(&name), ":"), spelled(&name))
+    };
+    Metric { origin, field: field.name.clone(), is_bits, name, spelled, part }
+}
+
+/// The labels that the metrics of a series share. The values of tags that get the same name are joined by semicolons.
+pub(super) fn shared_labels(series: SeriesName, reader: Reader) -> BTreeMap<String, String> {
+    let keeps_names = Origin::of(&series).keeps_names(reader);
+    let mut labels = BTreeMap::new();
+    for (key, value) in escape::labels(series.tags) {
+        if key == NAME && value == series.measurement {
+            continue;
+        }
+        let name = if keeps_names && key != NAME { text(&key) } else { label_name(&key) };
+        add(&mut labels, name, &text(&value));
+    }
+    labels
+}
+
+impl Metric {
+    /// All labels of this metric in a series that has these shared labels.
+    pub(super) fn labels(&self, mut labels: BTreeMap<String, String>) -> Vec<Label> {
+        if !self.name.is_empty() {
+            labels.insert(NAME_LABEL.to_owned(), self.name.clone());
+        }
+        if let Some(part) = &self.part {
+            add(&mut labels, part.name.clone(), &part.value);
+        }
+        labels.into_iter().map(|(name, value)| Label { name, value }).collect()
+    }
+}
+
+fn add(labels: &mut BTreeMap<String, String>, name: String, value: &str) {
+    let joined = labels.entry(name).or_default();
+    if !joined.is_empty() {
+        joined.push(';');
+    }
+    joined.push_str(value);
+}
+
+/// The classic name of the label for a tag.
+pub(super) fn label_name(key: &[u8]) -> String {
+    let name = classic(&text(key), "");
+    if name == NAME_LABEL { EXPORTED_NAME.to_owned() } else { name }
+}
+
+/// Replaces all characters except ASCII letters, digits and `allowed` by underscores, and puts one before a first digit.
+fn classic(name: &str, allowed: &str) -> String {
+    let prefix = name.starts_with(|first: char| first.is_ascii_digit()).then_some('_');
+    let replace =
+        |it: char| if it.is_ascii_alphanumeric() || allowed.contains(it) { it } else { '_' };
+    prefix.into_iter().chain(name.chars().map(replace)).collect()
+}
+
+/// Whether a classic name cannot have this character, although it means something.
+fn is_spelled(character: char) -> bool {
+    !character.is_ascii_alphanumeric() && character != ':' && !SEPARATORS.contains(character)
+}
+
+/// The classic name in which such characters appear as their code points, like `_b0_C` for `°C`. A byte that is not UTF-8
+/// appears like `_xb0_`. Returns `None` if the name has neither.
+fn spelled(name: &[u8]) -> Option<String> {
+    if !name.iter().any(|byte| is_spelled(char::from(*byte))) {
+        return None;
+    }
+    let mut spelled = String::new();
+    for chunk in name.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            if is_spelled(character) {
+                spelled.push_str(&format!("_{:x}_", u32::from(character)));
+            } else {
+                spelled.push(character);
+            }
+        }
+        spelled.extend(chunk.invalid().iter().map(|byte| format!("_x{byte:x}_")));
+    }
+    Some(classic(&spelled, ":"))
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

@@ -1,0 +1,248 @@
+//! Turns rows, which arrive in order of their series keys, into series in order of their labels.
+//!
+//! The two orders are nearly the same. They differ where tags are renamed or escaped, or sort before `__name__`. So the
+//! series of the answer are known and sorted first, and then their metrics are read one after another.
+//!
+//! Invariants: a series is handed out as soon as it and all series before it are complete, so only series that arrive
+//! early wait in memory. Stored series that have the same labels become one series, with one sample for each millisecond.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+
+use bytes::Bytes;
+use quorate_client::read::{Column, Rows, ValueRef};
+use quorate_influxql::{Budget, Error, Held};
+
+use super::{
+    message::{Label, Sample, Series},
+    naming::Metric,
+};
+use crate::write::prometheus::NS_PER_MS;
+
+/// What a series takes beside its labels: its entry in a tree, and its slot in a vector that grows by doubling.
+const SERIES_BYTES: usize = 64 + 2 * size_of::<Slot>();
+/// What a field of a series takes beside its key.
+const FEED_BYTES: usize = 16 + 2 * size_of::<Feed>();
+/// What a scan takes beside its name and the labels of its first series.
+const SCAN_BYTES: usize = 1 << 10;
+
+/// The labels of a series as bytes that sort as the labels do. Each byte of UTF-8 is raised by one, so that a zero can
+/// end each name and each value.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SortKey(Box<[u8]>);
+
+impl SortKey {
+    pub(super) fn of(labels: &[Label]) -> Self {
+        let texts = || labels.iter().flat_map(|label| [&label.name, &label.value]);
+        let mut key = Vec::with_capacity(texts().map(|text| text.len() + 1).sum());
+        for text in texts() {
+            key.extend(text.bytes().map(|byte| byte + 1));
+            key.push(0);
+        }
+        Self(key.into())
+    }
+
+    fn labels(&self) -> Vec<Label> {
+        let mut texts = self.0.split(|byte| *byte == 0).map(|raised| {
+            String::from_utf8(raised.iter().map(|byte| byte - 1).collect()).unwrap_or_default()
+        });
+        std::iter::from_fn(|| Some(Label { name: texts.next()?, value: texts.next()? })).collect()
+    }
+}
+
+/// The memory of an allocation. The allocator rounds its size up.
+const fn allocated(bytes: usize) -> usize {
+    bytes + bytes / 8
+}
+
+/// One field of a stored series.
+#[derive(Debug)]
+struct Feed {
+    key: Box<[u8]>,
+    field: Bytes,
+    is_bits: bool,
+    slot: usize,
+}
+
+/// The read of one metric.
+#[derive(Debug)]
+struct Scan {
+    measurement: Bytes,
+    fields: BTreeSet<Bytes>,
+    /// The first series of the answer that needs this scan.
+    first: SortKey,
+    /// The feeds that may still get rows, in order of key.
+    feeds: VecDeque<Feed>,
+}
+
+/// A series of the answer.
+#[derive(Debug, Default)]
+struct Slot {
+    samples: Vec<Sample>,
+    /// How many of its feeds may still get rows.
+    open: usize,
+}
+
+/// The series of an answer, while they are being listed.
+#[derive(Debug)]
+pub(super) struct Listing {
+    sorter: Sorter,
+    /// The position of each scan, by the measurement and the name of its metric.
+    positions: HashMap<Bytes, HashMap<String, usize>>,
+}
+
+impl Listing {
+    pub(super) fn new(budget: Budget) -> Self {
+        let (series, slots, scans) = (BTreeMap::new(), Vec::new(), VecDeque::new());
+        let sorter = Sorter { series, slots, scans, held: budget.hold(), lent: 0, budget };
+        Self { sorter, positions: HashMap::new() }
+    }
+
+    /// Adds a metric of the stored series with this key to the series with these labels. The keys of a measurement must
+    /// come in ascending order.
+    pub(super) async fn add(
+        &mut self,
+        labels: SortKey,
+        measurement: &Bytes,
+        key: &[u8],
+        metric: &Metric,
+    ) -> Result<(), Error> {
+        let Sorter { series, slots, scans, budget, held, .. } = &mut self.sorter;
+        let positions = self.positions.entry(measurement.clone()).or_default();
+        let position = positions.get(&metric.name).copied();
+        let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.0.len(), |_| 0);
+        let bytes = SERIES_BYTES + FEED_BYTES + allocated(labels.0.len() + key.len()) + scan_bytes;
+        held.reserve(held.bytes() + bytes).await?;
+        let position = position.unwrap_or_else(|| {
+            let (measurement, first) = (measurement.clone(), labels.clone());
+            scans.push_back(Scan {
+                measurement,
+                fields: BTreeSet::new(),
+                first,
+                feeds: VecDeque::new(),
+            });
+            positions.insert(metric.name.clone(), scans.len() - 1);
+            scans.len() - 1
+        });
+        let scan = &mut scans[position];
+        if labels < scan.first {
+            scan.first = labels.clone();
+        }
+        let slot = *series.entry(labels).or_insert(slots.len());
+        if slot == slots.len() {
+            budget.count(1, 0)?;
+            slots.push(Slot::default());
+        }
+        slots[slot].open += 1;
+        scan.fields.insert(metric.field.clone());
+        let (field, is_bits) = (metric.field.clone(), metric.is_bits);
+        scan.feeds.push_back(Feed { key: key.into(), field, is_bits, slot });
+        Ok(())
+    }
+
+    /// Puts the scans in the order in which the answer needs them.
+    pub(super) fn finish(mut self) -> Sorter {
+        self.sorter.scans.make_contiguous().sort_by(|one, other| one.first.cmp(&other.first));
+        self.sorter
+    }
+}
+
+/// Collects the samples of an answer.
+#[derive(Debug)]
+pub(super) struct Sorter {
+    /// The slot of each series that has not been handed out.
+    series: BTreeMap<SortKey, usize>,
+    slots: Vec<Slot>,
+    /// The present scan, and those that follow.
+    scans: VecDeque<Scan>,
+    budget: Budget,
+    held: Held,
+    /// The bytes of the last series that was handed out. They count until the next one is asked for.
+    lent: usize,
+}
+
+impl Sorter {
+    /// The measurement and the fields of the present scan, or `None` after the last scan.
+    pub(super) fn scan(&self) -> Option<(Bytes, Vec<Bytes>)> {
+        let scan = self.scans.front()?;
+        Some((scan.measurement.clone(), scan.fields.iter().cloned().collect()))
+    }
+
+    /// Takes rows of the present scan. It ignores series that were not listed: they do not match, or are newer than the read.
+    pub(super) async fn push(&mut self, key: &[u8], rows: &Rows) -> Result<(), Error> {
+        let Self { scans, slots, budget, held, .. } = self;
+        let Some(Scan { feeds, .. }) = scans.front_mut() else { return Ok(()) };
+        let passed = feeds.partition_point(|feed| feed.key[..] < *key);
+        feeds.drain(..passed).for_each(|feed| slots[feed.slot].open -= 1);
+        let own = feeds.partition_point(|feed| feed.key[..] == *key);
+        // Of two samples at one time the later one counts, so a number replaces a staleness marker.
+        for is_bits in [true, false] {
+            for feed in feeds.range(..own) {
+                let column = rows.column_named(&feed.field).filter(|_| feed.is_bits == is_bits);
+                let Some(column) = column else { continue };
+                let samples = &mut slots[feed.slot].samples;
+                let (before, old) = (samples.len(), samples.capacity());
+                let added = read(&rows.times, column, is_bits).count();
+                budget.count(0, added)?;
+                if before + added > old {
+                    let capacity = (before + added).max(old + old / 4);
+                    held.reserve(held.bytes() + capacity * size_of::<Sample>()).await?;
+                    samples.reserve_exact(capacity - before);
+                    held.set(held.bytes() - old * size_of::<Sample>())?;
+                }
+                samples.extend(read(&rows.times, column, is_bits));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the present scan has no more rows.
+    pub(super) fn end_scan(&mut self) {
+        for feed in self.scans.pop_front().into_iter().flat_map(|scan| scan.feeds) {
+            self.slots[feed.slot].open -= 1;
+        }
+    }
+
+    /// The next series that has samples, if it is complete.
+    pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
+        self.held.set(self.held.bytes() - std::mem::take(&mut self.lent))?;
+        while let Some(next) =
+            self.series.first_entry().filter(|it| self.slots[*it.get()].open == 0)
+        {
+            let (key, slot) = next.remove_entry();
+            let mut samples = std::mem::take(&mut self.slots[slot].samples);
+            if !samples.is_empty() {
+                self.lent = samples.capacity() * size_of::<Sample>();
+                if !samples.is_sorted_by(|one, next| one.time < next.time) {
+                    let _sorting = self.budget.reserve(size_of_val(&samples[..])).await?;
+                    keep_last_of_each_time(&mut samples);
+                }
+                let labels = key.labels();
+                return Ok(Some((key, Series { labels, samples })));
+            }
+            self.budget.pause().await;
+        }
+        Ok(None)
+    }
+}
+
+fn read(times: &[i64], column: &Column, is_bits: bool) -> impl Iterator<Item = Sample> {
+    times.iter().enumerate().filter_map(move |(row, time)| {
+        let bits = match column.get(row)? {
+            ValueRef::Integer(bits) if is_bits => bits.cast_unsigned(),
+            ValueRef::Boolean(value) => f64::from(u8::from(value)).to_bits(),
+            number => number.as_f64()?.to_bits(),
+        };
+        Some(Sample { bits, time: time.div_euclid(NS_PER_MS) })
+    })
+}
+
+fn keep_last_of_each_time(samples: &mut Vec<Sample>) {
+    samples.sort_by_key(|sample| sample.time);
+    samples.dedup_by(|later, kept| {
+        let is_repeated = later.time == kept.time;
+        if is_repeated {
+            *kept = *later;
+        }
+        is_repeated
+    });
+}

@@ -1,0 +1,331 @@
+//! Finds and reads the series of one selector.
+//!
+//! The cluster map says which fields have a matching name, the index of the nodes says which series have matching labels,
+//! and then each metric that has such series is read.
+//!
+//! Invariant: a stream that ends without an error has every matching sample that was stored at the consistency level
+//! before the read began, with the series in order of their labels.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use quorate_client::{
+    Query,
+    read::{Rows, SeriesName},
+};
+use quorate_influxql::{
+    Budget, Error, Held, SeriesFilter,
+    source::{self, Items, Source},
+};
+use quorate_protocol::{
+    map::{Measurement, Schema},
+    point::key::{measurement_of, unescape_measurement, unescape_tag},
+    select::{Condition, Listed},
+};
+
+use super::{
+    matcher::Matcher,
+    message::{ReadQuery, Series},
+    naming::{self, Metric, NAME_LABEL, Origin, Reader},
+    order::{Listing, SortKey, Sorter},
+};
+use crate::{encoding::escape, store::Destination, write::prometheus::NS_PER_MS};
+
+/// The most bytes of the conditions that go to the nodes. Further matchers are applied by a [`SeriesFilter`].
+const CONDITION_BYTES: usize = 32 << 10;
+/// A longer list of names is not compared with each measurement, but searched for each metric.
+const FEW_NAMES: usize = 16;
+/// What a measurement takes in the tables of a read, and what a metric takes beside its name.
+const MEASUREMENT_BYTES: usize = 256;
+const METRIC_BYTES: usize = 2 * size_of::<Metric>() + 32;
+
+/// The metrics with a matching name, by measurement.
+type Candidates = BTreeMap<Bytes, Vec<Metric>>;
+
+/// What decides how a measurement is narrowed: the positions of the matchers on tags, and the stored keys that they concern.
+type Tags = (Vec<usize>, BTreeSet<Vec<u8>>);
+
+/// A query without its measurement, and a source that has dropped the series which its condition could not.
+type Narrowed = Arc<(Query, Arc<dyn Source>)>;
+
+/// One query of a request.
+#[derive(Debug)]
+pub(super) struct Selector {
+    /// The database, the policy, the level and the time range.
+    query: Query,
+    matchers: Vec<Matcher>,
+    reader: Reader,
+}
+
+impl Selector {
+    pub(super) fn new(
+        asked: &ReadQuery,
+        matchers: Vec<Matcher>,
+        from: &Destination,
+        reader: Reader,
+    ) -> Self {
+        let mut query = Query::all(&from.database);
+        query.policy.clone_from(&from.policy);
+        query.level = from.level;
+        query.from = asked.start.saturating_mul(NS_PER_MS);
+        query.to = asked.end.saturating_add(1).saturating_mul(NS_PER_MS);
+        Self { query, matchers, reader }
+    }
+
+    /// Lists the matching series, or those that sort `after` one.
+    pub(super) async fn read(
+        &self,
+        source: Arc<dyn Source>,
+        budget: Budget,
+        after: Option<SortKey>,
+    ) -> Result<Reading, Error> {
+        source.confirm(self.query.level).await?;
+        let (map, mut query, mut held) = (source.map(), self.query.clone(), budget.hold());
+        let database = source::database(&map, Some(&query.database))?;
+        let policy = source::policy(database, query.policy.as_deref())?;
+        let schema = map.schema(database, policy.id);
+        query.policy = Some(policy.name.clone());
+        let candidates = self.candidates(schema, &budget, &mut held).await?;
+        // A selector such as `{job="a"}` lists the database once, instead of each of its thousands of measurements.
+        let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
+        let scopes: Vec<Option<Bytes>> =
+            if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
+        let mut listing = Listing::new(budget.clone());
+        let (mut queries, mut known) = (HashMap::new(), HashMap::<Tags, Narrowed>::new());
+        for scope in scopes {
+            let whole = Query { measurement: scope.clone(), ..query.clone() };
+            let tags = self.tags(&*source, whole, &candidates).await?;
+            if !known.contains_key(&tags) {
+                let narrowed = self.narrowed(query.clone(), &tags, &source, &budget, &mut held)?;
+                known.insert(tags.clone(), narrowed);
+            }
+            let (query, source) = &*known[&tags];
+            let listed = Query { measurement: scope.clone(), ..query.clone() };
+            let mut keys = source.list(listed, Listed::Series);
+            while let Some(key) = keys.try_next().await? {
+                self.add_matching(&key, &candidates, after.as_ref(), (&mut listing, &budget))
+                    .await?;
+            }
+            queries.insert(scope, Arc::clone(&known[&tags]));
+        }
+        Ok(Reading { queries, sorter: listing.finish(), rows: None, budget, _held: held })
+    }
+
+    async fn candidates(
+        &self,
+        schema: Schema<'_>,
+        budget: &Budget,
+        held: &mut Held,
+    ) -> Result<Candidates, Error> {
+        let (mut candidates, mut ambiguous) = (Candidates::new(), None);
+        if self.query.from >= self.query.to {
+            return Ok(candidates);
+        }
+        let mut rest = schema.measurements;
+        while let Some(measurement) = rest.first() {
+            budget.pause().await;
+            let unasked = self.count_unasked(rest);
+            rest = &rest[unasked.max(1)..];
+            if unasked > 0 {
+                continue;
+            }
+            // Most reads ask for no name that could be ambiguous, and need not look at the names of the whole database.
+            let (mut metrics, is_in_doubt) = {
+                let is_in_doubt = Cell::new(false);
+                let metrics = self.metrics_of(measurement, |_| {
+                    is_in_doubt.set(true);
+                    false
+                });
+                (metrics, is_in_doubt.get())
+            };
+            if is_in_doubt {
+                let names = match ambiguous.take() {
+                    Some(names) => names,
+                    None => naming::ambiguous_names(schema, self.reader, (budget, held)).await?,
+                };
+                metrics = self.metrics_of(measurement, |name| names.contains(name));
+                ambiguous = Some(names);
+            }
+            if !metrics.is_empty() {
+                let bytes: usize = metrics.iter().map(|it| METRIC_BYTES + it.name.len()).sum();
+                held.reserve(held.bytes() + MEASUREMENT_BYTES + bytes).await?;
+                candidates.insert(measurement.name.clone(), metrics);
+            }
+        }
+        Ok(candidates)
+    }
+
+    /// How many of these ascending measurements, from the first on, have none of the names that a matcher lists.
+    fn count_unasked(&self, measurements: &[Arc<Measurement>]) -> usize {
+        let on_name = self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
+        let lists = on_name.filter_map(Matcher::values).filter(|it| it.len() <= FEW_NAMES);
+        lists.map(|names| naming::count_without(measurements, names)).max().unwrap_or(0)
+    }
+
+    fn metrics_of(
+        &self,
+        measurement: &Measurement,
+        is_ambiguous: impl Fn(&str) -> bool,
+    ) -> Vec<Metric> {
+        let on_name = || self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
+        let is_asked = |name: &str| on_name().all(|matcher| matcher.accepts(name));
+        let named = naming::metrics(measurement, self.reader).filter_map(|mut metric| {
+            if let Some(spelled) = metric.spelled.take()
+                && (is_asked(&metric.name) || is_asked(&spelled))
+                && is_ambiguous(&metric.name)
+            {
+                metric.name = spelled;
+            }
+            is_asked(&metric.name).then_some(metric)
+        });
+        named.collect()
+    }
+
+    /// Finds out what the matchers mean for the tags of the query's measurement, or of all measurements.
+    async fn tags(
+        &self,
+        source: &dyn Source,
+        query: Query,
+        candidates: &Candidates,
+    ) -> Result<Tags, Error> {
+        let positions = self.matchers_on_tags(query.measurement.as_ref(), candidates);
+        let on_tags: Vec<&Matcher> = positions.iter().map(|at| &self.matchers[*at]).collect();
+        let mut keys = BTreeSet::new();
+        if on_tags.iter().any(|matcher| matcher.may_be_renamed()) {
+            let mut listed = source.list(query, Listed::TagKeys);
+            while let Some(entry) = listed.try_next().await? {
+                let key =
+                    unescape_tag(entry.get(measurement_of(&entry).len() + 1..).unwrap_or_default());
+                if key == escape::MARKER || on_tags.iter().any(|matcher| matcher.concerns(&key)) {
+                    keys.insert(key);
+                }
+            }
+        }
+        Ok((positions, keys))
+    }
+
+    /// Gives a query the conditions that the nodes can apply, and a source the matchers that are too large for that.
+    fn narrowed(
+        &self,
+        mut query: Query,
+        (positions, keys): &Tags,
+        source: &Arc<dyn Source>,
+        budget: &Budget,
+        held: &mut Held,
+    ) -> Result<Narrowed, Error> {
+        let (mut left, mut conditions, mut large) = (CONDITION_BYTES, Vec::new(), Vec::new());
+        for matcher in positions.iter().map(|at| &self.matchers[*at]) {
+            match matcher.request_bytes().filter(|bytes| *bytes <= left) {
+                Some(bytes) => {
+                    left -= bytes;
+                    conditions.extend(matcher.condition(keys));
+                }
+                None => large.push(matcher.clone()),
+            }
+        }
+        // A short value takes several times its bytes in a condition, and each read has a copy of that.
+        held.set(held.bytes() + 8 * (CONDITION_BYTES - left))?;
+        query.condition = conditions.into_iter().reduce(Condition::and);
+        // Conditions only save work, so those that the nodes would refuse are applied here alone.
+        if query.check().is_err() {
+            query.condition = None;
+        }
+        if large.is_empty() {
+            return Ok(Arc::new((query, Arc::clone(source))));
+        }
+        let (among, reader) = (large.iter().find_map(|it| it.stored_values(keys)), self.reader);
+        let mut filter = SeriesFilter::new(move |key| {
+            let labels = naming::shared_labels(SeriesName::parse(key), reader);
+            large.iter().all(|it| it.accepts(labels.get(&it.name).map_or("", String::as_str)))
+        });
+        if let Some((key, values)) = among {
+            filter = filter.among(key, values);
+        }
+        Ok(Arc::new((query, filter.over(Arc::clone(source), budget.clone()))))
+    }
+
+    /// The positions of the matchers for labels that come only from tags, and not from the name of a field.
+    fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &Candidates) -> Vec<usize> {
+        let measurements: Vec<&Vec<Metric>> = match scope {
+            Some(measurement) => candidates.get(measurement).into_iter().collect(),
+            None => candidates.values().collect(),
+        };
+        let parts = measurements.into_iter().flatten().filter_map(|metric| metric.part.as_ref());
+        let others: BTreeSet<&str> = parts.map(|part| &*part.name).chain([NAME_LABEL]).collect();
+        (0..self.matchers.len()).filter(|at| !others.contains(&*self.matchers[*at].name)).collect()
+    }
+
+    /// Adds those metrics of a stored series whose labels match.
+    async fn add_matching(
+        &self,
+        key: &[u8],
+        all: &Candidates,
+        after: Option<&SortKey>,
+        (listing, budget): (&mut Listing, &Budget),
+    ) -> Result<(), Error> {
+        budget.pause().await;
+        let measurement = unescape_measurement(measurement_of(key));
+        let Some((measurement, metrics)) = all.get_key_value(&measurement[..]) else {
+            return Ok(());
+        };
+        let series = SeriesName::parse(key);
+        let origin = Origin::of(&series);
+        let shared = naming::shared_labels(series, self.reader);
+        for metric in metrics.iter().filter(|metric| metric.origin == origin) {
+            let labels = metric.labels(shared.clone());
+            if self.matchers.iter().all(|matcher| matcher.accepts_series(&labels)) {
+                let labels = SortKey::of(&labels);
+                if after.is_none_or(|after| labels > *after) {
+                    listing.add(labels, measurement, key, metric).await?;
+                }
+            }
+            budget.pause().await;
+        }
+        Ok(())
+    }
+}
+
+/// A read whose series have been listed.
+pub(super) struct Reading {
+    /// How each measurement was listed, or under `None` all of them.
+    queries: HashMap<Option<Bytes>, Narrowed>,
+    sorter: Sorter,
+    /// The rows of the present scan, once it has begun.
+    rows: Option<Items<(Bytes, Rows)>>,
+    budget: Budget,
+    _held: Held,
+}
+
+impl Reading {
+    /// The next series that has samples. Those count as memory of the query until the next call.
+    pub(super) async fn next(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
+        loop {
+            self.budget.pause().await;
+            if let Some(series) = self.sorter.pop().await? {
+                return Ok(Some(series));
+            }
+            let Some(mut rows) = self.rows.take().or_else(|| self.begin_scan()) else {
+                return Ok(None);
+            };
+            match rows.try_next().await? {
+                Some((key, piece)) => {
+                    self.sorter.push(&key, &piece).await?;
+                    self.rows = Some(rows);
+                }
+                None => self.sorter.end_scan(),
+            }
+        }
+    }
+
+    fn begin_scan(&self) -> Option<Items<(Bytes, Rows)>> {
+        let (measurement, fields) = self.sorter.scan()?;
+        let measurement = Some(measurement);
+        let (query, source) = &**self.queries.get(&measurement).or(self.queries.get(&None))?;
+        Some(source.rows(Query { measurement, fields, ..query.clone() }))
+    }
+}

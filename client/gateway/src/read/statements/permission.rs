@@ -1,0 +1,113 @@
+//! Whether a caller may run a statement.
+//!
+//! Invariants: every database that a statement reads needs the role read, and every other one that it touches needs the
+//! role of its change. Only for a user do all rights in a database stand in for the role admin, and only in the statements
+//! that InfluxDB allows such a user. A link or an image cannot destroy or hide anything, because a browser must send such statements by POST.
+
+use hyper::{HeaderMap, Method};
+use quorate_client::ClusterMap;
+use quorate_influxql::{
+    Command, Need, Role, Statement,
+    admin::Admin,
+    ast::{Action, Manage},
+};
+
+use crate::{
+    access::{Caller, is_browser},
+    http::{parameters::Parameters, refusal::Refusal},
+    store::FIRST_POLICY,
+};
+
+/// Checks the caller's rights, and the promise of `read_only=true`.
+pub(super) fn check(
+    statement: &Command,
+    caller: &Caller,
+    parameters: &Parameters,
+    map: &ClusterMap,
+) -> Result<(), Refusal> {
+    if super::reads_data(statement)
+        || statement.as_statement().is_none()
+        || statement.needs_post()
+        || redirects(statement)
+    {
+        caller.may_query()?;
+    }
+    if statement.changes() && parameters.get("read_only").is_some_and(|value| value != "false") {
+        return Err(Refusal::forbidden(
+            "a statement would change something, and the request has read_only=true; send it without that parameter",
+        ));
+    }
+    // Creating an existing database needs no right to create, because Telegraf does it at every start.
+    if let Some(Statement::Manage(Manage { database, action: Action::CreateDatabase { .. } })) =
+        statement.as_statement()
+        && map.database_named(database).is_some()
+        && caller.may_see(database)
+    {
+        return Ok(());
+    }
+    let needs = match (statement.managed_database(parameters.get("db")), statement) {
+        (Some(database), Command::Admin(Admin::CreateQuery(query))) => {
+            caller.may_manage(database)?;
+            query.needs()
+        }
+        (Some(database), _) => return caller.may_manage(database),
+        (None, _) => statement.needs(parameters.get("db")),
+    };
+    needs.iter().try_for_each(|Need { role, database }| match role {
+        Role::Read => caller.may_read(database),
+        Role::Write => caller.may_write(database),
+        Role::Create | Role::Admin => caller.may_create(),
+    })
+}
+
+/// Whether a statement makes a change that takes the role admin in the cluster, other than creating a database or a policy.
+pub(super) fn is_admin_change(statement: &Command, parameters: &Parameters) -> bool {
+    statement.changes()
+        && statement.needs(parameters.get("db")).iter().any(|it| it.role == Role::Admin)
+}
+
+/// Checks that a query which is costly to parse is worth it. A caller who may read nothing can run only short statements.
+pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
+    match caller {
+        Caller::Holder { token, .. }
+            if !token.all.read && !token.databases.iter().any(|it| it.access.read) =>
+        {
+            Err(caller.forbidden(
+                "read any database",
+                "'quorate token grant' with --role read allows it",
+                "GRANT READ",
+            ))
+        }
+        _ => caller.may_query(),
+    }
+}
+
+/// Checks that the statement may come with this method.
+pub(super) fn check_method(
+    statement: &Command,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<(), Refusal> {
+    // InfluxDB's clients for Python and Node send every statement by GET.
+    if method == Method::POST || method == Method::GET && !is_browser(method, headers) {
+        return Ok(());
+    }
+    if statement.needs_post() {
+        return Err(Refusal::needs_post(
+            "INTO, DELETE, DROP and ALTER need a POST request from a browser; send it again with POST",
+        ));
+    }
+    if redirects(statement) {
+        return Err(Refusal::needs_post(
+            "a policy that takes the place of the default one needs a POST request; send it again with POST",
+        ));
+    }
+    Ok(())
+}
+
+/// Whether a statement creates a policy that takes over the queries and writes of another one, and so hides its points.
+/// The name `autogen` stands for the default policy until a policy has that name.
+fn redirects(statement: &Command) -> bool {
+    matches!(statement.as_statement(), Some(Statement::Manage(Manage { action: Action::CreatePolicy(policy), .. }))
+        if policy.default || policy.name == FIRST_POLICY)
+}

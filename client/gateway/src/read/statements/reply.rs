@@ -1,0 +1,275 @@
+//! Runs the statements of a request one after the other, as fast as the client reads their answer.
+//!
+//! Invariant: a failure never looks like a complete answer. While the status can still be chosen, it tells the failure
+//! wherever the text alone would not. After that, the text names the error. Clients parse plain JSON as a whole and
+//! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
+//! client does, so in those formats the connection breaks too. Unchunked MessagePack is sent only when it is complete. It
+//! counts as memory of queries until then. An answer that outgrows its share is sent as JSON if the client reads that, and is
+//! otherwise refused with a status.
+
+use std::{
+    mem::{replace, take},
+    sync::Arc,
+    time::Duration,
+    vec,
+};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use quorate_client::ClusterMap;
+use quorate_influxql::{
+    Budget, Chunks, Command, Context, Engine, Held,
+    admin::Admin,
+    format::{Encoder, Format, Style},
+};
+use tokio::{
+    sync::watch,
+    task::yield_now,
+    time::{Instant, timeout_at},
+};
+
+use super::reads_data;
+use crate::{
+    access::{
+        UserNews,
+        audit::{Author, Entry},
+    },
+    http::{content::HELD_BYTES, refusal::Refusal},
+    read::query_metrics::metered,
+};
+
+const LATE: &str = "the cluster took longer than timeout_ms; send the query again";
+
+/// How the statements of a request are answered.
+pub(super) struct Options {
+    pub(super) style: Style,
+    /// Whether the client reads JSON although it has asked for MessagePack.
+    pub(super) takes_json: bool,
+    /// Whether a statement that changes something gets a warning, because it did not come by POST.
+    pub(super) warns: bool,
+    /// When the statements that read no data must have ended.
+    pub(super) deadline: Instant,
+    /// The time that those statements get again after one that has read data.
+    pub(super) timeout: Duration,
+    /// The sender and the present map, for the log of changes.
+    pub(super) author: Author,
+    pub(super) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(super) users: UserNews,
+}
+
+/// The answer to a request, as far as it has been computed.
+pub(super) struct Reply {
+    engine: Engine,
+    context: Context,
+    options: Options,
+    waiting: vec::IntoIter<Command>,
+    state: State,
+    encoder: Encoder,
+    /// The memory of what the encoder holds back, and its account.
+    held: Option<(Held, Budget)>,
+    /// The bytes of text so far.
+    sent: usize,
+    /// Whether a statement has begun.
+    has_begun: bool,
+    /// Whether an `INTO` has begun. Running it twice may store other values, so no client must be told to retry.
+    has_written: bool,
+    /// The log entry of the running statement, if that manages or deletes.
+    entry: Option<Entry>,
+    /// The memory of the statements.
+    _memory: Box<dyn Send>,
+}
+
+#[derive(Default)]
+enum State {
+    /// The next statement can begin.
+    Ready,
+    Running {
+        statement: Command,
+        chunks: Chunks,
+        has_rows: bool,
+    },
+    /// A statement has failed. Later ones may depend on it, so they do not run.
+    Failed,
+    /// The connection must break once the text so far has left.
+    Broken(Refusal),
+    #[default]
+    Ended,
+}
+
+impl Reply {
+    pub(super) fn new(
+        engine: Engine,
+        context: Context,
+        statements: Vec<Command>,
+        options: Options,
+        memory: impl Send + 'static,
+    ) -> Self {
+        let (encoder, waiting) = (Encoder::new(options.style), statements.into_iter());
+        let budget = encoder.is_holding().then(|| engine.governor().budget());
+        Self {
+            engine,
+            context,
+            options,
+            waiting,
+            state: State::Ready,
+            encoder,
+            held: budget.map(|budget| (budget.hold(), budget)),
+            sent: 0,
+            has_begun: false,
+            has_written: false,
+            entry: None,
+            _memory: Box::new(memory),
+        }
+    }
+
+    pub(super) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Refusal>> + Send {
+        stream::unfold(self, |mut reply| async { Some((reply.next().await?, reply)) })
+    }
+
+    /// Runs until the first piece exists, after which the format cannot change. Returns the format and all pieces.
+    pub(super) async fn settle(
+        mut self,
+    ) -> (Format, impl Stream<Item = Result<Bytes, Refusal>> + Send) {
+        let first = self.next().await;
+        (self.encoder.format(), stream::iter(first).chain(self.into_stream()))
+    }
+
+    /// Counts what the encoder holds back. If that is too much, it goes as JSON, or the request fails.
+    fn count_held(&mut self) -> Result<(), Refusal> {
+        let Some((held, budget)) = &mut self.held else { return Ok(()) };
+        let bytes = self.encoder.held_bytes();
+        let may_be_too_much = self.encoder.is_holding() && bytes > HELD_BYTES.max(held.bytes());
+        if may_be_too_much && self.options.takes_json {
+            if bytes > budget.fair_bytes() || held.set(bytes).is_err() {
+                self.encoder.release_as_json();
+            }
+        } else if may_be_too_much && let Err(error) = held.set(bytes) {
+            let text = format!(
+                "the answer is too large to hold as MessagePack, so ask with chunked=true, or for JSON: {error}"
+            );
+            let may_pass = error.may_pass() && !self.has_written;
+            return Err(if may_pass { Refusal::passing(text) } else { Refusal::invalid(text) });
+        }
+        held.force(bytes);
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Option<Result<Bytes, Refusal>> {
+        loop {
+            if let Err(refusal) = self.count_held() {
+                self.log(Some(&refusal.text));
+                (self.encoder, self.state) = (Encoder::new(self.options.style), State::Ended);
+                return Some(Err(refusal));
+            }
+            let is_running = matches!(self.state, State::Running { .. });
+            let text = if is_running { self.encoder.pull_full() } else { self.encoder.pull() };
+            if let Some(text) = text {
+                self.sent = self.sent.saturating_add(text.len());
+                return Some(Ok(text.into()));
+            }
+            self.state = match take(&mut self.state) {
+                State::Running { statement, chunks, has_rows } => {
+                    self.advance(statement, chunks, has_rows).await
+                }
+                State::Broken(refusal) => return Some(Err(refusal)),
+                State::Ended => return None,
+                state => match (self.waiting.next(), state) {
+                    (None, state) if self.encoder.is_holding() => {
+                        self.encoder.release();
+                        state
+                    }
+                    (None, _) => return Some(Ok(self.encoder.finish().into())),
+                    (Some(statement), State::Ready) => {
+                        // Statements that each end within one step would never yield.
+                        if replace(&mut self.has_begun, true) {
+                            yield_now().await;
+                        }
+                        self.begin(statement)
+                    }
+                    (Some(_), _) => {
+                        self.encoder.end_statement(None, Some("not executed"));
+                        State::Failed
+                    }
+                },
+            };
+        }
+    }
+
+    fn begin(&mut self, statement: Command) -> State {
+        self.has_written |= reads_data(&statement) && statement.changes();
+        let (database, map) = (self.context.database.as_deref(), self.options.map.borrow().clone());
+        self.entry = self.options.author.begin_statement(&statement, database, &map);
+        let chunks = self.engine.execute(&statement, &self.context);
+        let chunks = if reads_data(&statement) { metered("query", chunks) } else { chunks };
+        State::Running { statement, chunks, has_rows: false }
+    }
+
+    /// Gives the next chunk of a statement to the encoder, or ends the statement.
+    async fn advance(&mut self, statement: Command, mut chunks: Chunks, has_rows: bool) -> State {
+        let next = if reads_data(&statement) {
+            let next = chunks.next().await;
+            if next.is_none() {
+                self.options.deadline = Instant::now() + self.options.timeout;
+            }
+            Ok(next)
+        } else {
+            timeout_at(self.options.deadline, chunks.next()).await
+        };
+        match next {
+            Ok(Some(Ok(chunk))) => {
+                self.encoder.push(chunk);
+                State::Running { statement, chunks, has_rows: true }
+            }
+            Ok(None) => {
+                self.log(None);
+                // A script logs in as a new user with its next request.
+                if matches!(statement, Command::Admin(Admin::User(..))) {
+                    let index = self.options.map.borrow().index;
+                    self.options.users.reach(index).await;
+                }
+                // A request may have a hundred such statements, and each has the time of one.
+                if statement.as_statement().is_none() {
+                    self.options.deadline = Instant::now() + self.options.timeout;
+                }
+                let warning = (self.options.warns && statement.changes()).then(|| {
+                    format!("deprecated use of '{statement}' in a read only context, please use a POST request instead")
+                });
+                let warning = match statement {
+                    Command::Admin(Admin::CreateQuery(query)) => {
+                        query.warning(&self.options.map.borrow()).or(warning)
+                    }
+                    _ => warning,
+                };
+                self.encoder.end_statement(warning.as_deref(), None);
+                State::Ready
+            }
+            Ok(Some(Err(error))) => self.fail(Refusal::of_query(&error), has_rows),
+            Err(_) => self.fail(Refusal::passing(LATE), has_rows),
+        }
+    }
+
+    fn log(&mut self, error: Option<&str>) {
+        if let Some(entry) = self.entry.take() {
+            entry.end(error);
+        }
+    }
+
+    fn fail(&mut self, refusal: Refusal, has_rows: bool) -> State {
+        self.log(Some(&refusal.text));
+        let refusal = if self.has_written { Refusal::invalid(refusal.text) } else { refusal };
+        let has_status = self.sent >= HELD_BYTES;
+        let is_temporary = refusal.retry_after().is_some();
+        // Until the status is sent, an error of the stream replaces the whole answer.
+        if is_temporary && !has_status {
+            self.encoder = Encoder::new(self.options.style);
+            return State::Broken(refusal);
+        }
+        let is_read_whole = matches!(self.encoder.format(), Format::Json | Format::MessagePack);
+        if !is_read_whole && (has_rows || has_status) {
+            self.encoder.break_off(&refusal.text);
+            return State::Broken(refusal);
+        }
+        self.encoder.end_statement(None, Some(&refusal.text));
+        State::Failed
+    }
+}

@@ -1,0 +1,83 @@
+//! Chooses the format of an answer from the parameters and the header `Accept`.
+//!
+//! Invariant: every request gets a format. As in InfluxDB, a value that cannot be used stands for the default.
+
+use std::num::NonZeroUsize;
+
+use hyper::{
+    HeaderMap,
+    header::{ACCEPT, CONTENT_TYPE, USER_AGENT},
+};
+use quorate_influxql::format::{Epoch, Format, Style};
+
+use crate::http::{answer::MESSAGE_PACK, parameters::Parameters};
+
+pub(super) const JSON: &str = "application/json";
+/// The default of `chunk_size`.
+const CHUNK_ROWS: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
+
+/// The content type of the answer, and its style.
+pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static str, Style) {
+    let is_set = |name| parameters.get(name) == Some("true");
+    let asked = preferred(headers);
+    let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
+    let chunk_rows = is_set("chunked").then(|| rows.unwrap_or(CHUNK_ROWS));
+    let wants_json = asked == MESSAGE_PACK && chunk_rows.is_some() && is_python(headers);
+    let kind = if wants_json { JSON } else { asked };
+    let format = if kind == MESSAGE_PACK {
+        chunk_rows.map_or(Format::MessagePack, Format::PackedChunks)
+    } else if kind != JSON {
+        if is_set("spreadsheet") { Format::Spreadsheet } else { Format::Csv }
+    } else {
+        chunk_rows.map_or(Format::Json, Format::Chunked)
+    };
+    let epoch = parameters.get("epoch").map(Epoch::named);
+    (kind, Style { format, pretty: is_set("pretty"), epoch, marks_floats: asked == MESSAGE_PACK })
+}
+
+/// Whether the client is the Python package. It asks for MessagePack, but follows the type of the answer, and can read chunks only
+/// as JSON. A program may give it another `User-Agent`, but it also calls the missing body of each query JSON.
+pub(super) fn is_python(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"python-requests/"))
+        || headers.get(CONTENT_TYPE).is_some_and(|it| it == JSON)
+}
+
+/// The first of the client's types that the gateway writes.
+pub(crate) fn preferred(headers: &HeaderMap) -> &'static str {
+    let lists = headers.get_all(ACCEPT).iter().filter_map(|list| list.to_str().ok());
+    let mut kinds = lists.flat_map(|list| list.split([',', ';']));
+    let known = kinds.find_map(|kind| match kind.trim() {
+        "text/csv" => Some("text/csv"),
+        "application/csv" => Some("application/csv"),
+        MESSAGE_PACK => Some(MESSAGE_PACK),
+        JSON | "application/*" | "*/*" => Some(JSON),
+        _ => None,
+    });
+    known.unwrap_or(JSON)
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn the_format_is_the_first_that_the_client_accepts() {
+        let two = Format::Chunked(NonZeroUsize::new(2).unwrap());
+        let packed = Format::PackedChunks(NonZeroUsize::new(2).unwrap());
+        for (parameters, accept, wanted) in [
+            ("chunk_size=2", MESSAGE_PACK, (MESSAGE_PACK, Format::MessagePack)),
+            ("chunked=true&chunk_size=2", MESSAGE_PACK, (MESSAGE_PACK, packed)),
+            ("chunked=true&chunk_size=2", "*/*, text/csv", (JSON, two)),
+            ("chunked=true&chunk_size=0", "", (JSON, Format::Chunked(CHUNK_ROWS))),
+            ("chunked=true", "text/csv;q=1, application/json", ("text/csv", Format::Csv)),
+            ("spreadsheet=true", "text/csv", ("text/csv", Format::Spreadsheet)),
+            ("spreadsheet=true", "", (JSON, Format::Json)),
+        ] {
+            let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
+            let (kind, style) = choose(&Parameters::read(parameters), &headers);
+            assert_eq!((kind, style.format), wanted, "{parameters} {accept}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Where the points of a request go, as its parameters say.
+//!
+//! Invariant: nothing is guessed. Lines name their database in the URL. Prometheus and OTLP requests may leave it to the
+//! setting `database`, because their senders often know no databases.
+
+use quorate_client::Level;
+
+use crate::{
+    config::GatewayConfig,
+    http::{answer::Dialect, parameters::Parameters, refusal::Refusal},
+    store::Destination,
+};
+
+/// The destination of lines.
+pub(crate) fn of_lines(
+    config: &GatewayConfig,
+    parameters: &Parameters,
+    dialect: Dialect,
+) -> Result<Destination, Refusal> {
+    let level = level(config.consistency, parameters)?;
+    let (database, policy) = match (dialect, parameters.get("bucket")) {
+        (Dialect::V2, None) => {
+            let told =
+                "bucket name \"\" is missing a slash; not in \"database/retention-policy\" format";
+            return Err(Refusal::missing(told));
+        }
+        (Dialect::V2, Some(bucket)) => match bucket.split_once('/') {
+            Some(("", _)) => {
+                let told =
+                    format!("bucket name {bucket:?} is in db/rp form but has an empty database");
+                return Err(Refusal::missing(told));
+            }
+            Some((database, policy)) => (database, Some(policy).filter(|it| !it.is_empty())),
+            None => (bucket, None),
+        },
+        (Dialect::V1 | Dialect::V3, _) => {
+            let database = parameters.get("db");
+            let database = database.ok_or_else(|| Refusal::invalid("database is required"))?;
+            (database, parameters.get("rp"))
+        }
+    };
+    Ok(Destination { database: database.to_owned(), policy: policy.map(str::to_owned), level })
+}
+
+/// The destination of a Prometheus or OTLP request.
+pub(crate) fn of_metrics(
+    config: &GatewayConfig,
+    parameters: &Parameters,
+) -> Result<Destination, Refusal> {
+    let level = level(config.consistency, parameters)?;
+    let database = parameters.get("db").or(config.database.as_deref()).ok_or_else(|| {
+        Refusal::invalid(
+            "no database: add ?db=NAME to the URL, or set `database` in the settings of the gateway",
+        )
+    })?;
+    let policy = parameters.get("rp").map(str::to_owned);
+    Ok(Destination { database: database.to_owned(), policy, level })
+}
+
+/// The level of a query. The setting `consistency` is for writes alone.
+pub(crate) fn of_reading(parameters: &Parameters) -> Result<Level, Refusal> {
+    level(Level::Quorum, parameters)
+}
+
+fn level(default: Level, parameters: &Parameters) -> Result<Level, Refusal> {
+    match parameters.get("consistency") {
+        None => Ok(default),
+        Some(name) => name.parse().map_err(|_| Refusal::invalid("invalid consistency level")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_go_where_the_url_says_and_else_where_the_setting_says() {
+        let set = GatewayConfig { database: Some("set".to_owned()), ..Default::default() };
+        let find = |config: &GatewayConfig, query: &str| {
+            of_metrics(config, &Parameters::read(query))
+                .map(|to| (to.database, to.policy, to.level))
+        };
+        let quorum = Level::Quorum;
+        assert_eq!(find(&set, ""), Ok(("set".to_owned(), None, quorum)));
+        assert_eq!(
+            find(&set, "db=url&rp=year&consistency=one"),
+            Ok(("url".to_owned(), Some("year".to_owned()), Level::One))
+        );
+        let without = find(&GatewayConfig::default(), "rp=year").unwrap_err();
+        assert!(without.text.contains("?db=") && without.text.contains("`database`"), "{without}");
+        assert_eq!(without.status.as_u16(), 400);
+        assert!(find(&set, "consistency=most").is_err());
+    }
+}

@@ -1,0 +1,202 @@
+//! Serves the requests of one connection.
+//!
+//! Hyper serves a connection only while it is in use, because hyper never frees its buffers. It also hands the
+//! connection back at a head that it refuses: a long one is then read by `http::head`, and a bad one gets an answer with a
+//! body. `http::connection_memory` counts what each state takes, and `places` bounds the number of connections.
+//!
+//! Invariants: only hyper decides where a request ends. A connection changes hands only between two requests, together
+//! with the bytes that were read and not used.
+
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    net::SocketAddr,
+    pin::{Pin, pin},
+    sync::{Arc, Mutex, PoisonError},
+    task::Poll,
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio_util::sync::CancellationToken;
+
+use super::{exchange, reject};
+use crate::{
+    http::{
+        connection_memory::Buffers,
+        head::{self, LongHead},
+        parameters::Parameters,
+        refusal::Refusal,
+        timeouts::{Pace, Watched},
+    },
+    shared::Shared,
+};
+
+mod places;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::places::{Place, Places};
+
+/// How long an idle connection keeps its buffers while memory is plentiful.
+const REST_AFTER: Duration = Duration::from_secs(2);
+
+/// Why hyper has handed a connection back.
+enum End {
+    /// No request is under way.
+    Idle,
+    /// The next head does not fit into hyper's buffer.
+    LongHead,
+    Refused(Refusal),
+    Closed,
+}
+
+/// A connection and the gateway that serves it.
+pub(crate) struct Connection<'a> {
+    pub(crate) shared: &'a Arc<Shared>,
+    pub(crate) peer: SocketAddr,
+    pub(crate) pace: &'a Pace,
+    /// Cancelled when the gateway stops accepting requests, or needs the place of this connection.
+    pub(crate) stop: &'a CancellationToken,
+}
+
+impl Connection<'_> {
+    /// Answers requests until either side ends the connection.
+    pub(crate) async fn serve<S>(&self, stream: S)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let stream = self.pace.clone().watch(stream);
+        tokio::select! {
+            // The requests come first, because they are what begins a query.
+            biased;
+            () = self.alternate(&stream, self.pace) => {}
+            () = self.pace.overdue(&self.shared.config) => {}
+            () = stream.clone().abandoned() => {}
+        }
+    }
+
+    /// Alternates between waiting without buffers and serving.
+    async fn alternate<S>(&self, stream: &Watched<S>, pace: &Pace)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        // The boxes keep the state of a waiting connection small.
+        while self.stop.run_until_cancelled(stream.has_more()).await == Some(true) {
+            match Box::pin(self.serve_until_idle(stream, pace)).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(refusal) => {
+                    let _answering = pace.begins();
+                    metrics::counter!(
+                        "quorate_gateway_requests_total",
+                        "endpoint" => "unknown",
+                        "status" => refusal.status.as_str().to_owned(),
+                    )
+                    .increment(1);
+                    let linger = self.shared.config.head_timeout();
+                    let refusing = Box::pin(reject::refuse(stream.clone(), &refusal, linger));
+                    self.stop.run_until_cancelled(refusing).await;
+                    return;
+                }
+            }
+        }
+        let _ = stream.clone().shutdown().await;
+    }
+
+    /// Serves the requests that have begun to arrive. Returns whether the connection stays open.
+    async fn serve_until_idle<S>(&self, stream: &Watched<S>, pace: &Pace) -> Result<bool, Refusal>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let Shared { connections, memory_budget, config, .. } = &**self.shared;
+        let (mut buffers, mut parameters) = (connections.buffers(memory_budget)?, None);
+        loop {
+            match self.run_hyper(stream, pace, &buffers, parameters.take()).await {
+                End::Idle => return Ok(true),
+                End::Closed => return Ok(false),
+                End::Refused(refusal) => return Err(refusal),
+                End::LongHead => {}
+            }
+            let reading = head::read(stream.clone(), memory_budget.for_query(), config);
+            let Some(head) = self.stop.run_until_cancelled(reading).await else { return Ok(false) };
+            let LongHead { short, query, rest } = head?;
+            buffers.widen(short.len(), memory_budget)?;
+            stream.unread(rest);
+            stream.unread(short);
+            parameters = Some(query);
+        }
+    }
+
+    /// Lets hyper serve the connection. `first` are the parameters of the first request, if they were cut from its URL.
+    async fn run_hyper<S>(
+        &self,
+        stream: &Watched<S>,
+        pace: &Pace,
+        buffers: &Buffers,
+        first: Option<Parameters>,
+    ) -> End
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let first = Mutex::new(first);
+        let take_first = || first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let service = service_fn(|request| {
+            let (answering, sender) = (pace.begins(), (self.peer, pace.clone()));
+            let answer = exchange::answer(Arc::clone(self.shared), sender, request, take_first());
+            answer.map(|it| Ok::<_, Infallible>(it.map(|body| body.for_sending(answering)))).boxed()
+        });
+        let step = buffers.step();
+        let mut connection = http1::Builder::new()
+            // `timeouts` enforces this timeout itself, and keeps idle connections open.
+            .header_read_timeout(None)
+            // Some senders close their side early and never retry. Their requests must still be written.
+            .half_close(true)
+            // Some clients of InfluxDB look for its headers in exactly this spelling.
+            .title_case_headers(true)
+            .max_buf_size(buffers.head_bytes())
+            .serve_connection(TokioIo::new(stream.in_steps(step)), service);
+        let mut idle = pin!(pace.idle_for(REST_AFTER));
+        let (mut stop, mut is_stopping) = (pin!(self.stop.cancelled()), false);
+        let ended = poll_fn(|context| {
+            let mut served = connection.poll_without_shutdown(context);
+            if served.is_pending() && !is_stopping && stop.as_mut().poll(context).is_ready() {
+                is_stopping = true;
+                Pin::new(&mut connection).graceful_shutdown();
+                served = connection.poll_without_shutdown(context);
+            }
+            match served {
+                Poll::Ready(result) => Poll::Ready(Some(result)),
+                Poll::Pending if buffers.is_wide() => idle.as_mut().poll(context).map(|()| None),
+                Poll::Pending if pace.is_idle() => Poll::Ready(None),
+                Poll::Pending => Poll::Pending,
+            }
+        });
+        let ended = ended.await;
+        let unused = connection.into_parts().read_buf;
+        // A head that hyper has consumed leaves less than a step, so what follows it is never taken for a head.
+        let is_long = unused.len() >= step;
+        stream.unread(unused);
+        match ended {
+            None => End::Idle,
+            // Hyper's own refusal has left behind another answer, and cannot be replaced.
+            Some(Err(_)) if !pace.is_between_requests() => End::Closed,
+            Some(Err(error)) if error.is_parse_too_large() => match take_first() {
+                None if is_long => End::LongHead,
+                _ => End::Refused(head::too_many_headers()),
+            },
+            Some(Err(error)) if error.is_parse() => {
+                End::Refused(Refusal::invalid(format!("the request is no valid HTTP/1.1: {error}")))
+            }
+            // A sender that disconnects is not an error of the gateway.
+            Some(Err(_)) => End::Closed,
+            Some(Ok(())) => {
+                let _ = stream.clone().shutdown().await;
+                End::Closed
+            }
+        }
+    }
+}

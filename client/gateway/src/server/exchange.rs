@@ -1,0 +1,308 @@
+//! Handles one request, from its headers to its answer.
+//!
+//! Invariants: a caller who is not admitted is refused before the body is parsed, and nothing is sent to the cluster
+//! for that caller. Logs and metrics name endpoints and outcomes, never a URL or a header, because those contain
+//! passwords.
+
+use std::{mem::replace, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+
+use hyper::{
+    HeaderMap, Method, Request as HttpRequest, StatusCode,
+    body::Incoming,
+    header::{ALLOW, CONTENT_TYPE, HeaderValue},
+    http::request::Parts,
+};
+use tokio::time::Instant;
+
+use super::route::{NoEndpoint, endpoint};
+use crate::{
+    access::{self, Caller},
+    http::{
+        answer::{self, Answer, Dialect},
+        body::{self, Body},
+        content::Unsent,
+        endpoint::Endpoint,
+        memory_budget::MemoryBudget,
+        parameters::{MAX_ENCODED_BYTES, Parameters},
+        refusal::Refusal,
+        timeouts::Pace,
+    },
+    monitoring::{health, overview, page, statistics, usage},
+    read::{remote_read, statements},
+    request::Request,
+    shared::Shared,
+    write::{lines, otlp, prometheus},
+};
+
+const FORM: &str = "application/x-www-form-urlencoded";
+const MULTIPART: &str = "multipart/form-data";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Answers any HTTP request. `cut` are the parameters of its URL, if that was too long for hyper.
+pub(crate) async fn answer(
+    shared: Arc<Shared>,
+    (peer, pace): (SocketAddr, Pace),
+    request: HttpRequest<Incoming>,
+    cut: Option<Parameters>,
+) -> Answer {
+    let begun = Instant::now();
+    let (head, incoming) = request.into_parts();
+    let headers = &head.headers;
+    let found = endpoint(&head.method, head.uri.path());
+    let mut answer = match found {
+        _ if head.method == Method::OPTIONS => answer::options(),
+        Ok(endpoint) => {
+            let url = cut.unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
+            let answering =
+                at_endpoint(&shared, endpoint, (&head, url), (peer, pace), (incoming, begun));
+            if !endpoint.reads() {
+                return answering.await;
+            }
+            // Encoding and compressing an answer count as work of the query.
+            let scheduler = shared.engine.governor().scheduler();
+            let answer = scheduler.run(pin!(answering)).await;
+            return answer.map(|body| body.map_stream(|pieces| scheduler.clone().stream(pieces)));
+        }
+        Err(none) => {
+            body::discard(headers, incoming, &shared.config).await;
+            no_endpoint(none, head.uri.path(), headers)
+        }
+    };
+    answer::share(&mut answer, headers);
+    answer::finish(answer, headers)
+}
+
+async fn at_endpoint(
+    shared: &Shared,
+    endpoint: Endpoint,
+    (head, parameters): (&Parts, Parameters),
+    (peer, pace): (SocketAddr, Pace),
+    (incoming, begun): (Incoming, Instant),
+) -> Answer {
+    let headers = &head.headers;
+    let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
+    let answered = match endpoint {
+        Endpoint::Ping => Ok(health::ping(&parameters)),
+        Endpoint::Health => Ok(health::health(shared)),
+        Endpoint::Ready => Ok(health::ready(shared)),
+        Endpoint::Page => page::asset(head.uri.path())
+            .map(|asset| page::answer(asset, headers))
+            .ok_or_else(|| Refusal::missing("path not found")),
+        _ => {
+            let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
+            let asked = (head.method.clone(), headers.clone(), parameters);
+            serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
+        }
+    };
+    let mut unsent = Unsent::new(shared.engine.governor());
+    let answered = match answered {
+        Ok(answer) => answer::begin(answer, &mut unsent).await,
+        refused => refused,
+    };
+    let mut answer = answered.unwrap_or_else(|refusal| refused(endpoint, headers, &refusal));
+    let status = answer.status();
+    if status == StatusCode::UNAUTHORIZED && access::is_browser(&head.method, headers) {
+        answer::avoid_dialog(&mut answer);
+    }
+    shared.counters.count(endpoint, status);
+    let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+    if !(endpoint == Endpoint::Page || is_anonymous_read && is_denied) {
+        answer::share(&mut answer, headers);
+    }
+    let (name, status) = (endpoint.name(), status.as_str().to_owned());
+    metrics::counter!("quorate_gateway_requests_total", "endpoint" => name, "status" => status)
+        .increment(1);
+    metrics::histogram!("quorate_gateway_request_seconds", "endpoint" => name)
+        .record(begun.elapsed().as_secs_f64());
+    let is_packed = answer::is_worth_packing(&answer, headers);
+    answer::finish(answer, headers).map(|body| body.counted(unsent, is_packed))
+}
+
+/// A refusal in the form that the clients of an endpoint read.
+fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer {
+    tracing::debug!(endpoint = endpoint.name(), status = refusal.status.as_u16(), "refused");
+    match endpoint {
+        Endpoint::Otlp => otlp::refused(headers, refusal),
+        Endpoint::Prometheus => prometheus::refused(headers, refusal),
+        Endpoint::Query | Endpoint::Lines(Dialect::V1)
+            if statements::preferred(headers) == answer::MESSAGE_PACK =>
+        {
+            answer::refused_in_message_pack(refusal)
+        }
+        _ => answer::refused(refusal, endpoint.dialect()),
+    }
+}
+
+async fn serve(
+    shared: &Shared,
+    endpoint: Endpoint,
+    (peer, admitted): (SocketAddr, Result<Caller, Refusal>),
+    (method, headers, mut parameters): (Method, HeaderMap, Parameters),
+    (incoming, begun, pace): (Incoming, Instant, Pace),
+) -> Result<Answer, Refusal> {
+    let admitted = admitted.and_then(|caller| match endpoint {
+        // These two endpoints decompress their bodies themselves.
+        Endpoint::Prometheus => Ok(caller),
+        Endpoint::RemoteRead => caller.may_query().map(|()| caller),
+        Endpoint::Overview | Endpoint::Usage | Endpoint::Variables => {
+            caller.may_query().map(|()| caller)
+        }
+        _ => body::check_encoding(&headers).map(|()| caller),
+    });
+    let caller = match admitted {
+        Ok(caller) => caller,
+        Err(refusal) => {
+            body::discard(&headers, incoming, &shared.config).await;
+            return Err(refusal);
+        }
+    };
+    let memory_budget = if endpoint.reads() {
+        shared.memory_budget.for_query()
+    } else {
+        shared.memory_budget.for_request()
+    };
+    let mut body = body::read(&headers, incoming, &memory_budget, &shared.config).await?;
+    let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    if endpoint == Endpoint::Query {
+        let (form, kind, memory_budget) = (
+            replace(&mut body, Body::empty(&memory_budget)),
+            kind.to_owned(),
+            memory_budget.clone(),
+        );
+        let adding = body::work(form.bytes.len(), move || {
+            let added = add_form(&mut parameters, &kind, &form.bytes, &memory_budget);
+            drop(form);
+            added.map(|()| parameters)
+        });
+        parameters = adding.await?;
+    }
+    let deadline = deadline(begun, Instant::now(), shared.config.timeout());
+    let request =
+        Request { headers, method, parameters, body, memory_budget, caller, peer, pace, deadline };
+    match endpoint {
+        Endpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
+        Endpoint::Query => statements::answer(shared, request).await,
+        Endpoint::Prometheus => prometheus::write(shared, request).await,
+        Endpoint::Otlp => otlp::write(shared, request).await,
+        Endpoint::Metrics => scrape(shared, &request.caller),
+        Endpoint::RemoteRead => {
+            request.pace.query_begins();
+            remote_read::answer(shared, request).await
+        }
+        Endpoint::Overview => overview::answer(shared, &request.caller).await,
+        Endpoint::Variables => statistics::variables(shared, &request.caller).await,
+        Endpoint::Usage => {
+            request.pace.query_begins();
+            usage::answer(shared, &request).await
+        }
+        Endpoint::Ping | Endpoint::Health | Endpoint::Ready | Endpoint::Page => Ok(answer::done()),
+    }
+}
+
+/// The deadline of a request that began at `begun` and whose body is complete at `now`. The sender's own timeout counts
+/// from the beginning. After a slow body some time is still left, or that body would never be stored.
+fn deadline(begun: Instant, now: Instant, timeout: Duration) -> Instant {
+    (begun + timeout).max(now + timeout / 4)
+}
+
+/// Adds the parameters of a body of this content type, if it is a form.
+fn add_form(
+    parameters: &mut Parameters,
+    kind: &str,
+    form: &[u8],
+    memory_budget: &MemoryBudget,
+) -> Result<(), Refusal> {
+    let media = kind.split(';').next().unwrap_or_default().trim();
+    let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
+    if !is_multipart && !media.eq_ignore_ascii_case(FORM) {
+        return Ok(());
+    }
+    if form.len() > MAX_ENCODED_BYTES {
+        return Err(Refusal::too_large("the form has more than 6 MiB; a query may have 1 MiB"));
+    }
+    let form = String::from_utf8_lossy(form);
+    if is_multipart {
+        let message =
+            "the body is no complete multipart form with the boundary of its Content-Type";
+        let added = parameters
+            .add_counted(&form, memory_budget, |to, form| to.add_multipart(kind, form))?;
+        return added.ok_or_else(|| Refusal::invalid(message));
+    }
+    parameters.add_counted(&form, memory_budget, Parameters::add)
+}
+
+fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+    caller.may_monitor()?;
+    let page = shared.metrics.get();
+    let page = page.ok_or_else(|| Refusal::missing("this program serves no metrics"))?;
+    Ok(answer::body(StatusCode::OK, METRICS, page().into()))
+}
+
+fn no_endpoint(none: NoEndpoint, path: &str, headers: &HeaderMap) -> Answer {
+    match none {
+        NoEndpoint::Method(allowed) => {
+            let mut answer = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+            answer
+        }
+        // InfluxDB 1.8 has this status while Flux is turned off.
+        NoEndpoint::Path if path == "/api/v2/query" => {
+            let text = "Flux is not supported; send InfluxQL to /query";
+            if headers.contains_key(CONTENT_TYPE) {
+                return answer::refused(&Refusal::forbidden(text), Dialect::V2);
+            }
+            // Chronograf's probe has no content, and concludes from any answer in JSON that Flux works.
+            answer::text(StatusCode::FORBIDDEN, &format!("{text}\n"))
+        }
+        NoEndpoint::Path if path.starts_with("/api/") => {
+            answer::refused(&Refusal::missing("path not found"), Dialect::V2)
+        }
+        NoEndpoint::Path => answer::text(StatusCode::NOT_FOUND, "404 page not found\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_that_a_body_takes_counts_and_leaves_some() {
+        let (begun, second) = (Instant::now(), Duration::from_secs(1));
+        for (body, answer) in [(0, 4), (2, 4), (3, 4), (4, 5), (30, 31)] {
+            let now = begun + body * second;
+            assert_eq!(deadline(begun, now, 4 * second), begun + answer * second, "{body} s");
+        }
+    }
+
+    #[test]
+    fn a_multipart_form_is_read_like_any_other() {
+        let form = "ignored\r\n--b 1\r\ncontent-disposition: form-data; filename=\"name=db\"; name=\"q\"\r\n\
+                    Content-Type: text/plain\r\n\r\nSHOW\r\n\r\n100%+\r\n\
+                    --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
+        let read = |kind, form: &str| {
+            let mut parameters = Parameters::default();
+            add_form(&mut parameters, kind, form.as_bytes(), &MemoryBudget::new(1_000))
+                .map(|()| parameters)
+        };
+        let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
+        let all = read(kind, form).unwrap();
+        assert_eq!((all.get("q"), all.get("db")), (Some("SHOW\r\n\r\n100%+"), Some("mine")));
+        // A truncated statement may still be valid, so a truncated form must be refused.
+        for (kind, form) in [(kind, &form[..form.len() - 12]), (MULTIPART, form)] {
+            assert_eq!(read(kind, form).err().unwrap().status, StatusCode::BAD_REQUEST);
+        }
+    }
+
+    #[test]
+    fn a_form_is_read_up_to_a_bound() {
+        let (mut parameters, memory_budget) = (Parameters::default(), MemoryBudget::new(8 << 20));
+        let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
+        let refused = add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &memory_budget)
+            .unwrap_err();
+        assert_eq!(refused.status, StatusCode::PAYLOAD_TOO_LARGE);
+        assert_eq!(parameters.get("q"), None);
+        add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES), &memory_budget).unwrap();
+        assert!(parameters.get("q").is_some());
+        assert!(memory_budget.most() < 2 << 20, "the text is counted");
+    }
+}

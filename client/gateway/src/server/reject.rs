@@ -1,0 +1,73 @@
+//! Connections that are not served get one answer and are closed.
+//!
+//! Invariants: the answer has a JSON body with the reason. If it is for the operator to mend what is wrong, the status is
+//! 503, because senders throw away what gets a 4xx. Nothing of a request is kept.
+
+use std::{io, time::Duration};
+
+use serde_json::json;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::timeout,
+};
+
+use crate::http::{answer::INFLUXDB, refusal::Refusal};
+
+/// For somebody who speaks HTTP where HTTPS is spoken.
+pub(crate) const PLAIN: &str = "this port takes HTTPS: the URL must begin with https://";
+
+/// How long somebody may take to begin a request. Clients understand an answer best that comes after it.
+const BEGIN: Duration = Duration::from_millis(500);
+/// Bytes of a request that are read, so that its sender gets to read the answer.
+const MOST: usize = 32 << 20;
+/// How long a sender may take to close.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// Waits for the beginning of a request, and says why it is not served and after how many seconds to come again.
+pub(crate) async fn dismiss(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    refusal: &Refusal,
+    seconds: u32,
+) -> io::Result<()> {
+    let _ = timeout(BEGIN, stream.read(&mut [0; 1_024])).await;
+    answer(stream, refusal, Some(seconds), LINGER).await
+}
+
+/// Refuses a request that has begun. Its sender may go on sending for `linger`.
+pub(crate) async fn refuse(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    refusal: &Refusal,
+    linger: Duration,
+) -> io::Result<()> {
+    answer(stream, refusal, refusal.retry_after(), linger).await
+}
+
+async fn answer(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    refusal: &Refusal,
+    retry_after: Option<u32>,
+    linger: Duration,
+) -> io::Result<()> {
+    let body = format!("{}\n", json!({ "error": refusal.text }));
+    let retry =
+        retry_after.map(|seconds| format!("Retry-After: {seconds}\r\n")).unwrap_or_default();
+    let answer = format!(
+        "HTTP/1.1 {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
+         X-Influxdb-Version: {INFLUXDB}\r\nX-Influxdb-Build: OSS\r\n{retry}Connection: close\r\n\r\n{body}",
+        refusal.status,
+        body.len()
+    );
+    stream.write_all(answer.as_bytes()).await?;
+    stream.shutdown().await?;
+    // If this side closed before it has read everything, the sender would lose the answer.
+    let rest = async {
+        let (mut piece, mut left) = (vec![0; 2 << 10], MOST);
+        while let Ok(length @ 1..) = stream.read(&mut piece).await
+            && length <= left
+        {
+            left -= length;
+        }
+    };
+    let _ = timeout(linger, rest).await;
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! A certificate and its key, in files that others renew.
+//!
+//! Invariants: what is in use changes only for a key and a certificate that belong together. Files change one after the
+//! other, so what a single look finds unusable is not told, and what two looks in a row find is told once. Errors never
+//! repeat what is in a file. No clock and no task here: see [`super::Tls::follow`].
+
+use std::{
+    fs::File,
+    hash::{DefaultHasher, Hash, Hasher},
+    io::Read,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use quorate_client::certs::{
+    CertificateInfo, SERVER_NAME, UnixTime, describe,
+    files::{LEAF_CERT, LEAF_KEY},
+};
+use rustls::{
+    crypto::aws_lc_rs,
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
+    sign::CertifiedKey,
+};
+
+use crate::error::TlsError;
+
+/// The largest file that is read. A chain with its key takes a few KiB.
+const MAX_FILE: u64 = 1 << 20;
+
+fn unusable(file: &Path, why: impl ToString) -> TlsError {
+    TlsError::Unusable { file: file.to_owned(), why: why.to_string() }
+}
+
+/// What certificate and key are in; it may be the same file.
+#[derive(Clone, Debug)]
+struct Files {
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+/// The content of both.
+type Texts = [Vec<u8>; 2];
+
+impl Files {
+    fn new(cert: &Path, key: Option<&Path>) -> Self {
+        let (cert, beside) = if cert.is_dir() {
+            (cert.join(LEAF_CERT), cert.join(LEAF_KEY))
+        } else {
+            (cert.to_owned(), cert.to_owned())
+        };
+        Self { cert, key: key.map_or(beside, Path::to_owned) }
+    }
+
+    fn read(&self) -> Result<Texts, TlsError> {
+        Ok([read(&self.cert)?, read(&self.key)?])
+    }
+
+    /// The certificate with its key, if they belong together.
+    fn certified(&self, [cert, key]: &Texts) -> Result<Arc<CertifiedKey>, TlsError> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
+        let chain = chain.map_err(|error| unusable(&self.cert, fault(&error)))?;
+        let Some(leaf) = chain.first() else {
+            return Err(unusable(&self.cert, "no PEM certificate is in it"));
+        };
+        if info(leaf).is_some_and(|info| info.kind == "client") {
+            let why = "senders refuse it, because it is made for a client of the cluster; 'quorate certs node' makes \
+                       one for a host";
+            return Err(unusable(&self.cert, why));
+        }
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
+            pem::Error::NoItemsFound => {
+                unusable(
+                    &self.key,
+                    "no PEM private key without a password is in it; --tls-key (tls_key) names the file of the key",
+                )
+            }
+            error => unusable(&self.key, fault(&error)),
+        })?;
+        match CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()) {
+            Ok(certified) => Ok(Arc::new(certified)),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                let cert = self.cert.display();
+                Err(unusable(
+                    &self.key,
+                    format!("it is not the key of the first certificate in {cert}"),
+                ))
+            }
+            Err(error @ rustls::Error::InvalidCertificate(_)) => Err(unusable(&self.cert, error)),
+            Err(error) => Err(unusable(&self.key, error)),
+        }
+    }
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
+    let mut bytes = Vec::new();
+    let read = File::open(file).and_then(|it| it.take(MAX_FILE + 1).read_to_end(&mut bytes));
+    read.map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })?;
+    if bytes.len() as u64 > MAX_FILE {
+        return Err(unusable(file, "it is larger than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
+/// What is wrong with a PEM file.
+const fn fault(error: &pem::Error) -> &'static str {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => "a PEM section has no end line",
+        pem::Error::IllegalSectionStart { .. } => "a PEM section begins with a broken line",
+        pem::Error::Base64Decode(_) => "a PEM section is not base64",
+        _ => "it is not PEM",
+    }
+}
+
+fn info(leaf: &CertificateDer<'_>) -> Option<CertificateInfo> {
+    describe(leaf, UnixTime::now()).ok()
+}
+
+/// Tells one content of the files from another, and one failure to read them from another.
+fn mark(found: &Result<Texts, TlsError>) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    match found {
+        Ok(texts) => texts.hash(&mut hasher),
+        Err(error) => error.to_string().hash(&mut hasher),
+    }
+    hasher.finish()
+}
+
+/// The files, and what was last taken from them.
+#[derive(Debug)]
+pub(crate) struct Pair {
+    files: Files,
+    current: Arc<CertifiedKey>,
+    taken: u64,
+    /// What could not be used when last looked at, and whether that was told.
+    unusable: Option<(u64, bool)>,
+}
+
+impl Pair {
+    /// Reads the files for the first time: one for each, one for both, or a directory made by `quorate certs`.
+    pub(crate) fn open(cert: &Path, key: Option<&Path>) -> Result<Self, TlsError> {
+        let files = Files::new(cert, key);
+        let found = files.read();
+        let taken = mark(&found);
+        let current = files.certified(&found?)?;
+        Ok(Self { files, current, taken, unusable: None })
+    }
+
+    /// What was last taken.
+    pub(super) fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.current)
+    }
+
+    /// The file of the certificate.
+    pub(super) fn file(&self) -> &Path {
+        &self.files.cert
+    }
+
+    /// Reads the files again, and gives what is to be used from now on if that is new. The content counts, not its
+    /// time: some renew by links to other files. Blocks for as long as two small reads do.
+    pub(super) fn changed(&mut self) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
+        let found = self.files.read();
+        let mark = mark(&found);
+        if mark == self.taken {
+            self.unusable = None;
+            return Ok(None);
+        }
+        match found.and_then(|texts| self.files.certified(&texts)) {
+            Ok(new) => {
+                (self.taken, self.unusable) = (mark, None);
+                self.current = Arc::clone(&new);
+                Ok(Some(new))
+            }
+            Err(_) if self.unusable == Some((mark, true)) => Ok(None),
+            Err(error) => {
+                let told = self.in_doubt();
+                self.unusable = Some((mark, told));
+                if told { Err(error) } else { Ok(None) }
+            }
+        }
+    }
+
+    /// Whether the last look, and not the one before it, found something unusable: somebody may be renewing the files,
+    /// and it is worth looking again soon.
+    pub(super) const fn in_doubt(&self) -> bool {
+        matches!(self.unusable, Some((_, false)))
+    }
+
+    /// From when to when senders accept the certificate, if it says that.
+    pub(super) fn validity(&self) -> Option<(SystemTime, SystemTime)> {
+        let info = info(self.current.cert.first()?)?;
+        let time = |text: &str| humantime::parse_rfc3339(text).ok();
+        time(&info.not_before).zip(time(&info.not_after))
+    }
+
+    /// Whether the certificate names no host, as those of nodes do that were made without `--san`.
+    pub(super) fn is_nameless(&self) -> bool {
+        let info = self.current.cert.first().and_then(info);
+        info.is_some_and(|info| info.sans.iter().all(|name| name == SERVER_NAME))
+    }
+}

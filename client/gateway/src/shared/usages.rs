@@ -1,0 +1,75 @@
+//! Measures what takes the space in a database, and keeps the results for `/api/usage`.
+//!
+//! Invariant: the gateway measures one database at a time, and reuses the result for [`REST`] times as long as the measuring
+//! took. So any number of open pages costs the nodes little.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use quorate_client::{
+    Client,
+    admin::{Database, DatabaseId},
+};
+use quorate_status::usage::{describe, gaps};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::http::refusal::Refusal;
+
+const REST: u32 = 20;
+/// The least time for which a result is reused.
+const MIN_AGE: Duration = Duration::from_secs(10);
+/// The most results that are kept, and the most measurements and tags of a measurement in each.
+const MAX_KEPT: usize = 64;
+const MEASUREMENTS: usize = 100;
+const TAGS: usize = 3;
+
+/// The latest results.
+#[derive(Default)]
+pub(crate) struct Usages {
+    /// Each result with the moment until which it is reused.
+    kept: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
+    measuring: tokio::sync::Mutex<()>,
+}
+
+impl Usages {
+    pub(crate) async fn of(&self, client: &Client, database: &Database) -> Result<Value, Refusal> {
+        if let Some(known) = self.known(database.id) {
+            return Ok(known);
+        }
+        let _measuring = self.measuring.lock().await;
+        // The request that had the lock before may have been for the same database.
+        if let Some(known) = self.known(database.id) {
+            return Ok(known);
+        }
+        let begun = Instant::now();
+        let usage = client.admin().database_usage(&database.name).await;
+        let usage = usage.map_err(|error| Refusal::of(error.code(), error.to_string()))?;
+        let mut object = describe(&usage, MEASUREMENTS, TAGS);
+        object["gaps"] = gaps(&usage).into();
+        object["measured"] =
+            humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();
+        let mut kept = self.current();
+        if kept.len() >= MAX_KEPT {
+            kept.pop_first();
+        }
+        let until = Instant::now() + MIN_AGE.max(begun.elapsed() * REST);
+        kept.insert(database.id, (until, object.clone()));
+        Ok(object)
+    }
+
+    fn known(&self, database: DatabaseId) -> Option<Value> {
+        self.current().get(&database).map(|(_, object)| object.clone())
+    }
+
+    /// The results that may still be used.
+    fn current(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
+        let (mut kept, now) =
+            (self.kept.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        kept.retain(|_, (until, _)| *until > now);
+        kept
+    }
+}

@@ -1,0 +1,221 @@
+//! Batches of earlier requests of line protocol, which are filled again. A line of a series that its batch knows costs one
+//! comparison of its key, while a new series costs more than ten fields.
+//!
+//! Invariants: the series of all batches, lent or spare, take a bounded number of bytes. A batch serves one database,
+//! and has no rows when it is lent. If the series of the senders do not fit, most requests get no batch from here, so
+//! that little work is spent on series that are dropped before they return.
+
+use std::{
+    collections::VecDeque,
+    mem::take,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_client::Batch;
+use tokio::time::Instant;
+
+use super::{
+    active_series::Census,
+    series_cache_memory::{Allowance, UNUSED_FOR},
+};
+use crate::store;
+
+/// Minimum size in bytes of a request that gets a spare batch. Smaller requests gain more from sharing batches with other requests.
+pub(crate) const MIN_REQUEST_BYTES: usize = 64 << 10;
+/// The most spare batches, which bounds the search among them.
+const MAX_SPARE: usize = 64;
+/// When a batch does not fit, this many batches are made anew for each time that it was filled.
+const REST_PER_USE: usize = 32;
+/// A batch that was filled this often has repaid the work of learning its series.
+const REPAID_USES: usize = 64;
+/// A batch is dropped if a measurement has more fields than this that its request did not use. Every later request would
+/// pay for them.
+const MAX_UNUSED_FIELDS: usize = 1_024;
+
+/// What is known about a batch.
+#[derive(Debug, Default)]
+struct History {
+    database: String,
+    census: Census,
+    uses: usize,
+    given_back: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Each with its bytes. The one that was used last is at the back.
+    spare: VecDeque<(Batch, History, usize)>,
+    /// The bytes of all batches when they were last spare.
+    bytes: usize,
+    /// The number of calls of [`SpareBatches::lend`] that will get nothing.
+    resting: usize,
+    /// Whether a request has asked for a batch lately.
+    is_in_use: bool,
+}
+
+/// The batches that wait for the next requests.
+#[derive(Clone, Debug)]
+pub(crate) struct SpareBatches {
+    allowance: Arc<Allowance>,
+    state: Arc<Mutex<State>>,
+}
+
+/// The right to give a batch back. Dropping it frees the batch's share of the bytes.
+#[derive(Debug)]
+pub(crate) struct Loan {
+    from: SpareBatches,
+    history: History,
+    bytes: usize,
+}
+
+impl SpareBatches {
+    pub(crate) fn new(allowance: impl Into<Allowance>) -> Self {
+        Self { allowance: Arc::new(allowance.into()), state: Arc::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drops the batches that no request has used for a while.
+    pub(crate) fn free_unused(&self) {
+        let mut state = self.state();
+        let is_old = |at: Instant| at.elapsed() >= UNUSED_FOR;
+        let old = state.spare.partition_point(|(_, it, _)| it.given_back.is_some_and(is_old));
+        let dropped: Vec<_> = state.spare.drain(..old).collect();
+        state.bytes -= dropped.iter().map(|(.., bytes)| bytes).sum::<usize>();
+        if state.bytes == 0 && !take(&mut state.is_in_use) {
+            self.allowance.release();
+        }
+        // Large batches are freed after the lock.
+        drop(state);
+    }
+
+    /// A batch without rows, unless batches are not kept at present.
+    pub(crate) fn lend(&self, database: &str) -> Option<(Batch, Loan)> {
+        let mut state = self.state();
+        state.is_in_use = true;
+        self.allowance.claim(state.bytes);
+        if self.allowance.most() == 0 || state.resting > 0 {
+            state.resting = state.resting.saturating_sub(1);
+            return None;
+        }
+        let at = state.spare.iter().rposition(|(_, history, _)| history.database == database);
+        let new =
+            || (Batch::new(), History { database: database.to_owned(), ..History::default() }, 0);
+        let (batch, history, bytes) = at.and_then(|at| state.spare.remove(at)).unwrap_or_else(new);
+        Some((batch, Loan { from: self.clone(), history, bytes }))
+    }
+}
+
+impl Loan {
+    /// The bytes of the batch that count here, and so need no other budget.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Gives the batch back with the rows that were written. Older spare batches make room for it.
+    pub(crate) fn give_back(mut self, mut batch: Batch) {
+        // Fields of several types would slow down every later line of their measurement.
+        let is_mixed = batch.measurements().iter().any(|it| it.has_mixed_fields());
+        let columns = batch.measurements().iter().map(|it| it.columns());
+        let unused = columns.map(|all| all.iter().filter(|column| column.is_empty()).count());
+        let is_wide = unused.max().is_some_and(|count| count > MAX_UNUSED_FIELDS);
+        if is_mixed || is_wide || !self.history.census.is_current(&batch) {
+            return;
+        }
+        batch.clear_rows();
+        let (bytes, mut history) = (store::memory(&batch), take(&mut self.history));
+        history.uses += 1;
+        // Large batches are freed after the lock.
+        let mut dropped = Vec::new();
+        let mut state = self.from.state();
+        state.bytes = state.bytes - take(&mut self.bytes) + bytes;
+        history.given_back = Some(Instant::now());
+        state.spare.push_back((batch, history, bytes));
+        while (state.bytes > self.from.allowance.most() || state.spare.len() > MAX_SPARE)
+            && let Some((batch, history, bytes)) = state.spare.pop_front()
+        {
+            state.bytes -= bytes;
+            if history.uses < REPAID_USES {
+                state.resting += REST_PER_USE * history.uses;
+            }
+            dropped.push(batch);
+        }
+        self.from.allowance.claim(state.bytes);
+        drop(state);
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.from.state().bytes -= self.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use quorate_client::line::{Options, parse_into};
+
+    use super::*;
+
+    /// Writes a line for each host. Returns the number of series that the batch knew, if one was lent.
+    fn request(spare: &SpareBatches, database: &str, hosts: Range<usize>) -> Option<usize> {
+        let (mut batch, loan) = spare.lend(database)?;
+        assert!(batch.is_empty());
+        let known = batch.measurements().iter().map(|it| it.series_count()).sum();
+        let text: String = hosts.map(|host| format!("m,host=h{host} v=1 1\n")).collect();
+        parse_into(&mut batch, text.as_bytes(), Options::default());
+        loan.give_back(batch);
+        Some(known)
+    }
+
+    #[test]
+    fn each_database_finds_its_series_again_and_a_lost_batch_frees_its_bytes() {
+        let spare = SpareBatches::new(1 << 20);
+        assert_eq!([request(&spare, "a", 0..10), request(&spare, "b", 0..20)], [Some(0); 2]);
+        assert_eq!(
+            [request(&spare, "a", 0..10), request(&spare, "b", 0..20)],
+            [Some(10), Some(20)]
+        );
+        drop([spare.lend("a"), spare.lend("b")]);
+        assert_eq!(spare.state().bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_that_nobody_uses_are_freed() {
+        let spare = SpareBatches::new(1 << 20);
+        request(&spare, "idle", 0..10);
+        for round in 0..4 {
+            assert_eq!(request(&spare, "busy", 0..10), Some(10 * round.min(1)));
+            tokio::time::sleep(UNUSED_FOR / 2).await;
+            spare.free_unused();
+        }
+        assert_eq!(spare.state().spare.len(), 1);
+        tokio::time::sleep(UNUSED_FOR).await;
+        spare.free_unused();
+        assert_eq!(spare.state().bytes, 0);
+    }
+
+    #[test]
+    fn series_that_have_ended_are_forgotten_and_living_ones_mostly_known() {
+        let spare = SpareBatches::new(1 << 30);
+        // A tenth of the hosts is replaced after every six reports.
+        let report = |at: usize| request(&spare, "a", at / 6 * 10..at / 6 * 10 + 100).unwrap();
+        let known: Vec<usize> = (0..300).map(report).collect();
+        assert!(known.iter().all(|known| *known <= 200), "{known:?}");
+        assert!(known.iter().filter(|known| **known == 0).count() <= 300 / 16, "{known:?}");
+    }
+
+    #[test]
+    fn series_that_do_not_fit_stay_within_the_bound_and_are_seldom_learned() {
+        let (spare, mut lent) = (SpareBatches::new(32 << 10), 0);
+        for at in 0..500 {
+            lent += request(&spare, "a", at * 100..at * 100 + 100).iter().count();
+            assert!(spare.state().bytes <= 32 << 10);
+        }
+        assert!((1..=500 / 16).contains(&lent), "{lent}");
+    }
+}

@@ -1,0 +1,13 @@
+//! The endpoints that take points.
+//!
+//! `lines`, `prometheus` and `otlp` each parse one format. `batching` cuts a request into batches, and `pipeline` keeps
+//! several of them in flight to the `store`.
+//!
+//! Invariant: a request succeeds only when its stored points have reached the consistency level.
+
+mod batching;
+mod fuzzing;
+pub(crate) mod lines;
+pub(crate) mod otlp;
+mod pipeline;
+pub(crate) mod prometheus;

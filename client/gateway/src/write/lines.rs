@@ -1,0 +1,350 @@
+//! `/write`, `/api/v2/write` and `/api/v3/write_lp`: line protocol.
+//!
+//! Invariants: good lines are stored even if other lines are bad, and bad lines are named, up to a limit. 204 means
+//! that every line has reached the consistency level. A text is read as `quorate write` reads it: a line that is not
+//! UTF-8 is rejected.
+
+use std::borrow::Cow;
+
+use quorate_client::{
+    Batch, Point,
+    line::{self, LineError, Options, Portion, Precision, Reason},
+    protocol::{map::Schema, point::key::SeriesName, text::clean},
+};
+
+use super::{
+    batching::{BatchLimits, Batches, Intake, count_refused},
+    pipeline,
+};
+use crate::{
+    encoding::protobuf::Malformed,
+    http::{
+        answer::{self, Answer, Dialect},
+        body::{self, Body},
+        parameters::Parameters,
+        refusal::Refusal,
+    },
+    request::{Request, destination},
+    shared::Shared,
+    store::{
+        Rejected, quoted,
+        spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
+    },
+};
+
+/// A batch takes no further line once a text has brought this many fields into it. A field takes far more memory than its
+/// text.
+const FIELDS: usize = 1 << 12;
+/// How a text is encoded, and how its lines end, shows within this many bytes.
+const LOOK: usize = 64 << 10;
+/// Maximum number of bad lines that an answer quotes. Further bad lines are only counted.
+const MAX_QUOTED: usize = 20;
+
+/// Writes the lines of a request.
+pub(crate) async fn write(
+    shared: &Shared,
+    request: Request,
+    dialect: Dialect,
+) -> Result<Answer, Refusal> {
+    let deadline = request.deadline;
+    let to = destination::of_lines(&shared.config, &request.parameters, dialect)?;
+    request.caller.may_write(&to.database)?;
+    let precision = precision(&request.parameters, dialect)?;
+    let accepts_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
+    let to = shared.store.find(to, &request.author(), deadline).await?;
+    let default_time = now();
+    let (length, body) = (request.body.bytes.len(), request.body);
+    let (body, is_utf8) = body::work(length, move || {
+        let body = cleaned(body)?;
+        let is_utf8 = body.bytes.is_ascii() || std::str::from_utf8(&body.bytes).is_ok();
+        Ok((body, is_utf8))
+    })
+    .await?;
+    let options = Options { precision: precision.unwrap_or_default(), default_time };
+    let BatchLimits { points, cost } = BatchLimits::within(&request.memory_budget);
+    // A value of four bytes of text takes up to 16.
+    let portion = Portion { lines: points, bytes: cost / 4, fields: FIELDS, only_utf8: !is_utf8 };
+    let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
+    if !accepts_part {
+        let (text, map, to) = (body.bytes.clone(), shared.store.client().map(), to.clone());
+        body::work(length, move || {
+            Lines::new(&text, settings).check(map.schema_named(&to.database, to.policy.as_deref()))
+        })
+        .await?;
+    }
+    let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
+    let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
+    let deadline = shared.with_time_left(deadline);
+    pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut lines, deadline)
+        .await?;
+    lines.answer()
+}
+
+/// Decodes a body and normalises its line endings. The result replaces the original bytes and takes over their share.
+fn cleaned(mut body: Body) -> Result<Body, Refusal> {
+    let length = body.bytes.len();
+    if matches!(clean(&body.bytes[..length.min(LOOK)]), Cow::Owned(_)) {
+        body.share.grow(length + length / 2)?;
+    }
+    match clean(&body.bytes) {
+        // This drops the byte-order mark, if there is one.
+        Cow::Borrowed(text) => body.bytes = body.bytes.slice_ref(text),
+        Cow::Owned(text) => {
+            let capacity = text.capacity();
+            body.bytes = text.into();
+            body.share.set(capacity)?;
+        }
+    }
+    Ok(body)
+}
+
+/// The unit of the times; none if the unit is guessed from each time's magnitude, which is the default of version 3.
+fn precision(parameters: &Parameters, dialect: Dialect) -> Result<Option<Precision>, Refusal> {
+    let short = match (dialect, parameters.get("precision")) {
+        (Dialect::V3, None | Some("auto")) => return Ok(None),
+        (_, None) | (Dialect::V3, Some("nanosecond")) => "ns",
+        (Dialect::V3, Some("microsecond")) => "us",
+        (Dialect::V3, Some("millisecond")) => "ms",
+        (Dialect::V3, Some("second")) => "s",
+        (_, Some(name)) => name,
+    };
+    short.parse().map(Some).map_err(|_| {
+        Refusal::invalid(format!("invalid precision {short:?} (use n, u, ms, s, m or h)"))
+    })
+}
+
+/// Converts a time of unknown unit to nanoseconds. The bounds are those of InfluxDB 3: in each unit they lie in the
+/// year 2128.
+const fn guess_unit(time: i64) -> i64 {
+    match time.unsigned_abs() {
+        0..5_000_000_000 => time * 1_000_000_000,
+        5_000_000_000..5_000_000_000_000 => time * 1_000_000,
+        5_000_000_000_000..5_000_000_000_000_000 => time * 1_000,
+        _ => time,
+    }
+}
+
+fn accepts_partial(parameters: &Parameters) -> Result<bool, Refusal> {
+    let value = parameters.get("accept_partial").unwrap_or("true").to_ascii_lowercase();
+    value.parse().map_err(|_| Refusal::invalid("invalid accept_partial (use true or false)"))
+}
+
+pub(crate) fn now() -> i64 {
+    quorate_client::unix_ns(std::time::SystemTime::now())
+}
+
+/// How a text is read.
+#[derive(Clone, Copy, Debug)]
+struct ParseSettings {
+    options: Options,
+    portion: Portion,
+    /// Whether the unit of each time is guessed from its magnitude.
+    guesses_unit: bool,
+}
+
+/// Turns a text into batches, and records the results of its lines.
+#[derive(Debug)]
+struct Lines<'a> {
+    rest: &'a [u8],
+    settings: ParseSettings,
+    /// Where batches come from, and for which database. Without it they are new.
+    spare: Option<(&'a SpareBatches, &'a str)>,
+    /// The loan of the last batch.
+    loan: Option<Loan>,
+    /// Points that were parsed, including points that were refused later.
+    points: usize,
+    /// Bad lines, quoted, with reasons.
+    bad: Vec<String>,
+    /// Number of bad lines that are not quoted.
+    more: usize,
+    intake: Intake,
+}
+
+impl<'a> Lines<'a> {
+    fn new(text: &'a [u8], settings: ParseSettings) -> Self {
+        let (bad, intake) = (Vec::new(), Intake::default());
+        Self { rest: text, settings, spare: None, loan: None, points: 0, bad, more: 0, intake }
+    }
+
+    fn note(&mut self, error: &LineError) {
+        self.intake.unusable += 1;
+        if self.bad.len() >= MAX_QUOTED {
+            self.more += 1;
+            return;
+        }
+        let line = quoted(self.rest.get(error.range.clone()).unwrap_or_default());
+        self.bad.push(format!("unable to parse '{line}': {}", reason(error.reason)));
+    }
+
+    /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
+    fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
+        while let Ok(Some(batch)) = self.next_batch() {
+            schema.into_iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
+        }
+        let faults = self.faults();
+        if faults.is_empty() {
+            return Ok(());
+        }
+        count_refused(self.points + self.intake.unusable);
+        let hint = self.intake.rejected.hint();
+        Err(Refusal::invalid(format!(
+            "nothing is stored, because accept_partial=false: {faults}{hint}"
+        )))
+    }
+
+    /// The bad lines and the reasons for refused points, one on each line.
+    fn faults(&self) -> String {
+        let mut lines = self.bad.clone();
+        if self.more > 0 {
+            lines.push(format!("and {} more lines", self.more));
+        }
+        if !self.intake.rejected.is_empty() {
+            lines.push(self.intake.rejected.reasons());
+        }
+        lines.join("\n")
+    }
+
+    fn answer(&self) -> Result<Answer, Refusal> {
+        let rejected = &self.intake.rejected;
+        if self.bad.is_empty() && rejected.is_empty() {
+            return Ok(answer::done());
+        }
+        let (faults, dropped, hint) = (self.faults(), rejected.points, rejected.hint());
+        if self.points == 0 {
+            return Err(Refusal::invalid(faults));
+        }
+        Err(Refusal::invalid(format!("partial write: {faults} dropped={dropped}{hint}")))
+    }
+}
+
+impl Batches for Lines<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let ParseSettings { options, portion, guesses_unit } = self.settings;
+        let (batch, loan) = self.spare.and_then(|(spare, database)| spare.lend(database)).unzip();
+        let mut batch = batch.unwrap_or_default();
+        let (read, length) = line::parse_some(&mut batch, self.rest, options, portion);
+        read.errors.iter().for_each(|error| self.note(error));
+        self.points += read.points;
+        self.rest = &self.rest[length..];
+        self.intake.was_full = !self.rest.is_empty();
+        if guesses_unit {
+            batch.map_times(guess_unit);
+        }
+        if names_time(&batch) {
+            return Ok(Some(without_time(&batch, &mut self.intake.rejected)));
+        }
+        self.loan = loan;
+        Ok(Some(batch))
+    }
+
+    fn loan(&mut self) -> Option<Loan> {
+        self.loan.take()
+    }
+
+    fn intake(&mut self) -> &mut Intake {
+        &mut self.intake
+    }
+}
+
+/// A reason in the words of InfluxDB, if InfluxDB has that error.
+fn reason(reason: Reason) -> String {
+    match reason {
+        Reason::TimeOutOfRange => {
+            "time outside range -9223372036854775806 - 9223372036854775806".to_owned()
+        }
+        // The text after a semicolon is advice that applies only to files.
+        other => other.to_string().split(';').next().unwrap_or_default().to_owned(),
+    }
+}
+
+/// Whether a batch has a tag or a field named `time`.
+pub(crate) fn names_time(batch: &Batch) -> bool {
+    batch.measurements().iter().any(|measurement| {
+        measurement.has_tag(b"time") || measurement.columns().iter().any(|it| it.name() == "time")
+    })
+}
+
+/// A batch of what [`point_without_time`] keeps.
+pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
+    let mut kept = Batch::new();
+    batch.points().filter_map(|it| point_without_time(it, rejected)).for_each(|it| kept.push(&it));
+    kept
+}
+
+/// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
+pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Option<Point> {
+    let has_field = point.fields().iter().any(|(field, _)| field == "time");
+    if !has_field && !point.key().windows(6).any(|it| it == b",time=") {
+        return Some(point);
+    }
+    let name = SeriesName::parse(point.key());
+    let (kept, what, kind) = match name.tag(b"time") {
+        Some(_) => (None, "tag key", "tag"),
+        None => (without_time_field(&name, &point), "field name", "field"),
+    };
+    if kept.is_none() {
+        let measurement = String::from_utf8_lossy(&name.measurement);
+        rejected.points += 1;
+        rejected.note(format!(
+            "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
+        ));
+    }
+    kept
+}
+
+fn without_time_field(name: &SeriesName, point: &Point) -> Option<Point> {
+    let mut builder = Point::builder(&name.measurement);
+    for (key, value) in &name.tags {
+        builder = builder.tag(key, value);
+    }
+    for (field, value) in point.fields().iter().filter(|(field, _)| field != "time") {
+        builder = builder.field(field, value.clone());
+    }
+    // Building fails if no field is left.
+    builder.at(point.time()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::Bytes;
+
+    use super::*;
+    use crate::http::memory_budget::MemoryBudget;
+
+    #[test]
+    fn a_text_that_grows_when_it_is_decoded_takes_more_room() {
+        let text = format!("\u{feff}m v=\"{}\"", "語".repeat(100));
+        let sent: Bytes = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let mut body = Body::empty(&MemoryBudget::new(1_000));
+        body.share.grow(sent.len()).unwrap();
+        body.bytes = sent.clone();
+        let body = cleaned(body).unwrap();
+        assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
+        let mut body = Body::empty(&MemoryBudget::new(2 * sent.len() as u32));
+        body.share.grow(sent.len()).unwrap();
+        body.bytes = sent;
+        assert_eq!(cleaned(body).unwrap_err().status, 413, "both texts count while both exist");
+    }
+
+    #[test]
+    fn a_body_that_was_cleaned_is_gone_as_it_came() {
+        for (sent, text, is_other) in [
+            ("a v=1 1\r\n", "a v=1 1\n", true),
+            ("\u{feff}a v=1 1\n", "a v=1 1\n", false),
+            ("a v=1 1\n", "a v=1 1\n", false),
+        ] {
+            let (sent, memory_budget) =
+                (Bytes::from(sent.as_bytes().to_vec()), MemoryBudget::new(100));
+            let mut body = Body::empty(&memory_budget);
+            body.share.grow(sent.len()).unwrap();
+            body.bytes = sent.clone();
+            let body = cleaned(body).unwrap();
+            assert_eq!(body.bytes, text);
+            assert_eq!(sent.is_unique(), is_other, "{text:?}");
+            assert!(memory_budget.most() <= 100 - text.len(), "its room was given back");
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Attributes as tags, in the words of the Collector's exporter for InfluxDB: texts as they are, numbers and booleans as
+//! JSON writes them, bytes as Base64, lists and maps as JSON.
+//!
+//! Invariants: of two attributes with one key the later one counts. What is kept is bounded: a longer list, or a longer
+//! text, could stand in no series key.
+
+use std::borrow::Cow;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quorate_protocol::point::MAX_KEY_LEN;
+
+use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+
+/// More attributes fit in no series key, where each takes at least four bytes.
+const MOST: usize = MAX_KEY_LEN / 4;
+/// Bytes that may be made for the attributes of one place. A character of a list can take six.
+const MADE: usize = 1 << 20;
+/// How deep lists and maps may lie in each other.
+const DEPTH: usize = 32;
+
+/// A key and a value, which may be empty.
+pub(super) type Tag<'a> = (&'a [u8], Cow<'a, [u8]>);
+
+/// Adds the attributes in a field of a message, and what had to be made for them.
+pub(super) fn read<'a>(
+    tags: &mut Vec<Tag<'a>>,
+    made: &mut usize,
+    message: &'a [u8],
+    number: u32,
+) -> Result<(), Malformed> {
+    let mut fields = Fields::of(message);
+    while let Some(attribute) = fields.next_bytes(number)? {
+        let (key, value) = protobuf::pair(attribute)?;
+        if !key.is_empty() {
+            let tag = (key, text(value)?);
+            *made += own_bytes(&tag);
+            if *made > MADE {
+                return Err(Malformed("the attributes of one place take more than 1 MiB as text"));
+            }
+            add(tags, tag.0, tag.1)?;
+        }
+    }
+    Ok(())
+}
+
+/// Bytes that a tag has beside those in the request.
+pub(super) fn own_bytes((_, value): &Tag<'_>) -> usize {
+    match value {
+        Cow::Owned(text) => text.len(),
+        Cow::Borrowed(_) => 0,
+    }
+}
+
+/// The memory of a list of tags, in bytes.
+pub(super) fn memory(tags: &Vec<Tag<'_>>) -> usize {
+    tags.capacity() * size_of::<Tag<'_>>() + tags.iter().map(own_bytes).sum::<usize>()
+}
+
+fn add<'a, V>(pairs: &mut Vec<(&'a [u8], V)>, key: &'a [u8], value: V) -> Result<(), Malformed> {
+    if pairs.len() == MOST {
+        return Err(Malformed("there are too many attributes in one place"));
+    }
+    pairs.push((key, value));
+    Ok(())
+}
+
+/// Sorts by key, and keeps the last of those with the same.
+pub(super) fn settle<V>(pairs: &mut Vec<(&[u8], V)>) {
+    pairs.sort_by(|a, b| a.0.cmp(b.0));
+    pairs.dedup_by(|later, kept| {
+        let same = later.0 == kept.0;
+        if same {
+            std::mem::swap(later, kept);
+        }
+        same
+    });
+}
+
+/// The value of a tag.
+fn text(any: &[u8]) -> Result<Cow<'_, [u8]>, Malformed> {
+    let mut out = Vec::new();
+    match Any::read(any)? {
+        Any::Nothing => {}
+        Any::Text(text) => return Ok(Cow::Borrowed(text)),
+        Any::Bytes(bytes) => base64(&mut out, bytes),
+        other => other.write(&mut out, DEPTH)?,
+    }
+    Ok(Cow::Owned(out))
+}
+
+/// The value of an attribute.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Any<'a> {
+    Nothing,
+    Text(&'a [u8]),
+    Bool(bool),
+    Integer(i64),
+    Double(f64),
+    List(&'a [u8]),
+    Map(&'a [u8]),
+    Bytes(&'a [u8]),
+}
+
+impl<'a> Any<'a> {
+    fn read(message: &'a [u8]) -> Result<Self, Malformed> {
+        let mut any = Self::Nothing;
+        for field in Fields::of(message) {
+            any = match field? {
+                (1, Value::Bytes(text)) => Self::Text(text),
+                (2, Value::Varint(value)) => Self::Bool(value != 0),
+                (3, Value::Varint(value)) => Self::Integer(value.cast_signed()),
+                (4, Value::Fixed64(bits)) => Self::Double(f64::from_bits(bits)),
+                (5, Value::Bytes(list)) => Self::List(list),
+                (6, Value::Bytes(map)) => Self::Map(map),
+                (7, Value::Bytes(bytes)) => Self::Bytes(bytes),
+                _ => any,
+            };
+        }
+        Ok(any)
+    }
+
+    /// Appends the value as JSON.
+    fn write(self, out: &mut Vec<u8>, depth: usize) -> Result<(), Malformed> {
+        if depth == 0 {
+            return Err(Malformed("an attribute is nested too deeply"));
+        }
+        // No series key can have it any more.
+        if out.len() > MAX_KEY_LEN {
+            return Ok(());
+        }
+        match self {
+            Self::Nothing => out.extend(b"null"),
+            Self::Text(text) => quote(out, text),
+            Self::Bool(value) => out.extend(value.to_string().as_bytes()),
+            Self::Integer(value) => out.extend(value.to_string().as_bytes()),
+            Self::Double(value) => out.extend(double(value).as_bytes()),
+            Self::List(list) => write_list(out, list, depth)?,
+            Self::Map(map) => write_map(out, map, depth)?,
+            Self::Bytes(bytes) => {
+                out.push(b'"');
+                base64(out, bytes);
+                out.push(b'"');
+            }
+        }
+        Ok(())
+    }
+}
+
+/// As a map, it ends where no series key could have it any more.
+fn write_list(out: &mut Vec<u8>, list: &[u8], depth: usize) -> Result<(), Malformed> {
+    let mut values = Fields::of(list);
+    let mut before = b'[';
+    while let Some(value) = values.next_bytes(1)? {
+        if out.len() > MAX_KEY_LEN {
+            break;
+        }
+        out.push(before);
+        Any::read(value)?.write(out, depth - 1)?;
+        before = b',';
+    }
+    if before == b'[' {
+        out.push(before);
+    }
+    out.push(b']');
+    Ok(())
+}
+
+fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malformed> {
+    let mut pairs = Vec::new();
+    let mut fields = Fields::of(map);
+    while let Some(pair) = fields.next_bytes(1)? {
+        let (key, value) = protobuf::pair(pair)?;
+        add(&mut pairs, key, value)?;
+    }
+    settle(&mut pairs);
+    out.push(b'{');
+    for (at, (key, value)) in pairs.into_iter().enumerate() {
+        if out.len() > MAX_KEY_LEN {
+            break;
+        }
+        if at > 0 {
+            out.push(b',');
+        }
+        quote(out, key);
+        out.push(b':');
+        Any::read(value)?.write(out, depth - 1)?;
+    }
+    out.push(b'}');
+    Ok(())
+}
+
+/// The beginning of something that is too long for a series key, and still too long.
+fn bounded(bytes: &[u8]) -> &[u8] {
+    &bytes[..bytes.len().min(MAX_KEY_LEN + 1)]
+}
+
+/// Appends a text as JSON, with the escapes that Go writes.
+fn quote(out: &mut Vec<u8>, text: &[u8]) {
+    out.push(b'"');
+    for character in String::from_utf8_lossy(bounded(text)).chars() {
+        match character {
+            '"' => out.extend(b"\\\""),
+            '\\' => out.extend(b"\\\\"),
+            '\n' => out.extend(b"\\n"),
+            '\r' => out.extend(b"\\r"),
+            '\t' => out.extend(b"\\t"),
+            '\0'..' ' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                out.extend(format!("\\u{:04x}", u32::from(character)).as_bytes());
+            }
+            _ => out.extend(character.encode_utf8(&mut [0; 4]).as_bytes()),
+        }
+    }
+    out.push(b'"');
+}
+
+fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend(STANDARD.encode(bounded(bytes)).as_bytes());
+}
+
+/// A number as JSON has it: with an exponent if it is very large or very small.
+fn double(value: f64) -> String {
+    if value == 0.0 || (1e-6..1e21).contains(&value.abs()) || !value.is_finite() {
+        return plain(value);
+    }
+    let text = format!("{value:e}");
+    if text.contains("e-") { text } else { text.replace('e', "e+") }
+}
+
+/// A number without an exponent, as the names of buckets and quantiles have it.
+pub(super) fn plain(value: f64) -> String {
+    if value.is_infinite() {
+        return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
+    }
+    value.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn doubles_in_tags_and_in_names_of_buckets_read_back_equal(bits in any::<u64>()) {
+            let value = f64::from_bits(bits);
+            prop_assume!(value.is_finite());
+            for text in [double(value), plain(value)] {
+                prop_assert_eq!(text.parse().map(f64::to_bits), Ok(bits));
+            }
+        }
+    }
+
+    #[test]
+    fn numbers_are_written_as_go_does() {
+        let cases = [
+            (0.0, "0", "0"),
+            (-1.5, "-1.5", "-1.5"),
+            (0.05, "0.05", "0.05"),
+            (1e20, "100000000000000000000", "100000000000000000000"),
+            (1e21, "1e+21", "1000000000000000000000"),
+            (2.5e-7, "2.5e-7", "0.00000025"),
+            (f64::INFINITY, "+Inf", "+Inf"),
+            (f64::NEG_INFINITY, "-Inf", "-Inf"),
+            (f64::NAN, "NaN", "NaN"),
+        ];
+        for (value, json, name) in cases {
+            assert_eq!((double(value).as_str(), plain(value).as_str()), (json, name));
+        }
+    }
+
+    #[test]
+    fn bytes_are_base64() {
+        for (bytes, expected) in [
+            ("", ""),
+            ("f", "Zg=="),
+            ("fo", "Zm8="),
+            ("foo", "Zm9v"),
+            ("foob", "Zm9vYg=="),
+            ("\u{ff}\u{3ff}?", "w7/Pvz8="),
+        ] {
+            let mut out = Vec::new();
+            base64(&mut out, bytes.as_bytes());
+            assert_eq!(String::from_utf8(out).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn the_last_of_several_counts() {
+        let mut pairs: Vec<(&[u8], u8)> =
+            vec![(b"b", 1), (b"a", 2), (b"b", 3), (b"a", 4), (b"c", 5), (b"b", 6)];
+        settle(&mut pairs);
+        assert_eq!(pairs, [(&b"a"[..], 4), (b"b", 6), (b"c", 5)]);
+    }
+}

@@ -1,0 +1,268 @@
+//! OTLP's JSON, turned into protobuf, so that everything behind this reads one encoding.
+//!
+//! Invariants: integers of 64 bits may be numbers or strings, `null` is an absent field, and unknown fields are passed
+//! over. The protobuf is mostly a third of the JSON, and at most five times as long (a list of digits); its bytes are
+//! counted against the room of all requests while they come. Nesting is bounded by `serde_json`.
+
+use std::fmt;
+
+use quorate_client::Bytes;
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+
+use super::schema::{Field, Kind, REQUEST};
+use crate::{
+    http::{body::Body, memory_budget::MemoryBudget, refusal::Refusal},
+    store::quoted,
+};
+
+/// Memory is taken in pieces of at least this size.
+const PIECE: usize = 64 << 10;
+/// The protobuf is at most so many times as long as the JSON.
+const GROWTH: usize = 5;
+/// The bytes of a length that is known only behind what it measures.
+const LENGTH: usize = 5;
+
+/// Turns a body into the same request in protobuf.
+pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Refusal> {
+    let (body, most) = (Body::empty(memory_budget), memory_budget.most());
+    let measures = json.len().saturating_mul(GROWTH) > most;
+    let mut packer =
+        Packer { body, bytes: Vec::new(), memory_budget, most, measures, skipped: 0, full: None };
+    let mut source = serde_json::Deserializer::from_slice(json);
+    let read = source.deserialize_map(Message { fields: &REQUEST, to: &mut packer });
+    if let Some(refusal) = packer.full {
+        return Err(refusal);
+    }
+    read.and_then(|()| source.end()).map_err(|error| {
+        let (line, column) = (error.line(), error.column());
+        let reason = quoted(error.to_string().as_bytes());
+        Refusal::invalid(format!(
+            "the body is no OTLP in JSON, line {line}, column {column}: {reason}"
+        ))
+    })?;
+    packer.body.bytes = Bytes::from(packer.bytes);
+    Ok(packer.body)
+}
+
+/// Protobuf that is being written.
+struct Packer<'r> {
+    body: Body,
+    bytes: Vec<u8>,
+    memory_budget: &'r MemoryBudget,
+    /// The most bytes that the protobuf could have in an idle gateway.
+    most: usize,
+    /// Whether it could have more. Then it is measured to its end even if the gateway is busy, or a gateway that is never
+    /// idle would ask for it again and again.
+    measures: bool,
+    /// Bytes that were measured and not kept.
+    skipped: usize,
+    /// Why there is no more room.
+    full: Option<Refusal>,
+}
+
+impl Packer<'_> {
+    /// Begins a field; so many bytes will follow at most.
+    fn key<E: Error>(&mut self, number: u32, wire_type: u8, follow: usize) -> Result<(), E> {
+        let (needed, held) =
+            (self.skipped + self.bytes.len() + follow + LENGTH, self.body.share.bytes());
+        if needed > self.most {
+            self.full = Some(self.memory_budget.too_small());
+            return Err(E::custom("no room"));
+        }
+        if needed > held && self.full.is_none() {
+            let wanted = held + (held / 2).max(PIECE);
+            self.full = self.body.share.reserve(&mut self.bytes, needed, wanted).err();
+        }
+        if self.full.is_some() {
+            if !self.measures {
+                return Err(E::custom("no room"));
+            }
+            self.skipped += self.bytes.len();
+            self.bytes.clear();
+            self.bytes.shrink_to(PIECE);
+            self.body.share.shrink_to(0);
+        }
+        self.varint(u64::from(number << 3 | u32::from(wire_type)));
+        Ok(())
+    }
+
+    fn varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.bytes.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.bytes.push(value as u8);
+    }
+
+    /// Puts the length of what was written behind `start` into the bytes before it.
+    fn measure(&mut self, start: usize) {
+        if self.full.is_some() {
+            return;
+        }
+        let length = self.bytes.len() - start;
+        for (at, byte) in self.bytes[start - LENGTH..start].iter_mut().enumerate() {
+            let more = if at + 1 < LENGTH { 0x80 } else { 0 };
+            *byte = (length >> (7 * at)) as u8 & 0x7f | more;
+        }
+    }
+}
+
+/// The fields of a message.
+struct Message<'p, 'r> {
+    fields: &'static [Field],
+    to: &'p mut Packer<'r>,
+}
+
+impl<'de> Visitor<'de> for Message<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a message")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
+        while let Some(field) = map.next_key_seed(Name(self.fields))? {
+            match field {
+                Some(field) => map.next_value_seed(Content { field, to: &mut *self.to })?,
+                None => {
+                    map.next_value::<IgnoredAny>()?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The name of a field; none if it is unknown.
+struct Name(&'static [Field]);
+
+impl<'de> DeserializeSeed<'de> for Name {
+    type Value = Option<&'static Field>;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
+        from.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Name {
+    type Value = Option<&'static Field>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the name of a field")
+    }
+
+    fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
+        // Protobuf's JSON also has the names of the .proto file, such as `data_points`.
+        let letters = || name.bytes().filter(|byte| *byte != b'_');
+        let is_snake_case = |field: &&Field| {
+            name.contains('_') && field.name.bytes().map(|it| it.to_ascii_lowercase()).eq(letters())
+        };
+        let exact = self.0.iter().find(|field| field.name == name);
+        Ok(exact.or_else(|| self.0.iter().find(is_snake_case)))
+    }
+}
+
+/// The value of a field, or a list of values.
+struct Content<'p, 'r> {
+    field: &'static Field,
+    to: &'p mut Packer<'r>,
+}
+
+impl Content<'_, '_> {
+    /// Writes a number. As an integer it has the bits of an `i64` or a `u64`.
+    fn number<E: Error>(self, integer: Option<u64>, float: f64) -> Result<(), E> {
+        let number = self.field.number;
+        match (self.field.kind, integer) {
+            (Kind::Double, _) => {
+                self.to.key(number, 1, 8)?;
+                self.to.bytes.extend(float.to_bits().to_le_bytes());
+            }
+            (Kind::Fixed, Some(integer)) => {
+                self.to.key(number, 1, 8)?;
+                self.to.bytes.extend(integer.to_le_bytes());
+            }
+            (Kind::Varint, Some(integer)) => {
+                self.to.key(number, 0, 10)?;
+                self.to.varint(integer);
+            }
+            _ => return Err(E::invalid_type(Unexpected::Float(float), &self)),
+        }
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Content<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        from.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Content<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a value of the field {}", self.field.name)
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
+        match self.field.kind {
+            Kind::Varint => self.number(Some(u64::from(value)), 0.0),
+            _ => Err(E::invalid_type(Unexpected::Bool(value), &self)),
+        }
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
+        self.number(Some(value), value as f64)
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
+        self.number(Some(value.cast_unsigned()), value as f64)
+    }
+
+    fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
+        // Some senders write integers as `5.0`.
+        let integer = value as i64;
+        self.number((integer as f64 == value).then_some(integer.cast_unsigned()), value)
+    }
+
+    fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
+        if let Kind::Text = self.field.kind {
+            self.to.key(self.field.number, 2, LENGTH + value.len())?;
+            self.to.varint(value.len() as u64);
+            self.to.bytes.extend(value.as_bytes());
+            return Ok(());
+        }
+        let integer = value.parse::<i64>().map(i64::cast_unsigned).or_else(|_| value.parse());
+        // `NaN`, `Infinity` and `-Infinity` are numbers too.
+        match value.parse() {
+            Ok(float) => self.number(integer.ok(), float),
+            Err(_) => Err(E::invalid_value(Unexpected::Str(value), &self)),
+        }
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
+        let Self { field, to } = self;
+        while list.next_element_seed(Content { field, to: &mut *to })?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<(), M::Error> {
+        let Kind::Message(fields) = self.field.kind else {
+            return Err(M::Error::invalid_type(Unexpected::Map, &self));
+        };
+        self.to.key(self.field.number, 2, LENGTH)?;
+        let start = self.to.bytes.len() + LENGTH;
+        self.to.bytes.resize(start, 0);
+        Message { fields, to: &mut *self.to }.visit_map(map)?;
+        self.to.measure(start);
+        Ok(())
+    }
+}

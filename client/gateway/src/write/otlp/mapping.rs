@@ -1,0 +1,233 @@
+//! Data points become rows as the Collector's exporter for InfluxDB makes them in its default schema,
+//! `telegraf-prometheus-v1`: a measurement for each metric, and a field for each value of a data point.
+//!
+//! Invariant: every data point of a request is in a batch, left out because it has no value, or refused with a reason.
+//! Exemplars are not stored: each would be a series of its own.
+
+use quorate_client::{Batch, Value};
+use quorate_protocol::map::Schema;
+use quorate_protocol::{
+    batch::{MeasurementBuilder, RowRef},
+    point::{MAX_KEY_LEN, PointError, check_key_len},
+};
+
+use super::{
+    attributes::{self, Tag},
+    number::{Inexact, fit},
+    point::{DataPoint, MOST},
+    walk::{Kind, Metric, Step, Walk},
+};
+use crate::{
+    encoding::{escape, protobuf::Malformed},
+    store::quoted,
+    write::batching::{self, Batches, Intake},
+};
+
+const START: &str = "start_time_unix_nano";
+const TOTALS: [&str; 4] = ["count", "sum", "min", "max"];
+/// What a field that a batch does not know costs, in bytes.
+const FIELD: usize = 320;
+/// What a value costs, in bytes.
+const CELL: usize = 16;
+
+/// Why a data point cannot be stored.
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("exponential histograms are not stored; let the sender use explicit buckets")]
+    Exponential,
+    #[error("a data point has no time")]
+    NoTime,
+    #[error("a data point has more than {MOST} buckets or quantiles")]
+    Buckets,
+    #[error("a histogram has not as many buckets as bounds, or one more")]
+    Bounds,
+    #[error("the attributes take more than {MAX_KEY_LEN} bytes")]
+    TooLong,
+    #[error(transparent)]
+    Inexact(#[from] Inexact),
+    #[error(transparent)]
+    Point(#[from] PointError),
+}
+
+/// Turns a request into batches.
+#[derive(Debug)]
+pub(super) struct Mapping<'a> {
+    walk: Walk<'a>,
+    /// The fields of the policy, for their types.
+    schema: Option<Schema<'a>>,
+    /// The attributes of the data point that is being read, and its values.
+    own: Vec<Tag<'a>>,
+    point: DataPoint,
+    names: Names,
+    pub(super) intake: Intake,
+}
+
+impl<'a> Mapping<'a> {
+    pub(super) fn new(request: &'a [u8], schema: Option<Schema<'a>>) -> Self {
+        Self {
+            walk: Walk::new(request),
+            schema,
+            own: Vec::new(),
+            point: DataPoint::default(),
+            names: Names::default(),
+            intake: Intake::default(),
+        }
+    }
+
+    fn add(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+        self.intake.count(1);
+        let Metric { name, kind } = self.walk.metric;
+        if kind != Kind::Exponential {
+            self.own.clear();
+            let number = if kind == Kind::Histogram { 9 } else { 7 };
+            attributes::read(&mut self.own, &mut 0, message, number)?;
+            attributes::settle(&mut self.own);
+            self.point.read(kind, message)?;
+        }
+        match self.row(name, kind) {
+            Ok(true) => {}
+            Ok(false) => self.intake.left_out += 1,
+            Err(fault) => {
+                let reason = || format!("metric {}: {fault}", quoted(name));
+                self.intake.rejected.refuse(1, reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the row of the data point that has been read. False if it has no value.
+    fn row(&mut self, metric: &[u8], kind: Kind) -> Result<bool, Fault> {
+        if kind == Kind::Exponential {
+            return Err(Fault::Exponential);
+        }
+        let point = &self.point;
+        if point.empty || !has_value(point) {
+            return Ok(false);
+        }
+        check(point)?;
+        let name = if kind == Kind::Counter { "counter" } else { "gauge" };
+        let field = || Some(self.schema?.field(metric, name.as_bytes())?.kind);
+        let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
+        let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
+        self.intake.spend(CELL * point.at.len() + FIELD * self.names.learn(&point.at));
+
+        let measurement = self.intake.batch.measurement(metric)?;
+        let series = escape::series(measurement, &tags)?;
+        check_key_len(measurement.series_key(series).len(), self.names.longest.max(START.len()))?;
+        // Beyond the range of an `i64` it is beyond the range of points.
+        let row = measurement.row(series, i64::try_from(point.time).unwrap_or(i64::MAX))?;
+        fill(measurement, row, point, (name, number), &self.names.all)?;
+        Ok(true)
+    }
+}
+
+impl Batches for Mapping<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+        while !self.intake.is_full() {
+            match self.walk.step()? {
+                Some(Step::Point(message)) => self.add(message)?,
+                Some(Step::Entered(cost)) => self.intake.spend(cost),
+                None => return Ok(self.intake.rest()),
+            }
+        }
+        Ok(Some(self.intake.take()))
+    }
+
+    fn intake(&mut self) -> &mut Intake {
+        &mut self.intake
+    }
+
+    fn kept_bytes(&self) -> usize {
+        let names = self.names.all.len() * (FIELD + self.names.longest);
+        self.walk.memory() + attributes::memory(&self.own) + names
+    }
+}
+
+/// Keys and values.
+type Pairs<'t> = Vec<(&'t [u8], &'t [u8])>;
+
+/// The tags of a data point: its own attributes, and those above it that it does not have itself. Without a value there
+/// is no tag.
+fn tags<'t>(
+    above: &'t [Tag<'t>],
+    own: &'t [Tag<'t>],
+    intake: &mut Intake,
+) -> Result<Pairs<'t>, Fault> {
+    let missing = |tag: &&Tag<'_>| own.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
+    let all = above.iter().filter(missing).chain(own);
+    let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
+    let tags: Vec<_> = all.collect();
+    let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
+    intake.spend(batching::SERIES + bytes.min(MAX_KEY_LEN));
+    if bytes > MAX_KEY_LEN {
+        return Err(Fault::TooLong);
+    }
+    Ok(tags)
+}
+
+/// Whether there is a number, or a count of values.
+fn has_value(point: &DataPoint) -> bool {
+    point.number.as_ref().is_some_and(is_finite) || point.totals[0].is_some()
+}
+
+/// Refuses what makes no row.
+fn check(point: &DataPoint) -> Result<(), Fault> {
+    if point.time == 0 {
+        return Err(Fault::NoTime);
+    }
+    if point.values.len() > MOST {
+        return Err(Fault::Buckets);
+    }
+    if point.at.len() != point.values.len() {
+        return Err(Fault::Bounds);
+    }
+    Ok(())
+}
+
+/// Sets all values of a data point: its number by this name, and those of buckets or quantiles by theirs.
+fn fill(
+    measurement: &mut MeasurementBuilder,
+    row: RowRef,
+    point: &DataPoint,
+    number: (&str, Option<Value>),
+    names: &[String],
+) -> Result<(), PointError> {
+    let start = i64::try_from(point.start).ok().filter(|start| *start > 0);
+    let numbers = [number, (START, start.map(Value::Integer))];
+    let totals = TOTALS.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
+    let parts =
+        names.iter().zip(&point.values).map(|(name, value)| (name.as_str(), (*value).into()));
+    let whole = numbers.into_iter().chain(totals).filter_map(|(name, value)| Some((name, value?)));
+    for (name, value) in whole.chain(parts).filter(|(_, value)| is_finite(value)) {
+        let column = measurement.column(name.as_bytes(), value.field_type())?;
+        measurement.set(row, column, value)?;
+    }
+    Ok(())
+}
+
+/// Whether a field can have the value.
+fn is_finite(value: &Value) -> bool {
+    !matches!(value, Value::Float(value) if !value.is_finite())
+}
+
+/// The names of buckets or quantiles. Most data points have those of the one before.
+#[derive(Debug, Default)]
+struct Names {
+    at: Vec<u64>,
+    all: Vec<String>,
+    longest: usize,
+}
+
+impl Names {
+    /// Makes the names for these bounds or quantiles; says how many are new.
+    fn learn(&mut self, at: &[u64]) -> usize {
+        if self.at == at {
+            return 0;
+        }
+        self.at.clear();
+        self.at.extend(at);
+        self.all = at.iter().map(|bits| attributes::plain(f64::from_bits(*bits))).collect();
+        self.longest = self.all.iter().map(String::len).max().unwrap_or(0);
+        at.len()
+    }
+}

@@ -1,0 +1,102 @@
+//! Answers to OTLP requests, in the encoding of the request.
+//!
+//! Invariant: senders repeat a request after 503, and never after 200 or 400. So 503 is only for requests that may still
+//! succeed.
+
+use hyper::StatusCode;
+use prost::Message;
+use serde_json::{Value, json};
+
+use crate::{
+    http::{
+        answer::{self, Answer},
+        refusal::Refusal,
+    },
+    write::batching::Intake,
+};
+
+/// The encodings of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Protobuf,
+    Json,
+}
+
+/// `ExportMetricsServiceResponse`
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Response {
+    #[prost(message, optional, tag = "1")]
+    pub(super) partial_success: Option<PartialSuccess>,
+}
+
+/// `ExportMetricsPartialSuccess`
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    pub(super) rejected_data_points: i64,
+    #[prost(string, tag = "2")]
+    pub(super) error_message: String,
+}
+
+/// `google.rpc.Status`
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Status {
+    #[prost(int32, tag = "1")]
+    pub(super) code: i32,
+    #[prost(string, tag = "2")]
+    pub(super) message: String,
+}
+
+/// The answer to a request that became this.
+pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer {
+    let intake = match outcome {
+        Ok(intake) => intake,
+        Err(refusal) => return refused(encoding, &refusal),
+    };
+    let (mut rejected, mut reasons) =
+        (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
+    // Beside stored points, one without a value is usual: it marks the end of a series.
+    if intake.stored == 0 {
+        if intake.left_out > 0 {
+            rejected += intake.left_out;
+            reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
+        } else if rejected == 0 {
+            reasons = "the request has no data points under resourceMetrics".to_owned();
+        }
+        reasons = format!("nothing is stored: {}", reasons.trim_end());
+    }
+    if rejected == 0 && intake.stored > 0 {
+        return encoded(encoding, StatusCode::OK, &Response::default(), &json!({}));
+    }
+    let rejected_data_points = i64::try_from(rejected).unwrap_or(i64::MAX);
+    // Integers of 64 bits are strings in JSON.
+    let value = json!({ "partialSuccess": {
+        "rejectedDataPoints": rejected_data_points.to_string(), "errorMessage": reasons,
+    } });
+    let partial_success = Some(PartialSuccess { rejected_data_points, error_message: reasons });
+    encoded(encoding, StatusCode::OK, &Response { partial_success }, &value)
+}
+
+pub(super) fn refused(encoding: Encoding, refusal: &Refusal) -> Answer {
+    let code = match refusal.status {
+        StatusCode::UNAUTHORIZED => 16,
+        StatusCode::FORBIDDEN => 7,
+        StatusCode::NOT_FOUND => 5,
+        StatusCode::SERVICE_UNAVAILABLE => 14,
+        _ => 3,
+    };
+    let status = Status { code, message: refusal.text.clone() };
+    let value = json!({ "code": code, "message": refusal.text });
+    let mut answer = encoded(encoding, refusal.status, &status, &value);
+    answer::explain(&mut answer, refusal);
+    answer
+}
+
+fn encoded(encoding: Encoding, status: StatusCode, message: &impl Message, json: &Value) -> Answer {
+    match encoding {
+        Encoding::Protobuf => {
+            answer::body(status, "application/x-protobuf", message.encode_to_vec().into())
+        }
+        Encoding::Json => answer::json(status, json),
+    }
+}

@@ -1,0 +1,164 @@
+//! Goes through a request, from resource to scope to metric to data point.
+//!
+//! Invariants: nothing is decoded before it is reached, and of what has been passed only the tags above the next data point
+//! are kept. A tag of a scope counts before one of its resource.
+
+use std::borrow::Cow;
+
+use super::attributes::{self, Tag};
+use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+
+/// The field that has the next lower level, in requests and in each kind of metric.
+const RESOURCES: u32 = 1;
+const DATA_POINTS: u32 = 1;
+/// The same in resources and in scopes, where field 1 tells about the level itself.
+const SCOPES: u32 = 2;
+const METRICS: u32 = 2;
+
+/// Memory and work for a tag that is copied, in bytes.
+const TAG: usize = 64;
+
+/// The kinds of metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Of a kind that is unknown, or of none. It has no data points.
+    #[default]
+    Nothing,
+    /// Gauges, and sums that may fall or begin again with every data point.
+    Gauge,
+    /// Sums that only rise.
+    Counter,
+    Histogram,
+    Exponential,
+    Summary,
+}
+
+/// The metric that is being read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Metric<'a> {
+    pub(super) name: &'a [u8],
+    pub(super) kind: Kind,
+}
+
+/// Where the walk has come to.
+#[derive(Debug)]
+pub(super) struct Walk<'a> {
+    resources: Fields<'a>,
+    scopes: Fields<'a>,
+    metrics: Fields<'a>,
+    points: Fields<'a>,
+    /// The tags of the resource.
+    resource: Vec<Tag<'a>>,
+    /// The tags of scope and resource, by key, each once.
+    pub(super) tags: Vec<Tag<'a>>,
+    pub(super) metric: Metric<'a>,
+}
+
+/// A step of the walk.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step<'a> {
+    /// A data point of the metric.
+    Point(&'a [u8]),
+    /// Another resource, scope or metric, and what it cost, in bytes.
+    Entered(usize),
+}
+
+impl<'a> Walk<'a> {
+    pub(super) fn new(request: &'a [u8]) -> Self {
+        Self {
+            resources: Fields::of(request),
+            scopes: Fields::default(),
+            metrics: Fields::default(),
+            points: Fields::default(),
+            resource: Vec::new(),
+            tags: Vec::new(),
+            metric: Metric::default(),
+        }
+    }
+
+    /// The memory that this takes, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        attributes::memory(&self.resource) + attributes::memory(&self.tags)
+    }
+
+    /// Goes on; none at the end.
+    pub(super) fn step(&mut self) -> Result<Option<Step<'a>>, Malformed> {
+        if let Some(point) = self.points.next_bytes(DATA_POINTS)? {
+            return Ok(Some(Step::Point(point)));
+        }
+        if let Some(metric) = self.metrics.next_bytes(METRICS)? {
+            self.enter_metric(metric)?;
+        } else if let Some(scope) = self.scopes.next_bytes(SCOPES)? {
+            self.enter_scope(scope)?;
+            let copied: usize = self.tags.iter().map(attributes::own_bytes).sum();
+            return Ok(Some(Step::Entered(TAG * (1 + self.tags.len()) + copied)));
+        } else if let Some(resource) = self.resources.next_bytes(RESOURCES)? {
+            self.enter_resource(resource)?;
+        } else {
+            return Ok(None);
+        }
+        Ok(Some(Step::Entered(TAG)))
+    }
+
+    fn enter_resource(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+        self.resource.clear();
+        let (mut about, mut made) = (Fields::of(message), 0);
+        while let Some(resource) = about.next_bytes(1)? {
+            attributes::read(&mut self.resource, &mut made, resource, 1)?;
+        }
+        attributes::settle(&mut self.resource);
+        self.scopes = Fields::of(message);
+        Ok(())
+    }
+
+    fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+        self.tags.clone_from(&self.resource);
+        let (mut about, mut made) = (Fields::of(message), 0);
+        while let Some(scope) = about.next_bytes(1)? {
+            // Its name and its version stand in fields 1 and 2.
+            let (name, version) = protobuf::pair(scope)?;
+            for (key, value) in [("otel.library.name", name), ("otel.library.version", version)] {
+                if !value.is_empty() {
+                    self.tags.push((key.as_bytes(), Cow::Borrowed(value)));
+                }
+            }
+            attributes::read(&mut self.tags, &mut made, scope, 3)?;
+        }
+        attributes::settle(&mut self.tags);
+        self.metrics = Fields::of(message);
+        Ok(())
+    }
+
+    fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+        (self.metric, self.points) = (Metric::default(), Fields::default());
+        for field in Fields::of(message) {
+            let (kind, data) = match field? {
+                (1, Value::Bytes(name)) => {
+                    self.metric.name = name;
+                    continue;
+                }
+                (5, Value::Bytes(data)) => (Kind::Gauge, data),
+                (7, Value::Bytes(data)) => (sum(data)?, data),
+                (9, Value::Bytes(data)) => (Kind::Histogram, data),
+                (10, Value::Bytes(data)) => (Kind::Exponential, data),
+                (11, Value::Bytes(data)) => (Kind::Summary, data),
+                _ => continue,
+            };
+            (self.metric.kind, self.points) = (kind, Fields::of(data));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a sum is a counter: it is cumulative and only rises.
+fn sum(message: &[u8]) -> Result<Kind, Malformed> {
+    let (mut cumulative, mut monotonic) = (false, false);
+    for field in Fields::of(message) {
+        match field? {
+            (2, Value::Varint(temporality)) => cumulative = temporality == 2,
+            (3, Value::Varint(value)) => monotonic = value != 0,
+            _ => {}
+        }
+    }
+    Ok(if cumulative && monotonic { Kind::Counter } else { Kind::Gauge })
+}

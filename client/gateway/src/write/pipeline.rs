@@ -1,0 +1,264 @@
+//! Writes the batches of one request, several at a time, so that a distant cluster does not cost a round trip for each.
+//!
+//! Invariants: batches begin in the order of the request, so the later of two equal points has the higher version.
+//! Every batch holds a share of the memory budget until it is written. Every batch that has begun is awaited, so the
+//! counts of a request are exact even when it fails. A large request continues while the cluster accepts its batches:
+//! if it had to end within `timeout_ms`, its sender would repeat it for ever. Other requests can run between two
+//! batches.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
+use quorate_client::{Batch, Code, Sent, Version};
+use tokio::{task::yield_now, time::Instant};
+
+use super::batching::{BatchLimits, Batches, Intake};
+use crate::{
+    access::Caller,
+    encoding::protobuf::Malformed,
+    http::{memory_budget::MemoryBudget, refusal::Refusal},
+    shared::Shared,
+    store::{self, Destination, Written, spare_batches::Loan},
+};
+
+/// The initial and the maximum number of a request's batches in flight.
+const FIRST_WINDOW: usize = 2;
+const MAX_WINDOW: usize = 32;
+/// Maximum number of batches that [`send`] sends without waiting for an answer.
+const MAX_UNANSWERED: usize = 16;
+/// What a row of a known series takes in a batch, roughly.
+const ROW_BYTES: usize = 128;
+
+/// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
+/// first batches; after the first answer, each further batch has its own `timeout_ms`.
+pub(crate) async fn write(
+    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
+    to: &Destination,
+    request: &mut impl Batches,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    request.intake().limits = BatchLimits::within(memory_budget);
+    let mut pipeline = Pipeline {
+        shared,
+        memory_budget,
+        to,
+        in_flight: FuturesOrdered::new(),
+        window: FIRST_WINDOW,
+        first_deadline: Some(deadline),
+        failure: None,
+    };
+    let read = pipeline.feed(request, deadline + shared.config.body_timeout()).await;
+    let intake = request.intake();
+    while let Some(ended) = pipeline.in_flight.next().await {
+        pipeline.settle(ended, intake);
+    }
+    shared.senders.count(caller.token_name(), intake.stored);
+    if let Some(failure) = pipeline.failure {
+        return Err(failure);
+    }
+    intake.end();
+    read.map_err(|error| {
+        Refusal::invalid(format!("{error}; {} points before that place are stored", intake.stored))
+    })
+}
+
+/// The counts of a batch, its result, and how long it took.
+type BatchResult = (Written, Result<(), Refusal>, Duration);
+
+/// The batches of a request that are in flight.
+struct Pipeline<'a> {
+    shared: &'a Shared,
+    memory_budget: &'a MemoryBudget,
+    to: &'a Destination,
+    in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
+    /// Maximum number of batches in flight.
+    window: usize,
+    /// The deadline of the first batches; none after the first answer.
+    first_deadline: Option<Instant>,
+    /// Why the request fails. No batch begins after that.
+    failure: Option<Refusal>,
+}
+
+impl Pipeline<'_> {
+    /// Begins one batch after the other, until the request is read or has failed.
+    async fn feed(&mut self, request: &mut impl Batches, end: Instant) -> Result<(), Malformed> {
+        while let Some(batch) = request.next_batch()? {
+            let is_last = !request.intake().was_full;
+            let version = request.intake().version;
+            request.intake().version = version.map(|it| Version(it.0.saturating_add(1)));
+            let (loan, kept_bytes) = (request.loan(), request.kept_bytes());
+            if let Err(refusal) = self.begin((batch, loan), kept_bytes, version, is_last) {
+                self.failure = Some(refusal);
+            }
+            if is_last {
+                break;
+            }
+            self.wait_for_turn(request.intake()).await;
+            if Instant::now() >= end {
+                self.failure.get_or_insert_with(too_long);
+            }
+            if self.failure.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn begin(
+        &mut self,
+        (batch, loan): (Batch, Option<Loan>),
+        kept_bytes: usize,
+        version: Option<Version>,
+        is_last: bool,
+    ) -> Result<(), Refusal> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let (store, to, begun) = (&self.shared.store, self.to, Instant::now());
+        let all = store::memory(&batch);
+        let bytes = all.saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
+        // An encoded part waits for the client's budget before that counts it.
+        let encoded = (bytes + ROW_BYTES * batch.rows()).min(all) / 2;
+        let share = self.memory_budget.take_for_work(bytes + encoded + kept_bytes)?;
+        let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
+        self.in_flight.push_back(Box::pin(async move {
+            let mut written = Written::default();
+            // A shared writer gives points their version only when it sends them. So only the last batch may use it.
+            let result = if is_last && version.is_none() {
+                store.write(to, &batch, deadline, &mut written).await
+            } else {
+                store.alone(to, &batch, version, deadline, &mut written).await
+            };
+            match loan {
+                Some(loan) => loan.give_back(batch),
+                None => drop(batch),
+            }
+            drop(share);
+            (written, result, begun.elapsed())
+        }));
+        Ok(())
+    }
+
+    /// Waits until another batch may be built. A request runs ahead of the cluster only while spare memory is
+    /// available.
+    async fn wait_for_turn(&mut self, intake: &mut Intake) {
+        // This also starts the newest batch.
+        while let Some(Some(ended)) = self.in_flight.next().now_or_never() {
+            self.settle(ended, intake);
+        }
+        yield_now().await;
+        while (self.in_flight.len() >= self.window || !self.memory_budget.has_spare())
+            && let Some(ended) = self.in_flight.next().await
+        {
+            self.settle(ended, intake);
+        }
+    }
+
+    fn settle(&mut self, (written, result, took): BatchResult, intake: &mut Intake) {
+        intake.add(written);
+        if let Err(refusal) = result {
+            self.failure.get_or_insert(refusal);
+        }
+        self.first_deadline = None;
+        self.window = next_window(self.window, took, self.shared.config.timeout());
+    }
+}
+
+/// The window doubles with every round trip until batches get slow. On a narrow link, more batches would wait for each
+/// other until they time out.
+fn next_window(window: usize, took: Duration, timeout: Duration) -> usize {
+    if took < timeout / 4 { (window + 1).min(MAX_WINDOW) } else { (window / 2).max(1) }
+}
+
+fn too_long() -> Refusal {
+    Refusal::too_large(
+        "only a part of the request could be stored within timeout_ms and body_timeout_ms together; send less at once",
+    )
+}
+
+/// Batches that [`send`] has sent.
+#[derive(Debug, Default)]
+pub(crate) struct UnderWay {
+    /// Each with the number of its rows.
+    sent: Vec<(Sent, usize)>,
+    /// Whether the request may have more than one batch.
+    is_divided: bool,
+    /// Whether the request is malformed or late, in which case [`write()`] produces the error.
+    pub(crate) is_cut_short: bool,
+}
+
+/// Sends the first batches of a request without waiting for the cluster, and returns each batch to the request at once
+/// for reuse. Few requests have more batches; [`write()`] sends those.
+pub(crate) async fn send(
+    shared: &Shared,
+    to: &Destination,
+    request: &mut impl Batches,
+    deadline: Instant,
+) -> UnderWay {
+    request.intake().limits = BatchLimits::within(&shared.memory_budget);
+    let mut under_way = UnderWay::default();
+    while under_way.sent.len() < MAX_UNANSWERED {
+        let batch = match request.next_batch() {
+            Ok(None) => break,
+            Ok(Some(batch)) if Instant::now() < deadline => batch,
+            _ => return UnderWay { is_cut_short: true, ..under_way },
+        };
+        if !batch.is_empty() {
+            under_way.sent.push((shared.store.send(to, &batch, deadline).await, batch.rows()));
+        }
+        request.give_back(batch);
+        if request.intake().was_full {
+            under_way.is_divided = true;
+            yield_now().await;
+        }
+    }
+    under_way
+}
+
+impl UnderWay {
+    /// Waits for the answers. Returns false if the whole request should go through [`write()`], which finds out which
+    /// rows can be stored. `again` then has the version to begin with. It is as low as possible, so that it undoes no
+    /// deletion, but a later batch must replace what an earlier one has stored here.
+    pub(crate) async fn arrive(
+        self,
+        intake: &mut Intake,
+        deadline: Instant,
+        again: &mut Option<Version>,
+    ) -> Result<bool, Refusal> {
+        let mut is_stored = !self.is_cut_short;
+        let (mut as_sent, mut raised, mut is_covered) = (None, None, false);
+        for (sent, rows) in self.sent {
+            as_sent = as_sent.max(Some(sent.version()));
+            let (outcome, mut written) = (sent.outcome().await, Written::default());
+            written.add(rows, &outcome);
+            intake.add(written);
+            let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
+            raised = raised.max(Some(receipt.version));
+            let Err(error) = outcome else { continue };
+            if is_stored && Instant::now() >= deadline && intake.stored == 0 {
+                store::passing(&error)?;
+            }
+            is_stored = false;
+            // Rows that meet a deletion fail with this code, and must not be raised above it.
+            is_covered |= error.failed.iter().any(|failed| failed.code == Code::StaleMeta);
+        }
+        let highest = if is_covered || !self.is_divided { as_sent } else { raised };
+        *again = highest.map(|it| Version(it.0.saturating_add(self.is_divided.into())));
+        Ok(is_stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_grows_while_batches_are_quick_and_shrinks_when_they_are_slow() {
+        let after = |window, millis, batches| {
+            let took = Duration::from_millis(millis);
+            (0..batches).fold(window, |it, _| next_window(it, took, Duration::from_secs(4)))
+        };
+        assert_eq!([after(2, 50, 2), after(2, 50, 100)], [4, MAX_WINDOW]);
+        assert_eq!([after(MAX_WINDOW, 1_000, 1), after(MAX_WINDOW, 1_000, 100)], [16, 1]);
+    }
+}

@@ -1,0 +1,191 @@
+//! `/api/v1/write` and `/api/v1/prom/write`: Prometheus remote write, versions 1.0 and 2.0.
+//!
+//! Invariants: 204 means that every sample has reached the consistency level. If the cluster can never store a sample,
+//! the answer is 400: it names the series and says how many samples are stored, and Prometheus continues with newer
+//! samples. The other series of the request are stored. Every answer to version 2.0 counts exactly the samples that
+//! have reached the level, and a request of that version gets 400 if it has exemplars, which are not stored.
+//!
+//! Reading order: `message` parses both versions, `labels` validates the labels of one series, and `mapping` makes
+//! rows.
+
+use std::time::Duration;
+
+use hyper::{
+    HeaderMap,
+    header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue},
+};
+use tokio::time::Instant;
+
+use super::{batching::BatchLimits, pipeline};
+use crate::{
+    access::Caller,
+    http::{
+        answer::{self, Answer, Dialect},
+        body,
+        memory_budget::MemoryBudget,
+        refusal::Refusal,
+    },
+    request::{Request, destination},
+    shared::Shared,
+    store::{Destination, known_series::CachedBatch},
+};
+
+pub(crate) mod fuzzing;
+mod labels;
+mod mapping;
+mod message;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::{
+    labels::{NAME, NAMELESS},
+    mapping::{BITS_FIELD, FIELD, NS_PER_MS},
+};
+use self::{
+    mapping::Mapping,
+    message::{Message, Version},
+};
+
+const SAMPLES: HeaderName = HeaderName::from_static("x-prometheus-remote-write-samples-written");
+const HISTOGRAMS: HeaderName =
+    HeaderName::from_static("x-prometheus-remote-write-histograms-written");
+const EXEMPLARS: HeaderName =
+    HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
+
+/// Writes the samples of a request.
+pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+    let deadline = request.deadline;
+    let version = version(&request.headers)?;
+    let to = destination::of_metrics(&shared.config, &request.parameters)?;
+    request.caller.may_write(&to.database)?;
+    let (memory_budget, caller, author) =
+        (&request.memory_budget, &request.caller, request.author());
+    let mut body = body::unpack_snappy(request.body, memory_budget, &shared.config).await?;
+    let to = shared.store.find(to, &author, deadline).await?;
+    let bytes = body.bytes.clone();
+    body.share.grow(Message::memory(version, &bytes))?;
+    let mut again = None;
+    // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
+    if version == Version::V1
+        && let Some(answer) =
+            write_known((shared, memory_budget, caller), &to, &bytes, deadline, &mut again).await?
+    {
+        return Ok(answer);
+    }
+    let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
+    mapping.intake.version = again;
+    let deadline = shared.with_time_left(deadline);
+    let written =
+        pipeline::write((shared, memory_budget, caller), &to, &mut mapping, deadline).await;
+    Ok(answer(&mapping, version, written))
+}
+
+/// The answer to a request of which nothing was written.
+pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
+    let version = message_version(headers).unwrap_or(Version::V1);
+    counted(answer::refused(refusal, Dialect::V1), version, 0)
+}
+
+/// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
+/// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
+/// nothing, if their versions begin at `again`.
+async fn write_known(
+    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
+    to: &Destination,
+    bytes: &[u8],
+    deadline: Instant,
+    again: &mut Option<quorate_client::Version>,
+) -> Result<Option<Answer>, Refusal> {
+    let wait = Duration::from_millis(shared.config.known_series_wait_ms);
+    let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
+    let known = &shared.known_series;
+    let Some(permit) = known.permit(bytes.len(), wait).await else { return Ok(None) };
+    // New series and encoded rows take about as much as their text, and a batch ends at its cost.
+    let share =
+        memory_budget.take_for_work(bytes.len().min(BatchLimits::within(memory_budget).cost))?;
+    let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
+    let sent = pipeline::send(shared, to, &mut mapping, deadline).await;
+    if !sent.is_cut_short {
+        known.keep(mapping.take_cached());
+    }
+    drop((permit, share));
+    if !sent.arrive(&mut mapping.intake, deadline, again).await? {
+        return Ok(None);
+    }
+    // Only a very long request has anything left.
+    let deadline = Instant::now() + shared.config.timeout();
+    let written =
+        pipeline::write((shared, memory_budget, caller), to, &mut mapping, deadline).await;
+    Ok(Some(answer(&mapping, Version::V1, written)))
+}
+
+/// The protocol version that the headers announce. After a 415, some senders try another version.
+fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
+    let encoding = header(headers, CONTENT_ENCODING).trim();
+    if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
+        return Err(Refusal::unsupported("send the body packed by snappy, in its block format"));
+    }
+    message_version(headers)
+}
+
+fn header(headers: &HeaderMap, name: HeaderName) -> &str {
+    headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+}
+
+/// The version that the content type names.
+fn message_version(headers: &HeaderMap) -> Result<Version, Refusal> {
+    let mut kind = header(headers, CONTENT_TYPE).split(';').map(str::trim);
+    let media = kind.next().unwrap_or_default();
+    if !media.is_empty() && !media.eq_ignore_ascii_case("application/x-protobuf") {
+        return Err(Refusal::unsupported("send the content type application/x-protobuf"));
+    }
+    match kind.find_map(|it| it.strip_prefix("proto=")).map(|name| name.trim_matches('"')) {
+        None | Some("prometheus.WriteRequest") => Ok(Version::V1),
+        Some("io.prometheus.write.v2.Request") => Ok(Version::V2),
+        Some(_) => Err(Refusal::unsupported(
+            "send prometheus.WriteRequest or io.prometheus.write.v2.Request",
+        )),
+    }
+}
+
+fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>) -> Answer {
+    let answer = match written.and_then(|()| check_complete(mapping)) {
+        Ok(()) => answer::done(),
+        Err(refusal) => answer::refused(&refusal, Dialect::V1),
+    };
+    counted(answer, version, mapping.intake.stored)
+}
+
+/// Fails if parts of a request will never be stored, and names those parts.
+fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
+    let Mapping { intake, histograms, exemplars, .. } = mapping;
+    let mut lost = Vec::new();
+    if !intake.rejected.is_empty() || *histograms > 0 {
+        let (samples, reasons) =
+            (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
+        lost.push(format!(
+            "{samples} samples and {histograms} native histograms are refused for good: {reasons}"
+        ));
+    }
+    if *exemplars > 0 {
+        lost.push(format!(
+            "{exemplars} exemplars are dropped, because exemplars are not stored; let the sender leave them out, or use \
+             remote write 1.0"
+        ));
+    }
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("{} samples are stored; {}", intake.stored, lost.join("; "))))
+}
+
+/// Adds the counts that version 2.0 asks for.
+fn counted(mut answer: Answer, version: Version, samples: usize) -> Answer {
+    if version == Version::V2 {
+        let headers = answer.headers_mut();
+        headers.insert(SAMPLES, HeaderValue::from(samples));
+        headers.insert(HISTOGRAMS, HeaderValue::from_static("0"));
+        headers.insert(EXEMPLARS, HeaderValue::from_static("0"));
+    }
+    answer
+}

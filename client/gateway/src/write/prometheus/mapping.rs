@@ -1,0 +1,238 @@
+//! Series become rows as InfluxDB 1.8 makes them: the measurement is the metric's name, the tags are all labels,
+//! `__name__` too, and the field is `value`.
+//!
+//! No float field can hold NaN, an infinity or a staleness marker. Such a sample has the integer field `value_bits` instead,
+//! with the 64 bits of the float, so that queries of `value` see only numbers and remote read can give back every sample.
+//!
+//! Invariant: every sample of a request is in a batch, or refused with a reason. The labels of a series are read once at
+//! most, however many samples it has.
+
+use quorate_client::{Batch, FieldType};
+use quorate_protocol::{
+    batch::MeasurementBuilder,
+    point::{PointError, check_key_len},
+};
+
+use super::{
+    labels::Labels,
+    message::{Message, Sample, Samples},
+};
+use crate::{
+    encoding::{escape, protobuf::Malformed},
+    store::known_series::{CachedBatch, SeriesIndex, SeriesSlot},
+    write::batching::{self, Batches, Intake},
+};
+
+/// The field of finite samples.
+pub(crate) const FIELD: &[u8] = b"value";
+/// The field of all other samples.
+pub(crate) const BITS_FIELD: &[u8] = b"value_bits";
+pub(crate) const NS_PER_MS: i64 = 1_000_000;
+
+/// Turns a request into batches.
+#[derive(Debug)]
+pub(super) struct Mapping<'a> {
+    message: Message<'a>,
+    /// The raw labels of the current series, if the cache can use them as a key.
+    raw_labels: Option<&'a [u8]>,
+    /// The raw labels while they have not been parsed into `labels`. A cached series seldom needs them parsed.
+    unread: Option<&'a [u8]>,
+    labels: Labels<'a>,
+    samples: Samples<'a>,
+    /// The slot of the current series; none until its first sample, unless the series is cached.
+    slot: Option<SeriesSlot>,
+    /// The series of the batch that is being filled.
+    known: SeriesIndex,
+    /// The series of the batch that is being written.
+    lent: SeriesIndex,
+    /// Native histograms, all of them refused.
+    pub(super) histograms: usize,
+    /// Exemplars of version 2.0, all of them dropped.
+    pub(super) exemplars: usize,
+    pub(super) intake: Intake,
+}
+
+impl<'a> Mapping<'a> {
+    pub(super) fn new(message: Message<'a>, cached: CachedBatch) -> Self {
+        Self {
+            message,
+            raw_labels: None,
+            unread: None,
+            labels: Labels::default(),
+            samples: Samples::default(),
+            slot: None,
+            known: cached.known,
+            lent: SeriesIndex::default(),
+            histograms: 0,
+            exemplars: 0,
+            intake: Intake::with(cached.batch),
+        }
+    }
+
+    /// Takes the batch and its index for the cache.
+    pub(super) fn take_cached(&mut self) -> CachedBatch {
+        CachedBatch { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
+    }
+
+    /// The fast path: adds series as long as each is the expected series and has one storable sample. Returns the first
+    /// other series, or none if the batch is full or the request has ended.
+    fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+        let Self { message, known, intake, .. } = self;
+        while !intake.is_full()
+            && let Some(series) = message.next_series()?
+        {
+            let Some((slot, labels)) = known.expected(series) else { return Ok(Some(series)) };
+            let sample = Sample::lone(&series[labels..]);
+            if sample.is_none_or(|sample| add(&mut intake.batch, slot, sample).is_err()) {
+                return Ok(Some(series));
+            }
+            known.take_expected();
+            intake.spend(batching::SERIES + labels);
+            intake.count(1);
+        }
+        Ok(None)
+    }
+
+    /// Makes a series the current series.
+    fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+        let expected = self.known.expected(message).map(|(_, labels)| labels);
+        let split = self.message.split(message, expected.unwrap_or(0));
+        (self.raw_labels, self.unread, self.slot) = (split.map(|(labels, _)| labels), None, None);
+        if let Some((labels, samples)) = split
+            && let Some(slot) = match expected == Some(labels.len()) {
+                true => self.known.take_expected(),
+                false => self.known.find(labels),
+            }
+        {
+            self.intake.spend(batching::SERIES + labels.len());
+            (self.samples, self.unread, self.slot) = (samples, Some(labels), Some(slot));
+            return Ok(());
+        }
+        let series = self.message.read_series(message, &mut self.labels)?;
+        self.intake.spend(batching::SERIES + self.labels.bytes());
+        let (labels, rejected) = (&self.labels, &mut self.intake.rejected);
+        if series.histograms > 0 {
+            self.histograms += series.histograms;
+            self.intake.unusable += series.histograms;
+            rejected.refuse(0, || format!("{}: native histograms are not stored", labels.text()));
+        }
+        self.exemplars += series.exemplars;
+        self.samples = match labels.fault() {
+            Some(fault) if series.sample_count > 0 => {
+                rejected.refuse(series.sample_count, || format!("{}: {fault}", labels.text()));
+                Samples::default()
+            }
+            _ => series.samples,
+        };
+        Ok(())
+    }
+
+    /// Adds samples of the series until there are no more or the batch is full.
+    fn add_samples(&mut self) -> Result<(), Malformed> {
+        let Self { raw_labels, labels, samples, slot, known, intake, .. } = self;
+        let (mut seen, mut refused, mut reason) = (0, 0, None);
+        let mut samples = samples.by_ref().take(intake.headroom()).peekable();
+        if samples.peek().is_some() {
+            let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
+            if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, raw_labels) {
+                known.learn(raw_labels, *found);
+            }
+            *slot = found.as_ref().ok().copied();
+            for sample in samples {
+                seen += 1;
+                let sample = sample?;
+                match found.as_ref().map(|slot| add(&mut intake.batch, *slot, sample)) {
+                    Ok(Ok(())) => continue,
+                    Ok(Err(why)) => reason.get_or_insert(why),
+                    Err(why) => reason.get_or_insert_with(|| why.clone()),
+                };
+                refused += 1;
+            }
+        }
+        intake.count(seen);
+        if let Some(reason) = reason {
+            self.read_labels()?;
+            self.intake.rejected.refuse(refused, || format!("{}: {reason}", self.labels.text()));
+        }
+        Ok(())
+    }
+
+    fn read_labels(&mut self) -> Result<(), Malformed> {
+        let Some(raw_labels) = self.unread.take() else { return Ok(()) };
+        self.message.read_series(raw_labels, &mut self.labels).map(drop)
+    }
+
+    /// Hands out the batch. The current series may continue in another batch.
+    fn lend(&mut self) -> Result<Batch, Malformed> {
+        self.slot = None;
+        self.read_labels()?;
+        self.lent = std::mem::take(&mut self.known);
+        Ok(self.intake.take())
+    }
+}
+
+impl Batches for Mapping<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+        loop {
+            self.add_samples()?;
+            match self.add_usual()? {
+                Some(series) => self.begin(series)?,
+                None if !self.intake.is_full() && self.intake.batch.is_empty() => return Ok(None),
+                None => return self.lend().map(Some),
+            }
+        }
+    }
+
+    fn intake(&mut self) -> &mut Intake {
+        &mut self.intake
+    }
+
+    fn kept_bytes(&self) -> usize {
+        self.labels.memory()
+    }
+
+    fn give_back(&mut self, mut batch: Batch) {
+        let mut lent = std::mem::take(&mut self.lent);
+        // Otherwise a long request would keep all of its series until its end.
+        if lent.recycle(&mut batch) {
+            (self.intake.batch, self.known) = (batch, lent);
+        } else {
+            self.known = lent.emptied();
+        }
+    }
+}
+
+/// Finds or creates the slot of the series with these labels.
+fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<SeriesSlot, PointError> {
+    let at = batch.measurement_index(labels.measurement())?;
+    let measurement = batch.measurement_mut(at);
+    let series = escape::series(measurement, labels.pairs())?;
+    check_key_len(measurement.series_key(series).len(), FIELD.len())?;
+    let field = measurement.column(FIELD, FieldType::Float)?;
+    Ok(SeriesSlot { measurement: at, series, field })
+}
+
+#[inline]
+fn add(batch: &mut Batch, slot: SeriesSlot, sample: Sample) -> Result<(), PointError> {
+    // A time that overflows saturates, and is then refused as out of range.
+    let time = sample.time.saturating_mul(NS_PER_MS);
+    let measurement = batch.measurement_mut(slot.measurement);
+    if !sample.value.is_finite() {
+        return add_bits(measurement, slot, time, sample.value.to_bits());
+    }
+    let row = measurement.row(slot.series, time)?;
+    measurement.set_float(row, slot.field, sample.value)
+}
+
+#[cold]
+fn add_bits(
+    measurement: &mut MeasurementBuilder,
+    slot: SeriesSlot,
+    time: i64,
+    bits: u64,
+) -> Result<(), PointError> {
+    check_key_len(measurement.series_key(slot.series).len(), BITS_FIELD.len())?;
+    let field = measurement.column(BITS_FIELD, FieldType::Integer)?;
+    let row = measurement.row(slot.series, time)?;
+    measurement.set_integer(row, field, bits.cast_signed())
+}

@@ -1,0 +1,223 @@
+//! Remote write requests, as they stand in the body: `prometheus.WriteRequest` (1.0) and
+//! `io.prometheus.write.v2.Request` (2.0).
+//!
+//! Invariant: a series is read when it is reached, in place. Beside the labels of one series only the places of the
+//! symbols of 2.0 are kept, four bytes for each, and a symbol has at least two.
+
+use super::labels::{Fault, Labels};
+use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+
+/// The field of a request that has the symbols of 2.0.
+const SYMBOLS: u32 = 4;
+/// The fields of a series that have its labels and its samples.
+const LABELS: u32 = 1;
+const SAMPLES: u32 = 2;
+/// The field of a series of 2.0 that has its exemplars.
+const EXEMPLARS: u32 = 4;
+
+/// The versions of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Version {
+    V1,
+    V2,
+}
+
+impl Version {
+    /// The field of a request that has the series.
+    const fn series(self) -> u32 {
+        match self {
+            Self::V1 => 1,
+            Self::V2 => 5,
+        }
+    }
+
+    /// The field of a series that has its native histograms.
+    const fn histograms(self) -> u32 {
+        match self {
+            Self::V1 => 4,
+            Self::V2 => 3,
+        }
+    }
+}
+
+/// A request whose series are read one after the other.
+#[derive(Debug)]
+pub(super) struct Message<'a> {
+    version: Version,
+    fields: Fields<'a>,
+    body: &'a [u8],
+    /// Where the field of each symbol begins in the body.
+    symbols: Vec<u32>,
+}
+
+/// What a series has beside its labels.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Series<'a> {
+    pub(super) samples: Samples<'a>,
+    pub(super) sample_count: usize,
+    pub(super) histograms: usize,
+    /// Counted for 2.0 alone: 1.0 has no way to say that only exemplars were dropped.
+    pub(super) exemplars: usize,
+}
+
+impl<'a> Message<'a> {
+    /// How much memory reading takes beside the body.
+    pub(super) fn memory(version: Version, body: &[u8]) -> usize {
+        size_of::<u32>() * symbols(version, body).count()
+    }
+
+    pub(super) fn read(version: Version, body: &'a [u8]) -> Self {
+        let mut places = Vec::with_capacity(symbols(version, body).count());
+        places.extend(symbols(version, body));
+        Self { version, fields: Fields::of(body), body, symbols: places }
+    }
+
+    /// The next series, as the wire has it.
+    pub(super) fn next_series(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+        self.fields.next_bytes(self.version.series())
+    }
+
+    /// The labels of a series as the wire has them, and its samples. None if those bytes mean something else in another
+    /// request, or if there is anything beside them. Its first `known` bytes are labels, and are not looked at.
+    #[inline]
+    pub(super) fn split(&self, series: &'a [u8], known: usize) -> Option<(&'a [u8], Samples<'a>)> {
+        if self.version != Version::V1 {
+            return None;
+        }
+        let mut fields = Fields::of(series.get(known..)?);
+        let samples = loop {
+            let here = fields;
+            match fields.next()?.ok()? {
+                (LABELS, Value::Bytes(_)) => {}
+                (SAMPLES, Value::Bytes(_)) => break here,
+                _ => return None,
+            }
+        };
+        let only_samples = fields.all(|field| matches!(field, Ok((SAMPLES, Value::Bytes(_)))));
+        only_samples.then(|| (&series[..series.len() - samples.left()], Samples(samples)))
+    }
+
+    /// Reads the labels of a series, and finds what else it has.
+    pub(super) fn read_series(
+        &self,
+        message: &'a [u8],
+        labels: &mut Labels<'a>,
+    ) -> Result<Series<'a>, Malformed> {
+        labels.clear();
+        let (mut series, mut half) = (Series::default(), None);
+        let mut fields = Fields::of(message);
+        loop {
+            let here = fields;
+            let Some(field) = fields.next() else { break };
+            match (field?, self.version) {
+                ((LABELS, Value::Bytes(label)), Version::V1) => {
+                    let (name, value) = protobuf::pair(label)?;
+                    labels.push(name, value);
+                }
+                ((LABELS, Value::Bytes(packed)), Version::V2) => {
+                    for reference in protobuf::varints(packed) {
+                        self.refer(reference?, &mut half, labels);
+                    }
+                }
+                ((LABELS, Value::Varint(reference)), Version::V2) => {
+                    self.refer(reference, &mut half, labels);
+                }
+                ((SAMPLES, Value::Bytes(_)), _) => {
+                    if series.sample_count == 0 {
+                        series.samples = Samples(here);
+                    }
+                    series.sample_count += 1;
+                }
+                ((number, Value::Bytes(_)), version) if number == version.histograms() => {
+                    series.histograms += 1;
+                }
+                ((EXEMPLARS, Value::Bytes(_)), Version::V2) => series.exemplars += 1,
+                _ => {}
+            }
+        }
+        if half.is_some() {
+            labels.blame(Fault::Symbols);
+        }
+        Ok(series)
+    }
+
+    /// Takes in a symbol: a name, or the value of the name before.
+    fn refer(&self, reference: u64, half: &mut Option<&'a [u8]>, labels: &mut Labels<'a>) {
+        match (self.symbol(reference), half.take()) {
+            (None, _) => labels.blame(Fault::Symbols),
+            (name, None) => *half = name,
+            (Some(value), Some(name)) => labels.push(name, value),
+        }
+    }
+
+    fn symbol(&self, reference: u64) -> Option<&'a [u8]> {
+        let place = *self.symbols.get(usize::try_from(reference).ok()?)?;
+        match Fields::of(&self.body[place as usize..]).next() {
+            Some(Ok((_, Value::Bytes(symbol)))) => Some(symbol),
+            _ => None,
+        }
+    }
+}
+
+/// Where the symbols of a request begin. A body has fewer than 2^32 bytes, as its limit is a `u32`.
+fn symbols(version: Version, body: &[u8]) -> impl Iterator<Item = u32> {
+    let mut fields = Fields::of(if version == Version::V2 { body } else { &[] });
+    std::iter::from_fn(move || {
+        loop {
+            let place = body.len() - fields.left();
+            // A damaged body is found when its series are read.
+            if let (SYMBOLS, Value::Bytes(_)) = fields.next()?.ok()? {
+                return u32::try_from(place).ok();
+            }
+        }
+    })
+}
+
+/// One value of a series.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Sample {
+    pub(super) value: f64,
+    /// Milliseconds since the Unix epoch.
+    pub(super) time: i64,
+}
+
+impl Sample {
+    /// The sample that these fields of a series are, if they are one sample with a value and a time, and nothing else.
+    #[inline]
+    pub(super) fn lone(fields: &[u8]) -> Option<Self> {
+        // The keys of a sample and of its value, with the length of the sample between them.
+        let [0x12, length @ 0..0x80, 0x09, rest @ ..] = fields else { return None };
+        let (value, [0x10, time @ ..]) = rest.split_first_chunk()? else { return None };
+        let time =
+            protobuf::only_varint(time).filter(|_| usize::from(*length) == 1 + rest.len())?;
+        Some(Self { value: f64::from_le_bytes(*value), time: time.cast_signed() })
+    }
+}
+
+/// The samples of a series that are still to come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Samples<'a>(Fields<'a>);
+
+impl Iterator for Samples<'_> {
+    type Item = Result<Sample, Malformed>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let message = self.0.next_bytes(SAMPLES).transpose()?;
+        Some(message.and_then(sample))
+    }
+}
+
+#[inline]
+fn sample(message: &[u8]) -> Result<Sample, Malformed> {
+    // Zeros are not sent.
+    let mut sample = Sample::default();
+    for field in Fields::of(message) {
+        match field? {
+            (1, Value::Fixed64(bits)) => sample.value = f64::from_bits(bits),
+            (2, Value::Varint(time)) => sample.time = time.cast_signed(),
+            _ => {}
+        }
+    }
+    Ok(sample)
+}
