@@ -1,0 +1,262 @@
+//! Keeps the cached cluster map up to date over one long stream from any node, and proposes changes of metadata.
+//!
+//! Invariants: a write waits for the stream only if it needs a newer map. An update that does not apply to the cached
+//! map is dropped and requested again. After the client's identity has changed, the client fetches the whole map again,
+//! because the new identity may see other databases. Updates count only from a node that continues the history of the map
+//! ([`Core::continues`]).
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use quorate_protocol::{
+    change::{Change, Outcome},
+    code::Code,
+    id::{MetaIndex, NodeId, Version},
+    message::{MetaChanged, MetaGet, MetaWatch, Propose, Proposed},
+};
+use quorate_transport::{
+    connection::{Connection, RequestError},
+    patience::stretch,
+};
+use tokio::time::{Instant, sleep};
+
+use super::topology::MapError;
+use crate::{
+    core::{Asking, Core},
+    error::Error,
+};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long the watched node may lag behind a known map index before the client watches another node.
+const MAX_LAG: Duration = Duration::from_millis(500);
+/// After a stream has lasted this long, the nodes whose streams ended before it are worth another try.
+const LASTING: Duration = Duration::from_secs(5);
+
+/// Follows the map until the client is closed.
+pub(crate) async fn follow(core: Arc<Core>) {
+    let mut offset = usize::from(core.env.entropy.next_u64() as u16);
+    let (mut changes, mut tried) = (core.pool.changes(), Vec::new());
+    let following = async {
+        loop {
+            changes.mark_unchanged();
+            let is_offline = core.pool.up().is_empty();
+            if !core.topology.is_known() {
+                first_map(&core).await;
+            } else if let Some(connection) = next_to_watch(&core, offset, &mut tried) {
+                let begun = Instant::now();
+                listen(&core, &connection).await;
+                if begun.elapsed() >= LASTING {
+                    tried.clear();
+                }
+                tried.push(connection.node());
+            }
+            offset = offset.wrapping_add(1);
+            tokio::select! {
+                biased;
+                // A caller may be waiting for the first map, so the first connection is used at once.
+                Ok(()) = changes.changed(), if is_offline => {}
+                () = sleep(RETRY_PAUSE) => {}
+            }
+        }
+    };
+    core.cancel.run_until_cancelled(following).await;
+}
+
+/// Gets the first map from a seed, preferably from one that has announced the newest.
+async fn first_map(core: &Core) {
+    let seeds = core.pool.up();
+    let newest = seeds.iter().map(|seed| seed.welcome().meta_index).max();
+    for seed in seeds.into_iter().filter(|seed| Some(seed.welcome().meta_index) < newest) {
+        core.doubt(seed.node());
+    }
+    let deadline = Instant::now() + core.stretched(core.config.connect_timeout);
+    let attempt = |connection| async move { receive(core, &connection).await };
+    let asked =
+        core.first_answer(Asking { is_large: true, ..Asking::until(deadline) }, attempt, |why| {
+            why.report();
+            true
+        });
+    asked.await;
+}
+
+/// The best node that was not tried yet. Each client begins with a random `offset`, to spread watchers across nodes.
+fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<Arc<Connection>> {
+    let mut up = core.pool.up();
+    up.retain(|connection| core.continues(connection));
+    if up.iter().all(|connection| tried.contains(&connection.node())) {
+        tried.clear();
+    }
+    let offset = offset.checked_rem(up.len())?;
+    up.rotate_left(offset);
+    up.into_iter().min_by_key(|it| (tried.contains(&it.node()), core.rank(it.node())))
+}
+
+/// Watches the map on one node, until the stream ends or the node falls behind the others.
+async fn listen(core: &Core, connection: &Arc<Connection>) {
+    // The stream continues the map that the client has now.
+    let mut reloads = core.topology.watch_reloads();
+    let own = connection.own_identity();
+    // This connection has the old identity and will be replaced soon. The map already belongs to the new identity.
+    if *own != core.pool.dialer().identity() && !core.topology.is_own(own) {
+        return;
+    }
+    let mut wanted = core.topology.wanted.subscribe();
+    // The node counts as behind if it does not send an index that is known to exist.
+    let behind = async {
+        loop {
+            // The map is not read under the lock of `wanted`, because a reload takes the two in the other order.
+            let index = core.topology.map().index;
+            if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
+                return;
+            }
+            let index = *wanted.borrow();
+            if index > core.topology.map().index {
+                sleep(core.stretched(MAX_LAG)).await;
+                if index > core.topology.map().index {
+                    return core.doubt(connection.node());
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = reloads.changed() => {}
+        received = receive(core, connection) => received.unwrap_or_else(|why| why.report()),
+        () = behind => {}
+        () = core.demoted(connection.node()) => {}
+        () = renewed(core, connection) => {}
+    }
+}
+
+/// Returns when most connections have the client's new certificate. Otherwise the map stream would keep the old
+/// connection open.
+async fn renewed(core: &Core, old: &Connection) {
+    core.pool.dialer().replaced(old.own()).await;
+    let mut changes = core.pool.changes();
+    let is_renewed = |up: &[Arc<Connection>]| {
+        2 * up.iter().filter(|it| it.own() != old.own()).count() > up.len()
+    };
+    while !is_renewed(&core.pool.up()) {
+        if changes.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// Applies the map updates of one node until its stream ends.
+async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchError> {
+    let is_first = core.topology.map().index.0 == 0;
+    let request = MetaWatch { after: core.topology.map_of(connection.own_identity()).index };
+    // The first map comes from a seed and lists the nodes. The client then watches one of those instead.
+    let is_done = || is_first && core.topology.map().index.0 > 0;
+    let deadline = Instant::now() + core.config.connect_timeout;
+    let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
+    let most = core.config.transport.max_message as usize;
+    let (mut update, mut passed) = (BytesMut::new(), None);
+    while !is_done()
+        && let Some(((MetaChanged { left, .. }, piece), deleted)) =
+            stream.next_with_more::<Version>().await?
+    {
+        // Otherwise a deletion could cover the next write of a client that has been idle.
+        if let Some(version) = deleted.filter(|_| deleted != passed) {
+            core.versions.move_past(version, connection, stretch(MAX_LAG, connection.rtt())).await;
+            passed = deleted;
+        }
+        if update.len() + piece.len() > most {
+            return Err(WatchError::TooLarge(most));
+        }
+        if left == 0 && update.is_empty() {
+            core.topology.update(&core.pool, connection.own_identity(), &piece)?;
+            continue;
+        }
+        update.extend_from_slice(&piece);
+        if left == 0 {
+            core.topology.update(&core.pool, connection.own_identity(), &update.split())?;
+        }
+    }
+    Ok(())
+}
+
+/// Why a map stream has ended.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Map(#[from] MapError),
+    #[error("the map is over {0} bytes (max_message)")]
+    TooLarge(usize),
+}
+
+impl WatchError {
+    fn report(&self) {
+        metrics::counter!("quorate_client_map_watch_lost_total").increment(1);
+        tracing::debug!(why = %self, "the cluster map is followed elsewhere");
+    }
+}
+
+/// Asks any node for a newer map.
+pub(crate) async fn refresh(core: &Core, deadline: Instant) {
+    let attempt = |connection: Arc<Connection>| async move {
+        let known = core.topology.map().index;
+        if fetch(core, &connection, deadline).await.ok_or(())? < known {
+            core.doubt(connection.node());
+        }
+        Ok(())
+    };
+    core.first_answer(Asking::until(deadline), attempt, |()| Instant::now() < deadline).await;
+}
+
+/// Fetches the map of this node if it is newer. Returns the node's map index if the node has answered.
+pub(crate) async fn fetch(
+    core: &Core,
+    connection: &Arc<Connection>,
+    deadline: Instant,
+) -> Option<MetaIndex> {
+    let request = MetaGet { after: core.topology.map().index };
+    let most = core.config.transport.max_message as usize;
+    let (state, updates) =
+        connection.exchange(&request, Bytes::new(), deadline, most).await.ok()?;
+    take(core, connection, &updates);
+    Some(state.index)
+}
+
+/// Applies the map updates in a reply. Updates that do not apply are ignored, because the map stream delivers them too.
+pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
+    if !core.topology.is_own(connection.own_identity()) || !core.continues(connection) {
+        return;
+    }
+    if let Err(why) = core.topology.update(&core.pool, connection.own_identity(), updates) {
+        tracing::debug!(%why, "an answer's map updates are not used");
+    }
+}
+
+/// Proposes a change of metadata until it is applied or refused, or the deadline has passed.
+pub(crate) async fn propose(
+    core: &Core,
+    change: Change,
+    deadline: Instant,
+) -> Result<Proposed, Error> {
+    // These only add what is missing, to a database or a policy that they name by its id.
+    let may_be_repeated = matches!(
+        change,
+        Change::RegisterFields { .. }
+            | Change::RegisterPolicyFields { .. }
+            | Change::CreateGroups { .. }
+    );
+    let change = change.encode();
+    let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
+    let request = |after, deadline_ms| Propose { deadline_ms, forwarded: false, after };
+    let (connection, (proposed, updates)) = if may_be_repeated {
+        core.ask_until(0, request, change, deadline).await?
+    } else {
+        Box::pin(core.ask_one_at_a_time(0, request, change, deadline)).await?
+    };
+    core.verify(&connection).await;
+    take(core, &connection, &updates);
+    if let Outcome::Refused { code, detail } = proposed.outcome {
+        return Err(Error::Refused { code, detail });
+    }
+    let late = || Error::refused(Code::NoLeader, "no node has sent the changed map in time");
+    core.topology.reach(proposed.index, deadline).await.map(|_| proposed).ok_or_else(late)
+}
