@@ -13,7 +13,7 @@
 //!   too.
 //!
 //! Memory: one entry for each part in progress, which the budget bounds, and one for each owner and shard of these
-//! parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies, and `write/room.rs` asks for room.
+//! parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies, and `write/backpressure.rs` asks for room.
 
 mod state;
 
