@@ -1,4 +1,5 @@
 """Benchmarks of real processes, which `benches/run` lists and runs.
 
-Invariant: only `launcher` starts nodes, and only `meter` measures. A benchmark is a module with a row in `command.BENCHMARKS`.
+`benchmarks` has a module for each name, `loads` the data and the questions, and `harness` what starts and measures servers.
+Invariant: each of these three uses only the ones after it. A benchmark is a module with a row in `command.BENCHMARKS`.
 """

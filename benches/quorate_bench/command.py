@@ -5,10 +5,15 @@ Invariant: tables go to standard output, and progress to standard error. The exi
 
 import argparse
 import os
+import shutil
+import signal
+import sys
 from pathlib import Path
 from typing import Protocol
 
-from . import remote_write, shapes, sick_node
+from .benchmarks import panels, remote_write, shapes, sick_node
+from .harness.process import FailedError
+from .harness.setup import FLAGS, Setup
 
 
 class Benchmark(Protocol):
@@ -19,19 +24,39 @@ class Benchmark(Protocol):
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """Adds the benchmark's own flags."""
 
-    def run(self, arguments: argparse.Namespace) -> bool:
-        """Prints the figures, and returns whether the benchmark's checks have passed."""
+    def run(self, setup: Setup, arguments: argparse.Namespace) -> None:
+        """Prints the figures, and raises `FailedError` if one of the benchmark's checks fails."""
 
 
-BENCHMARKS: dict[str, Benchmark] = {"remote-write": remote_write, "shapes": shapes, "sick-node": sick_node}
+BENCHMARKS: dict[str, Benchmark] = {
+    "remote-write": remote_write,
+    "panels": panels,
+    "shapes": shapes,
+    "sick-node": sick_node,
+}
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
 
 
 def program(text: str) -> Path:
-    path = Path(text).resolve()
-    if not (path.is_file() and os.access(path, os.X_OK)):
-        raise argparse.ArgumentTypeError(f"{path} is not a program; run 'cargo build --release', or name another build")
-    return path
+    if not (found := shutil.which(text)):
+        raise argparse.ArgumentTypeError(f"{text} is not a program; build or install it, or name another one")
+    return Path(found).absolute()
+
+
+def directory(text: str) -> Path:
+    return Path(text).resolve()
+
+
+def add_common_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("options of all benchmarks").add_argument
+    build = os.environ.get("QUORATE", str(RELEASE_BUILD))
+    add("--quorate", type=program, default=build, metavar="FILE", help="the program to measure (default: $QUORATE, or the release build)")
+    add("--tools", type=directory, metavar="DIR", help="the directory of fleet and http_load (default: that of the program)")
+    add(FLAGS["influx"], dest="influx", type=program, metavar="FILE", help="in a comparison, also measure this InfluxDB 1.x")
+    add(FLAGS["vm"], dest="vm", type=program, metavar="FILE", help="in a comparison, also measure this VictoriaMetrics")
+    add("--dir", type=directory, default="/var/tmp", help="where the servers keep their data during the run (default: /var/tmp)")
+    add("--logs", type=directory, metavar="DIR", help="keep the logs of the servers in this directory")
+    add("--tiny", action="store_true", help="only show that the benchmark runs; its figures mean nothing")
 
 
 def main() -> int:
@@ -39,22 +64,22 @@ def main() -> int:
     names = parser.add_subparsers(dest="name", title="benchmarks", metavar="NAME")
     for name, benchmark in BENCHMARKS.items():
         flags = names.add_parser(name, help=benchmark.SUMMARY, description=benchmark.SUMMARY)
-        flags.add_argument(
-            "--quorate",
-            type=program,
-            default=os.environ.get("QUORATE", str(RELEASE_BUILD)),
-            metavar="FILE",
-            help="the program to measure (default: $QUORATE, or the release build)",
-        )
-        flags.add_argument("--tiny", action="store_true", help="only show that the benchmark runs; its figures mean nothing")
-        flags.add_argument("--logs", type=Path, metavar="DIR", help="keep the logs of the nodes in this directory")
         benchmark.add_arguments(flags)
+        add_common_arguments(flags)
     arguments = parser.parse_args()
     if arguments.name is None:
         for name, benchmark in BENCHMARKS.items():
-            print(f"{name:<14}{benchmark.SUMMARY}")
+            print(f"{name:<15}{benchmark.SUMMARY}")
         return 0
+    peers = {name: path for name in FLAGS if (path := getattr(arguments, name))}
+    setup = Setup(arguments.quorate, arguments.tools or arguments.quorate.parent, arguments.dir, peers, arguments.tiny, arguments.logs)
+    # SIGTERM must stop the servers and remove their data too.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        return 0 if BENCHMARKS[arguments.name].run(arguments) else 1
+        BENCHMARKS[arguments.name].run(setup, arguments)
+    except FailedError as failure:
+        print(f"{arguments.name}: {failure}", file=sys.stderr)
+        return 1
     except KeyboardInterrupt:
         return 130
+    return 0

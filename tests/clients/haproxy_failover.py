@@ -17,12 +17,13 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
-from quorate_bench import faults, sandbox
-from quorate_bench.gateway import PORT, Gateway
-from quorate_bench.launcher import PKI, Cluster
-from quorate_bench.sandbox import FailedError, execute, retry
-from quorate_bench.workload import Workload
+from quorate_bench.harness import faults, sandbox
+from quorate_bench.harness.deployment import Deployment
+from quorate_bench.harness.gateway import PORT, Gateway
+from quorate_bench.harness.process import FailedError, execute, retry
+from quorate_bench.loads.workload import Workload
 
+PKI = sandbox.WORK / "pki"
 CONFIGURATION = Path(__file__).resolve().parents[2] / "node/deploy/haproxy.cfg"
 FAULTS = {"sick": faults.hanging_syncs, "killed": faults.killed, "frozen": faults.frozen, "cut off": faults.black_hole}
 # Each statement, with whether HAProxy may send it twice.
@@ -53,13 +54,13 @@ def every_gateway_in_use_serves(load: Workload) -> None:
             call()
 
 
-def requests_go_on_while_a_node_fails(cluster: Cluster) -> None:
+def requests_go_on_while_a_node_fails(cluster: Deployment) -> None:
     with haproxy():
         load = Workload(cluster, Gateway("127.0.0.1", cluster.token))
     victim = cluster.nodes[0]
     for name, fault in FAULTS.items():
         print(f"{victim.name} is {name}", file=sys.stderr)
-        retry(partial(cluster.gateway(victim).request, "GET", "/health"))
+        retry(partial(cluster.gateway_of(victim).request, "GET", "/health"))
         # A new HAProxy uses all gateways, whereas the last one may still avoid the victim.
         with haproxy(), fault(cluster, victim):
             retry(partial(every_gateway_in_use_serves, load))
@@ -106,13 +107,13 @@ def check_repetition(is_safe: bool, method: str, target: str, body: str = "", ag
         raise FailedError(said)
 
 
-def only_safe_requests_are_repeated(cluster: Cluster) -> None:
+def only_safe_requests_are_repeated(cluster: Deployment) -> None:
     for node in cluster.nodes:
         node.kill()
-        execute("ip", "addr", "add", f"{node.address}/32", "dev", "lo")
+        execute("ip", "addr", "add", f"{node.host.address}/32", "dev", "lo")
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(PKI / node.name / "tls.crt", PKI / node.name / "tls.key")
-        server = socketserver.ThreadingTCPServer((node.address, PORT), Refusing)
+        server = socketserver.ThreadingTCPServer((node.host.address, PORT), Refusing)
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
     cases = [
@@ -135,7 +136,7 @@ def main() -> None:
         words = sandbox.unshared(*sys.argv)
         os.execvp(words[0], words)
     sandbox.prepare()
-    cluster = Cluster(Path(os.environ["QUORATE"]).resolve(), preload=faults.disk_library())
+    cluster = Deployment(Path(os.environ["QUORATE"]).resolve(), preload=faults.disk_library())
     requests_go_on_while_a_node_fails(cluster)
     only_safe_requests_are_repeated(cluster)
     print(f"served while a node was {', '.join(FAULTS)}; repeated only safe requests")

@@ -4,6 +4,8 @@ Invariant: each fault and role gets a new cluster, so that no run inherits what 
 """
 
 import argparse
+import json
+import shutil
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,11 +13,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from . import faults
-from .launcher import STOP_SECONDS, Cluster, Node, keep_logs
-from .meter import Call, Machine, Sample, every, longest, play, timed
-from .sandbox import FailedError, isolated, retry
-from .workload import Workload
+from ..harness import faults
+from ..harness.deployment import Deployment
+from ..harness.launcher import Node
+from ..harness.meter import Call, Machine, Sample, every, longest, play, timed
+from ..harness.process import STOP_SECONDS, FailedError, check, retry
+from ..harness.sandbox import WORK, isolated
+from ..harness.setup import Setup, positive
+from ..loads.workload import Workload
 
 SUMMARY = "what a node with a sick disk, link or process costs writes, logins and reads"
 ROLES = ["leader", "follower"]
@@ -87,7 +92,7 @@ class Outcome:
     passed: bool
 
 
-def choose_victim(cluster: Cluster, row: Row, leads: bool) -> Node:
+def choose_victim(cluster: Deployment, row: Row, leads: bool) -> Node:
     first = cluster.nodes[0]
     leader = cluster.elect(lambda node: (node is first) == (row.on_first == leads))
     return leader if leads else cluster.nodes[0 if row.on_first else 1]
@@ -108,12 +113,12 @@ def schedule(load: Workload, case: Case) -> list[Call]:
     return calls
 
 
-def check_folded(cluster: Cluster, node: Node) -> None:
+def check_folded(cluster: Deployment, node: Node) -> None:
     if cluster.status(node)["fresh_bytes"] != 0:
         raise FailedError(f"{node.name} has not written its points to files")
 
 
-def named_by_status(cluster: Cluster, node: Node) -> str:
+def named_by_status(cluster: Deployment, node: Node) -> str:
     try:
         entry = cluster.status(node)
     except FailedError:
@@ -126,10 +131,10 @@ def named_by_status(cluster: Cluster, node: Node) -> str:
 
 def named_by_health(node: Node) -> str:
     try:
-        status, body = node.health()
+        status, body = node.monitor("/health")
     except FailedError:
         return "silent"
-    return "warns" if status == 200 and body.get("warnings") else str(status)
+    return "warns" if status == 200 and json.loads(body).get("warnings") else str(status)
 
 
 def time_to_stop(node: Node) -> str:
@@ -145,9 +150,9 @@ def first_errors(samples: list[Sample]) -> list[str]:
 
 def measure(case: Case) -> Outcome:
     row = ROWS[case.name]
-    cluster = Cluster(case.program, row.nodes, faults.disk_library())
+    cluster = Deployment(case.program, row.nodes, faults.disk_library())
     victim = choose_victim(cluster, row, case.role == "leader")
-    load = Workload(cluster, cluster.gateway([node for node in cluster.nodes if node is not victim][-1]))
+    load = Workload(cluster, cluster.gateway_of([node for node in cluster.nodes if node is not victim][-1]))
     calls = schedule(load, case)
     if row.needs_files:
         retry(partial(check_folded, cluster, victim), 180)
@@ -176,7 +181,7 @@ def measure_and_keep_logs(case: Case) -> Outcome:
         return measure(case)
     finally:
         if case.logs:
-            keep_logs(case.logs / f"{case.name}-{case.role}")
+            shutil.copytree(WORK / "logs", case.logs / f"{case.name}-{case.role}", dirs_exist_ok=True)
 
 
 def run_case(case: Case, delay: float) -> Outcome:
@@ -197,12 +202,6 @@ def print_table(outcomes: dict[Case, Outcome]) -> None:
         print(f"| {ROWS[name].title} | {' | '.join(' / '.join(cells) for cells in zip(*by_role, strict=True))} |")
 
 
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("the number must be at least 1")
-    return int(text)
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", nargs="+", choices=ROWS, metavar="NAME", help=f"only some of these: {', '.join(ROWS)}")
     parser.add_argument("--role", choices=ROLES, help="only this role of the sick node")
@@ -210,11 +209,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--jobs", type=positive, default=4, help="how many clusters run side by side (default: 4)")
 
 
-def run(arguments: argparse.Namespace) -> bool:
-    names = dict.fromkeys(arguments.faults or (["eio"] if arguments.tiny else ROWS))
-    roles = [arguments.role] if arguments.role else ROLES[:1] if arguments.tiny else ROLES
-    begin, end = (0, 2) if arguments.tiny else (GRACE_SECONDS, GRACE_SECONDS + arguments.seconds)
-    cases = [Case(name, role, arguments.quorate, arguments.logs, begin, end) for name in names for role in roles]
+def run(setup: Setup, arguments: argparse.Namespace) -> None:
+    names = dict.fromkeys(arguments.faults or (["eio"] if setup.is_tiny else ROWS))
+    roles = [arguments.role] if arguments.role else ROLES[:1] if setup.is_tiny else ROLES
+    begin, end = (0, 2) if setup.is_tiny else (GRACE_SECONDS, GRACE_SECONDS + arguments.seconds)
+    cases = [Case(name, role, setup.quorate, setup.logs, begin, end) for name in names for role in roles]
     # Clusters that began together would also check their passwords together, and wait for a processor.
     delays = [7.5 * number if number < arguments.jobs else 0 for number in range(len(cases))]
     machine = Machine()
@@ -222,4 +221,4 @@ def run(arguments: argparse.Namespace) -> bool:
         outcomes = dict(zip(cases, threads.map(run_case, cases, delays), strict=True))
     print_table(outcomes)
     print(f"\n{machine.describe()}")
-    return all(outcome.passed for outcome in outcomes.values())
+    check(all(outcome.passed for outcome in outcomes.values()), "some cases have failed; their remarks are above")

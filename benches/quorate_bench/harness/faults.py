@@ -14,7 +14,8 @@ from functools import partial
 from pathlib import Path
 
 from .launcher import Cluster, Node
-from .sandbox import WORK, FailedError, execute
+from .process import FailedError, execute
+from .sandbox import WORK
 
 Lasting = AbstractContextManager[None]
 Fault = Callable[[Cluster, Node], Lasting]
@@ -62,7 +63,7 @@ def disk(kind: str, value: int, _cluster: Cluster, node: Node) -> Iterator[None]
 
 @contextmanager
 def narrow_link(_cluster: Cluster, node: Node) -> Iterator[None]:
-    ends = [([], node.name), (node.enter, "eth0")]
+    ends = [((), node.name), (node.host.enter, "eth0")]
     for enter, device in ends:
         execute(*enter, *f"tc qdisc add dev {device} root tbf rate 256kbit burst 4k latency 400ms".split())
     try:
@@ -75,8 +76,8 @@ def narrow_link(_cluster: Cluster, node: Node) -> Iterator[None]:
 @contextmanager
 def dropping(condition: str, cluster: Cluster, node: Node) -> Iterator[None]:
     """Drops the node's UDP packets that meet a condition of nftables. The receivers drop them, so that no sender gets an error."""
-    rules = "".join(f"iif != lo ip {end} {node.address} meta l4proto udp {condition} drop; " for end in ("saddr", "daddr"))
-    hosts = [[], *(host.enter for host in cluster.nodes)]
+    rules = "".join(f"iif != lo ip {end} {node.host.address} meta l4proto udp {condition} drop; " for end in ("saddr", "daddr"))
+    hosts = [(), *(other.host.enter for other in cluster.nodes)]
     for enter in hosts:
         execute(*enter, "nft", f"table ip fault {{ chain arriving {{ type filter hook input priority 0; {rules} }}; }}")
     try:

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from .gateway import Gateway
-from .launcher import Cluster
-from .sandbox import FailedError, retry
+from ..harness.gateway import Gateway
+from ..harness.launcher import Cluster
+from ..harness.process import FailedError, retry
 
 DAY = 86_400 * 10**9
 DAYS, HOSTS, COPIES = 4, 10, 3

@@ -1,0 +1,1 @@
+"""One module for each benchmark. `command.Benchmark` says what such a module defines."""

@@ -1,0 +1,1 @@
+"""The data, the questions and the calls that benchmarks send."""
