@@ -1,6 +1,6 @@
 //! `fleet`: the benchmarks' load on standard output, as line protocol or as requests of Prometheus.
 //!
-//! Used by `compare.sh` and `queries.sh`, and by whoever wants to give the same rows to something else.
+//! Used by the benchmarks of `benches/run`. It can also give the same rows to any other program.
 
 use std::{
     io::{self, Write},

@@ -1,6 +1,6 @@
 //! `http_load`: batches over HTTP, as fast as a server takes them or at a fixed pace, at as little cost as possible.
 //!
-//! For comparing systems with the very same requests (`compare.sh`). Invariants: all bodies are in memory and all
+//! `benches/run writes` compares systems with the very same requests. Invariants: all bodies are in memory and all
 //! connections are open before the clock starts; a batch counts only if its answer is 2xx; each connection has one batch
 //! under way. At a fixed pace a latency runs from when the batch was due, so that waiting for a slow answer before it
 //! counts too.

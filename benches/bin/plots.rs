@@ -1,4 +1,4 @@
-//! `plots`: draws the times that `queries.py` has measured.
+//! `plots`: draws the times that `figures.py` has measured.
 //!
 //! Invariant: each bar is one line of the input, which has a JSON object for each question and system.
 

@@ -11,7 +11,23 @@ import sys
 from pathlib import Path
 from typing import Protocol
 
-from .benchmarks import panels, remote_write, shapes, sick_node
+from .benchmarks import (
+    backups,
+    influx_import,
+    long_links,
+    many_series,
+    moves,
+    native,
+    overwrites,
+    panels,
+    queries,
+    remote_write,
+    shapes,
+    sick_node,
+    small_machine,
+    subscriptions,
+    writes,
+)
 from .harness.process import FailedError
 from .harness.setup import FLAGS, Setup
 
@@ -29,10 +45,21 @@ class Benchmark(Protocol):
 
 
 BENCHMARKS: dict[str, Benchmark] = {
+    "writes": writes,
     "remote-write": remote_write,
+    "native": native,
+    "queries": queries,
     "panels": panels,
     "shapes": shapes,
+    "backups": backups,
+    "moves": moves,
     "sick-node": sick_node,
+    "import": influx_import,
+    "small-machine": small_machine,
+    "many-series": many_series,
+    "overwrites": overwrites,
+    "long-links": long_links,
+    "subscriptions": subscriptions,
 }
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
 

@@ -20,7 +20,6 @@ from ..harness.gateway import Connection
 from ..harness.launcher import Cluster, System
 from ..harness.meter import processor_seconds, rest, seconds_of
 from ..harness.peers import InfluxDb
-from ..harness.process import wait_until
 from ..harness.setup import NEVER_MS, NODES, PEERS, Setup, positive
 from ..loads import fleet, shape_data
 from ..loads.fleet import REPORT_SECONDS, START
@@ -42,11 +41,12 @@ class Trial:
     system: System
     answers: Answers
 
-    def costs(self, questions: dict[str, Question]) -> Run:
+    def costs(self, questions: dict[str, Question], flushes: bool = True) -> Run:
         """Lets the system come to rest, and returns the median processor time of each question."""
         if isinstance(self.system, Cluster) and self.name.endswith("finished"):
             self.system.wait_finished()
-        self.system.flush()
+        if flushes:
+            self.system.flush()
         rest(self.system.pids, self.setup.pick(3, 2 * (self.name in PEERS)), share=0.1, patience=60)
         reader, found = Reader(self.system), {}
         for title, question in questions.items():
@@ -131,7 +131,7 @@ def measurements(trial: Trial) -> Run:
         "the same `INTO` another policy": Question(f"SELECT mean(value) AS value INTO long.:MEASUREMENT {means}"),
         "the last value of each": Question("SELECT last(value) FROM /^sensor/"),
     }
-    return {"measurements": trial.costs(questions)}
+    return {"measurements": trial.costs(questions, flushes=False)}
 
 
 def long_ranges(trial: Trial) -> Run:
@@ -155,9 +155,6 @@ def long_ranges(trial: Trial) -> Run:
         "90 days": windows(by_hour, "avg(avg_over_time(load_v[1h]))", first_day, end, HOUR, "daily"),
         "two years of one sensor": windows(one, f'avg_over_time(W_value{{entity_id="{sensor}"}}[{step}s])', first_week, end, step),
     }
-    if isinstance(influx := trial.system, InfluxDb):
-        # The rows of old shards are in its files in real life, and not in its cache.
-        wait_until("InfluxDB to empty its log", lambda: not influx.has_log())
     return {"long ranges": trial.costs(questions)}
 
 
@@ -176,6 +173,7 @@ def measure(setup: Setup, parts: list[str], systems: list[str], answers: Answers
         for name in (name for name in members if name in systems):
             print(f"{part}: {name}", file=sys.stderr)
             settings = setup.compaction(4_000 if name.endswith("finished") else NEVER_MS, 2_000)
+            # In real life, the rows of old shards are in the files of InfluxDB, and not in its cache.
             with setup.system(name, settings, {InfluxDb.SNAPSHOT: "3s"} if part == "long-ranges" else {}) as system:
                 found.setdefault(name, {}).update(load_and_ask(Trial(setup, name, system, answers)))
     return found

@@ -79,7 +79,7 @@ class System:
         retry(partial(self.gateway.query, "", f"CREATE DATABASE {name} WITH REPLICATION {len(self.servers)} {clause}"), pause=0.1)
 
     def flush(self) -> None:
-        """Makes all writes visible to queries, in a system that needs to be told."""
+        """Makes a peer move all writes from its memory into its files. A node folds them by itself."""
 
     def compact(self) -> None:
         """Begins the last compaction, in a system that needs to be told."""

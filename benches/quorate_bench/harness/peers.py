@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .gateway import Gateway
 from .launcher import ANSWER_SECONDS, HERE, Settings, System, free_port
-from .process import Process, Word, retry
+from .process import Process, Word, retry, wait_until
 
 
 class Peer(System):
@@ -50,12 +50,16 @@ class InfluxDb(Peer):
     # The times without writes after which a shard's cache goes to its files, and after which those are compacted fully.
     SNAPSHOT, COMPACTION = "data.cache-snapshot-write-cold-duration", "data.compact-full-write-cold-duration"
 
-    def has_log(self) -> bool:
-        """Whether some rows are only in the write-ahead log."""
-        try:
-            return any(segment.stat().st_size for segment in self.home.glob("data/wal/**/*.wal"))
-        except FileNotFoundError:
-            return True
+    def flush(self) -> None:
+        """Waits for the snapshots of the cache, so the time `SNAPSHOT` must be short."""
+
+        def is_log_empty() -> bool:
+            try:
+                return not any(segment.stat().st_size for segment in self.home.glob("data/wal/**/*.wal"))
+            except FileNotFoundError:
+                return False
+
+        wait_until("InfluxDB to empty its log", is_log_empty)
 
     def words(self, changed: Settings) -> list[Word]:
         settings = {

@@ -1,0 +1,65 @@
+"""Measures what an import into one node costs InfluxDB 1.x, with each of its indexes.
+
+Invariant: InfluxDB is restarted before each import, so the memory that it adds is that of the import alone.
+"""
+
+import argparse
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+from ..harness.gateway import Connection
+from ..harness.meter import Usage, memory_bytes, rest
+from ..harness.peers import InfluxDb
+from ..harness.process import check
+from ..harness.setup import Setup
+from ..loads.shape_data import lines
+from ..tables import number, print_table
+
+SUMMARY = "the memory and the processor time that an import costs InfluxDB"
+INDEXES = ["inmem", "tsi1"]
+# The measurements, and the series of each.
+SHAPES = {
+    "1,000 measurements": (1_000, 1),
+    "10,000 measurements": (10_000, 1),
+    "10,000 series": (1, 10_000),
+    "100,000 series": (1, 100_000),
+}
+POINTS = 10
+
+
+def burden(setup: Setup, index: str, measurements: int, series: int) -> tuple[float, float]:
+    """The added MB and the processor seconds."""
+    settings = {InfluxDb.SNAPSHOT: "1s", "data.index-version": index}
+    with setup.peer("influx", settings) as influx, setup.cluster({}) as cluster:
+        keys = ((f"m{name},dc=d{host % 10},host=h{host}", host) for name in range(measurements) for host in range(series))
+        points = (f"{key} f0={(host + step) % 100}.5 {1_704_067_200 + 10 * step}" for key, host in keys for step in range(POINTS))
+        for request in lines(points, 25_000):
+            Connection(influx.gateway).deliver(request.encode(), "/write?db=bench&precision=s")
+        influx.flush()
+        influx.restart(settings)
+        rest(influx.pids, setup.pick(1, 0))
+        idle = memory_bytes(influx.pids[0])
+        with Usage(influx.servers[0], period=0.2) as usage:
+            cluster.command("import", "influx", f"http://{influx.listen}", "--state", cluster.home / "state", seconds=3_600)
+    return (usage.bytes - idle) / 1e6, usage.processor_seconds
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "Without --influxd, this benchmark takes the influxd of the path."
+
+
+def run(setup: Setup, _: argparse.Namespace) -> None:
+    influxd = setup.peers.get("influx") or shutil.which("influxd")
+    if not influxd:
+        check(setup.is_tiny, "install InfluxDB 1.x, or name its program with --influxd")
+        print("not run: influxd is not installed")
+        return
+    setup, indexes = replace(setup, peers={"influx": Path(influxd)}), setup.pick(INDEXES, INDEXES[:1])
+
+    def row(name: str, shape: tuple[int, int]) -> list[str]:
+        added, seconds = zip(*(burden(setup, index, *shape) for index in indexes), strict=True)
+        return [name, *map(number, [*added, *seconds])]
+
+    head = ["data", *(f"{what}, `{index}`" for what in ("added MB", "processor seconds") for index in indexes)]
+    print_table(head, (row(*it) for it in setup.pick(SHAPES, {"4 series": (2, 2)}).items()))
