@@ -118,14 +118,16 @@ def prometheus(random: Random, size: float) -> Shape:
 
 def fleet(random: Random, size: float) -> Shape:
     """Ten hosts report ten random walks with two decimals every 10 seconds. Each sends once a minute, for a week."""
-    minutes, levels = int(10_080 * size), [[random.randrange(10_000) for _ in range(10)] for _ in range(10)]
+    # A larger size has more hosts, because further weeks would reach the present, whose shard is never finished.
+    minutes, hosts = int(10_080 * min(1, size)), int(10 * max(1, size))
+    levels = [[random.randrange(10_000) for _ in range(10)] for _ in range(hosts)]
 
     def line(host: int, second: int) -> str:
         own = levels[host] = [min(10_000, max(0, it + round(random.gauss(0, 100)))) for it in levels[host]]
         return f"cpu,host=h{host} " + ",".join(f"usage_{n}={it / 100}" for n, it in enumerate(own)) + f" {START + second}000000000"
 
-    rows = (line(host, 60 * minute + 10 * step) for minute in range(minutes) for host in range(10) for step in range(6))
-    return Shape(lines(rows, 6), 600 * minutes)
+    rows = (line(host, 60 * minute + 10 * step) for minute in range(minutes) for host in range(hosts) for step in range(6))
+    return Shape(lines(rows, 6), 60 * hosts * minutes)
 
 
 def containers(random: Random, size: float) -> Shape:
