@@ -107,11 +107,12 @@ def memory_bytes(pid: int) -> int:
 class Usage:
     """The time of a `with` block, and the processor time and the most memory of a program in it.
 
-    If the program is restarted, the processor time is that of its last process.
+    If the program is restarted, both are those of its last process.
     """
 
     def __init__(self, process: Process, period: float = 0.1) -> None:
         self.process, self.period, self.bytes = process, period, 0
+        self.peaks: dict[int, int] = {}
         self.seconds = self.processor_seconds = 0.0
         self.over, self.thread = threading.Event(), threading.Thread(target=self.watch)
 
@@ -130,7 +131,8 @@ class Usage:
             self.processor_seconds = processor_seconds([self.process.pid]) - self.before.get(self.process.pid, 0)
 
     def sample(self) -> None:
-        self.bytes = max(self.bytes, memory_bytes(self.process.pid))
+        pid = self.process.pid
+        self.bytes = self.peaks[pid] = max(self.peaks.get(pid, 0), memory_bytes(pid))
 
     def watch(self) -> None:
         while not self.over.wait(self.period):
