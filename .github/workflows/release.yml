@@ -13,6 +13,8 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - name: Check that the tag names the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Let this machine run programs for arm64
@@ -22,6 +24,7 @@ jobs:
           docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
             apt-get update
             apt-get install -y --no-install-recommends lintian man-db zstd iproute2 gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+            cargo install --locked cargo-semver-checks
             git config --global safe.directory /source
             .ci/release'
       - name: Draft the release

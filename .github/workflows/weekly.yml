@@ -47,7 +47,7 @@ jobs:
           fetch-depth: 0
       - name: Build the last release and this commit
         run: |
-          git worktree add "$RUNNER_TEMP/released" 2d010386
+          git worktree add "$RUNNER_TEMP/released" "$(cat .ci/last-release)"
           cargo install --locked --path "$RUNNER_TEMP/released/node/cli" --root "$RUNNER_TEMP/old"
           cargo install --locked --path node/cli --root "$RUNNER_TEMP/new"
       - run: tests/compatibility/rolling_upgrade.py "$RUNNER_TEMP/old/bin/quorate" "$RUNNER_TEMP/new/bin/quorate"
