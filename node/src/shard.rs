@@ -25,7 +25,7 @@
 //! | `image` | sends and receives the file of a finished shard |
 //! | [`retention`] | deletes dropped shards |
 //!
-//! Formats: `SPEC.md`, section 17.
+//! Formats: `docs/spec/shards.md`, section 17.
 //!
 //! Each read has a blocking form, and an asynchronous form with the suffixes `_begin` and `_page`:
 //!

@@ -11,7 +11,7 @@
 //! - how it comes back from a backup: [`restore`];
 //! - when a write counts: [`consistency`], [`hlc`].
 //!
-//! `SPEC.md` at the root of the repository is the normative description of all formats in this crate.
+//! `SPEC.md` and `docs/spec/` in the repository are the normative description of all formats in this crate.
 
 pub mod aggregate;
 pub mod batch;

@@ -1,4 +1,4 @@
-//! Checks the rest of `SPEC.md` against the code: the ops, the fields of all types on the wire, the codes of the
+//! Checks the rest of the specification against the code: the ops, the fields of all types on the wire, the codes of the
 //! minimal client, and the document's own links.
 //!
 //! Invariant: what travels is in a table of parts I and II once, as its type says; the chapter "A minimal client"
@@ -145,7 +145,7 @@ fn the_tables_of_fields_are_what_the_types_say() {
         wrong.extend(faults(&rows(reference, &columns), &known, true));
         wrong.extend(faults(&rows(chapter, &columns), &known, false));
     }
-    assert!(wrong.is_empty(), "SPEC.md must say:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "the specification must say:\n{}", wrong.join("\n"));
 }
 
 #[test]
@@ -244,6 +244,21 @@ fn the_minimal_client_fits_into_five_thousand_words() {
 fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+#[test]
+fn the_contents_link_to_every_numbered_section() {
+    let document = document();
+    let (contents, _) = document.split_once("\n## A minimal client\n").unwrap();
+    let mut linked = 0;
+    for line in document.lines().filter(|line| line.starts_with("##")) {
+        let heading = line.trim_start_matches('#').trim();
+        if heading.starts_with(|c: char| c.is_ascii_digit()) {
+            assert!(contents.contains(&format!("#{})", anchor(heading))), "{heading}");
+            linked += 1;
+        }
+    }
+    assert!(linked > 50, "{linked}");
 }
 
 #[test]

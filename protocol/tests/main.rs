@@ -1,4 +1,4 @@
-//! Tests of the protocol through its public items, against `SPEC.md` and against the answers of InfluxDB.
+//! Tests of the protocol through its public items, against the specification and against the answers of InfluxDB.
 //!
 //! Invariant: every file of this directory is a module of this one program, so that the tests are linked only once.
 

@@ -1,4 +1,4 @@
-//! Reads the frame vectors out of `SPEC.md` and checks them in both directions.
+//! Reads the frame vectors out of the specification and checks them in both directions.
 //!
 //! A `frame` vector is a whole frame and the message it carries; a `frame-invalid` vector is bytes
 //! that must be refused, with the reason. Every op has at least one vector.
@@ -54,7 +54,7 @@ fn every_frame_vector_reads_and_writes() {
         assert_eq!(frame, case.frame, "{}", case.name);
         assert_eq!((case.read)(&frame).unwrap(), vector.one("body"), "{}", case.name);
     }
-    assert!(missing.is_empty(), "SPEC.md lacks:\n{missing}");
+    assert!(missing.is_empty(), "the specification lacks:\n{missing}");
     let known: BTreeSet<&str> = cases().iter().map(|case| case.name).collect();
     for vector in vectors {
         assert!(known.contains(vector.name.as_str()), "no test for vector {}", vector.name);
@@ -64,7 +64,7 @@ fn every_frame_vector_reads_and_writes() {
 #[test]
 fn every_invalid_frame_is_refused_for_its_reason() {
     let vectors = vectors("frame-invalid");
-    assert!(vectors.len() >= 5, "SPEC.md lacks invalid frames");
+    assert!(vectors.len() >= 5, "the specification lacks invalid frames");
     for vector in vectors {
         let mut buffer = BytesMut::from(&vector.bytes[..]);
         let error = FrameCodec::default().decode_eof(&mut buffer).unwrap_err();
@@ -113,7 +113,7 @@ fn every_kind_of_vector_is_read_by_a_test() {
     let directories = ["certs", "client", "node", "protocol", "tests/transport"];
     let tests = directories.map(|directory| readers_of_vectors(&root.join(directory))).concat();
     let kinds: BTreeSet<String> = all_vectors().into_iter().map(|vector| vector.kind).collect();
-    assert!(kinds.len() >= 47, "SPEC.md has lost a kind of vector: {kinds:?}");
+    assert!(kinds.len() >= 47, "the specification has lost a kind of vector: {kinds:?}");
     for kind in kinds {
         let calls = ["vectors", "vector", "of_kind"].map(|call| format!("{call}(\"{kind}\""));
         assert!(calls.iter().any(|call| tests.contains(call)), "no test reads the kind {kind}");
@@ -141,5 +141,5 @@ fn the_table_of_codes_is_complete() {
             missing += &format!("{row}\n");
         }
     }
-    assert!(missing.is_empty(), "SPEC.md lacks these rows:\n{missing}");
+    assert!(missing.is_empty(), "the specification lacks these rows:\n{missing}");
 }

@@ -14,7 +14,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 /// The ways in which a page starts the command.
 const STARTS: [&str; 3] = ["quorate ", "cargo run -- ", "cargo run --release -- "];
 /// These are not part of the manual.
-const SKIPPED: [&str; 3] = ["target", "tests", "SPEC.md"];
+const SKIPPED: [&str; 4] = ["target", "tests", "SPEC.md", "spec"];
 
 /// A Markdown file, split at its code fences.
 struct Page {

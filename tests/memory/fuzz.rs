@@ -1,6 +1,6 @@
 //! Every parser of untrusted bytes ends, does not panic, and stays within its memory bound.
 //!
-//! The inputs are the vectors of `SPEC.md`, the files in `fuzz/corpus/TARGET.tar.zst`, and mutations of both from a fixed seed.
+//! The inputs are the vectors of the specification, the files in `fuzz/corpus/TARGET.tar.zst`, and mutations of both from a fixed seed.
 //! `fuzz/run` fuzzes the same targets with coverage, and adds its findings to the corpus.
 
 use std::{

@@ -20,7 +20,7 @@ use quorate_tests::harness::{
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
-/// The reason "damaged" (SPEC, "Repair marks").
+/// The reason "damaged" (`docs/spec/segments.md`, "Repair marks").
 const DAMAGED: u32 = 4;
 
 /// Waits until `node` has a mark that `owner` lacks something that was damaged; all of its marks.

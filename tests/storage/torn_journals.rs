@@ -14,7 +14,7 @@ use quorate_tests::harness::{
 };
 
 const ONE: NodeId = NodeId(1);
-/// Bytes before a segment's first record, and of a record's header (SPEC, "Segments").
+/// Bytes before a segment's first record, and of a record's header (`docs/spec/segments.md`).
 const SEGMENT_HEADER: usize = 128;
 const RECORD_HEADER: usize = 44;
 

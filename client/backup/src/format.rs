@@ -1,4 +1,4 @@
-//! The records of a backup and the names of its files, as `SPEC.md`, section 20, defines them.
+//! The records of a backup and the names of its files, as `docs/spec/backups.md`, section 20, defines them.
 //!
 //! A [`Manifest`] names one [`Index`] for each shard, and an index names the files with the shard's values.
 //!

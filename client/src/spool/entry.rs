@@ -1,7 +1,7 @@
 //! The content of one spool record: the points of one write, as line protocol.
 //!
 //! Invariants: decoding an entry gives back the same points, version and policy. Each record carries the totals of all
-//! earlier records, so the last record alone gives the highest version and the number of points. `SPEC.md` describes
+//! earlier records, so the last record alone gives the highest version and the number of points. `docs/spec/spools.md` describes
 //! the format. This module does no I/O.
 
 use bytes::Bytes;

@@ -10,7 +10,7 @@
 //!
 //! - If every owner refuses the part definitely, no node has it, and its rows may be routed again as new parts. This is
 //!   the usual case: a truncation never moves a group's end before a point that any member has, so one `OutOfGroup`
-//!   holds for all owners (`SPEC.md`, section 12).
+//!   holds for all owners (`docs/spec/metadata.md`, section 12).
 //! - If a node has the part, or may have it, the part stays in its shard, because rows in two shards would be read
 //!   twice. The missing copies are marked for repair on the nodes that have the part.
 //! - If a node may have the part and only the owners have changed, the same bytes go to the new owners

@@ -2,7 +2,7 @@
 //! for commands stand here.
 //!
 //! Invariants: an op without a row is not served. Ops between nodes are never accepted from a client's
-//! certificate. The same rows stand in `SPEC.md`, sections 5 and 12, and a test compares them. Only the roles of
+//! certificate. The same rows stand in `SPEC.md` and `docs/spec/metadata.md`, and a test compares them. Only the roles of
 //! the certificate are checked here, for every request and before the service sees it.
 //! [`crate::service::grants`] then checks the databases that the request touches.
 

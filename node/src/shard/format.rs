@@ -1,6 +1,6 @@
 //! The files of a shard, and the entries of its LMDB tables.
 //!
-//! Invariant: `SPEC.md`, section 17, specifies these formats, and every released version of them stays readable.
+//! Invariant: `docs/spec/shards.md`, section 17, specifies these formats, and every released version of them stays readable.
 //!
 //! - Files: [`directory`], [`summary`], and the [`markers`] outside the directory.
 //! - Tables: [`state`] lists the live runs, [`run`] and [`block`] hold the rows, [`series`] and [`index`] name and find

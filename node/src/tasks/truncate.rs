@@ -5,7 +5,7 @@
 //! [`crate::replica::store`] refuses later points. If something cannot be determined, it counts up to the
 //! group's end. The node repeats its answer until the map has it; repeated and late answers change nothing. The
 //! leader answers for a silent node if the group can end without it, and gives up otherwise. Format and
-//! rules: `SPEC.md`, section 12.
+//! rules: `docs/spec/metadata.md`, section 12.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

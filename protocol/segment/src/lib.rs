@@ -1,7 +1,7 @@
 //! Durable files: a replaceable disk, segments of checksummed records, and one sync for many appends.
 //!
 //! A segment is the append-only file that a node's journal, its hint queues, their accounts, its repair marks and
-//! the spools of clients are made of. `SPEC.md` describes the format.
+//! the spools of clients are made of. `docs/spec/segments.md` describes the format.
 //!
 //! Invariants: a reader returns exactly the bytes that one writer synced during the current use of the file. Every
 //! checksum covers the segment's header, so the old content of a reused file cannot pass for records. Damage to one

@@ -1,6 +1,6 @@
 //! The weight of a record, by which the cluster limits the deletions that it keeps.
 //!
-//! Invariant: the state machine decides by these weights, so they never change. `SPEC.md` states them.
+//! Invariant: the state machine decides by these weights, so they never change. `docs/spec/metadata.md` states them.
 
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
 //! Hashes values for digests, in scans, in the dense pass and in backups.
 //!
-//! Invariant: the hash of a value is the XXH3-128 of its cell, as `SPEC.md`, section 17, defines it. The cell of a
+//! Invariant: the hash of a value is the XXH3-128 of its cell, as `docs/spec/shards.md`, section 17, defines it. The cell of a
 //! number always has 45 bytes, and half of the work depends only on its row. This file does that half once for all
 //! columns, so that digests add little to a dense pass. Tests compare the result with the library's.
 

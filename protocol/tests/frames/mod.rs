@@ -1,4 +1,4 @@
-//! The messages that the frame vectors of `SPEC.md` must hold, at least one for each op.
+//! The messages that the frame vectors of the specification must hold, at least one for each op.
 
 mod definitions;
 mod fields;

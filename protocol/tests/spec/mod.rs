@@ -1,7 +1,7 @@
-//! Reads the test vectors out of `SPEC.md`, for the tests of every crate (they include this file by
+//! Reads the test vectors out of the specification, for the tests of every crate (they include this file by
 //! its path).
 //!
-//! Invariant: nothing in the document is passed over in silence. A fence, head or line of another
+//! Invariant: nothing in the document is passed over in silence. A missing or unlisted file, a fence, head or line of another
 //! form, a kind without vectors and an entry that is not there are all panics.
 
 // Compiled into several test crates, none of which uses all of it.
@@ -56,11 +56,32 @@ pub fn numbers(text: &str) -> Vec<u64> {
     values.collect()
 }
 
-/// The whole document, which stands in a directory above the crate.
+/// The files of the specification, from the root of the repository.
+const FILES: [&str; 10] = [
+    "SPEC.md",
+    "docs/spec/README.md",
+    "docs/spec/admin-ops.md",
+    "docs/spec/backups.md",
+    "docs/spec/metadata-files.md",
+    "docs/spec/metadata.md",
+    "docs/spec/node-ops.md",
+    "docs/spec/segments.md",
+    "docs/spec/shards.md",
+    "docs/spec/spools.md",
+];
+
+/// The whole document: all its files, joined. The repository's root is a directory above the crate.
 pub fn document() -> String {
-    let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let mut found = directories.map(|directory| std::fs::read_to_string(directory.join("SPEC.md")));
-    found.find_map(Result::ok).expect("SPEC.md")
+    let mut directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let root = directories.find(|directory| directory.join("SPEC.md").is_file()).expect("SPEC.md");
+    for entry in std::fs::read_dir(root.join("docs/spec")).expect("docs/spec") {
+        let file = format!("docs/spec/{}", entry.unwrap().file_name().to_string_lossy());
+        assert!(!file.ends_with(".md") || FILES.contains(&file.as_str()), "add {file} to `FILES`");
+    }
+    let read = |file: &str| {
+        std::fs::read_to_string(root.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
+    };
+    FILES.map(read).join("\n")
 }
 
 /// All vectors of the document, in its order.

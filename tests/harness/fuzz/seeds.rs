@@ -1,4 +1,4 @@
-//! Inputs to begin with: the vectors of `SPEC.md`, and the corpus in the repository.
+//! Inputs to begin with: the vectors of the specification, and the corpus in the repository.
 
 use std::{
     fs,

@@ -24,7 +24,7 @@ use crate::{
     transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT},
 };
 
-/// The reason of a repair mark for data that was damaged or gone (`SPEC.md`, "Repair marks").
+/// The reason of a repair mark for data that was damaged or gone (`docs/spec/segments.md`, "Repair marks").
 const DAMAGED: u32 = 4;
 /// How long members have to say what they lack. One that is down delays every attempt by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a series is in the index no later than its id is in the table `ids`, so the index never misses a series.
 //! The index may have ids that an interrupted fold reserved and that no series ever gets. Names that are too long for a
-//! key are truncated and hashed, so the index may select too many series; the reader then checks their keys. `SPEC.md`,
+//! key are truncated and hashed, so the index may select too many series; the reader then checks their keys. `docs/spec/shards.md`,
 //! section 17, has the format.
 
 use std::borrow::Cow;

@@ -3,7 +3,7 @@
 //!
 //! Invariants: the saved checkpoint never passes a problem that was not reported yet. Only the data that a shard held
 //! when its check began is read, so the check ends however fast the shard grows. A shard that was closed before is
-//! closed afterwards. The caller limits the rate. `SPEC.md`, section 17, has the format.
+//! closed afterwards. The caller limits the rate. `docs/spec/shards.md`, section 17, has the format.
 
 use std::{fs, io::Write, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! The files of a backup. The seeds are the vectors of `SPEC.md` and the files of a real backup.
+//! The files of a backup. The seeds are the vectors of the specification and the files of a real backup.
 
 use std::{fs, sync::LazyLock};
 

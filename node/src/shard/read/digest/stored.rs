@@ -3,7 +3,7 @@
 //! Invariants: the record describes one dense run, and counts only while the state record lists exactly that run. A
 //! run changes only by losing blocks, and every dense pass writes a new file, so an outdated record never matches. A
 //! bucket counts only while no other run, no fresh batch and no pending deletion reaches into it. A shard with
-//! known damage uses no stored digest. Format: `SPEC.md`, section 17.
+//! known damage uses no stored digest. Format: `docs/spec/shards.md`, section 17.
 
 use std::{collections::VecDeque, ops::Range};
 
