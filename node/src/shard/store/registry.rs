@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_protocol::id::ShardId;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{handle::OpenShard, outline::Outline};
 use crate::shard::error::ShardError;
@@ -152,9 +153,9 @@ impl Registry {
         !self.claimed.is_empty() || self.open.values().any(Entry::is_pinned)
     }
 
-    /// Picks the least recently used shard if the pool is full, with two exceptions for writable shards. Few of them
-    /// stay open, because each takes memory and file descriptors. And within their quarter of the pool they are closed last, so that a
-    /// read of many shards does not cost folds their series caches.
+    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, a lot picks any such shard instead.
+    /// Few writable shards stay open, because each takes memory and file descriptors. Within their quarter of the pool they are closed
+    /// last, so that a read of many shards does not cost folds their series caches.
     /// The pool also makes way while its maps take more than `address_bytes`, but never waits for that.
     pub(super) fn room(&self, limit: usize, address_bytes: usize) -> Vacancy {
         let writable = self.open.values().filter(|entry| entry.is_writable()).count();
@@ -174,8 +175,16 @@ impl Registry {
             return Vacancy::Free;
         }
         let is_spared = |entry: &Entry| entry.is_writable() && writable <= limit / 4;
-        let oldest = unpinned.min_by_key(|(_, entry)| (is_spared(entry), entry.used));
-        oldest.map_or(Vacancy::Taken, |(id, _)| Vacancy::Close(*id))
+        let oldest = unpinned.clone().min_by_key(|(_, entry)| (is_spared(entry), entry.used));
+        // A read of a few more shards than the pool holds would always close those that it needs next time.
+        let lot = |id: &ShardId| xxh3_64_with_seed(&id.0.to_le_bytes(), self.clock);
+        let closed = match oldest {
+            Some((_, entry)) if !entry.is_writable() => {
+                unpinned.filter(|(_, entry)| !entry.is_writable()).min_by_key(|(id, _)| lot(id))
+            }
+            other => other,
+        };
+        closed.map_or(Vacancy::Taken, |(id, _)| Vacancy::Close(*id))
     }
 
     /// The writable shard to close, if all of them together take more than `bytes`. The last one stays open.

@@ -156,6 +156,21 @@ fn a_read_of_many_shards_leaves_the_written_one_open() {
     assert!(store.inner.open.is_open(SHARD));
 }
 
+#[test]
+fn a_repeated_read_of_more_shards_than_the_pool_holds_finds_most_of_them_open() {
+    let dir = scratch();
+    let store = open(Config { max_open_shards: 20, ..tiny() }, dir.path());
+    fill(&store, &mut Journal::default(), 1..23);
+    (1..23).for_each(|shard| store.inner.open.close_idle(ShardId(shard)));
+    let was_open = |shard: &ShardId| {
+        let was_open = store.inner.open.is_open(*shard);
+        assert_eq!(scan(&store, *shard).len(), 1);
+        was_open
+    };
+    let found = (1..23).cycle().take(5 * 22).map(ShardId).filter(was_open).count();
+    assert!(found > 2 * 22, "{found}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn unused_shards_are_closed_and_used_ones_stay_open() {
     let dir = scratch();
