@@ -8,13 +8,24 @@
 //! Noise only adds to a cost, so a case whose ratio is too high runs again at both sizes, up to `--runs` times in all, and the
 //! lowest cost of each size counts. The exit code is 1 if a case fails or a ratio stays above 15. With `--quick`, the cases
 //! run once with very little data, which only shows that they work.
+//!
+//! With `steps` as its first word, the benchmark grows the dimensions by a tenth at a time instead: see [`steps`]. `--quick`
+//! alone tries both forms.
 
 #[path = "growth/cases.rs"]
 mod cases;
+#[path = "growth/cluster.rs"]
+mod cluster;
 #[path = "growth/meter.rs"]
 mod meter;
+#[path = "growth/prometheus.rs"]
+mod prometheus;
 #[path = "growth/servers.rs"]
 mod servers;
+#[path = "growth/steps.rs"]
+mod steps;
+#[path = "growth/walks.rs"]
+mod walks;
 
 use std::{
     error::Error,
@@ -292,13 +303,32 @@ fn compare(small: Cost, large: Cost) -> (String, bool) {
     (text + if is_too_high { "  TOO HIGH" } else { "" }, is_too_high)
 }
 
+/// The program under test, with new certificates.
+fn program() -> Outcome<Program> {
+    // Cargo runs a benchmark in its package, and a relative path is meant from the workspace.
+    let path =
+        std::env::var_os("QUORATE").map_or_else(|| "target/release/quorate".into(), PathBuf::from);
+    Program::new(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).map_err(|why| {
+        format!("{why}; run 'cargo build --release -p quorate', or set QUORATE to the program")
+            .into()
+    })
+}
+
 fn run() -> Outcome {
+    let words = Vec::from_iter(std::env::args().skip(1).filter(|it| it != "--bench"));
+    match &words[..] {
+        [first, rest @ ..] if first == "steps" => steps::run(rest),
+        [only] if only == "--quick" => tenfold(&words).and_then(|()| steps::run(&words)),
+        _ => tenfold(&words),
+    }
+}
+
+fn tenfold(words: &[String]) -> Outcome {
     let (mut dimensions, mut operations, mut runs, mut is_quick) = (vec![], vec![], 3, false);
-    let mut words = std::env::args().skip(1);
+    let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
         match (word.as_str(), DIMENSIONS.iter().find(|it| it.name == word)) {
             (_, Some(dimension)) => dimensions.push(dimension),
-            ("--bench", _) => {}
             ("--quick", _) => is_quick = true,
             ("--runs", _) => runs = words.next().ok_or("--runs needs a number")?.parse()?,
             (name, _) if OPERATIONS.contains(&name) => operations.push(word),
@@ -323,14 +353,7 @@ fn run() -> Outcome {
     {
         return Err("the import needs influxd 1.x in the PATH; install it, or name the other operations: select show deletion backup restore".into());
     }
-    // Cargo runs a benchmark in its package, and a relative path is meant from the workspace.
-    let path =
-        std::env::var_os("QUORATE").map_or_else(|| "target/release/quorate".into(), PathBuf::from);
-    let program = Program::new(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path))
-        .map_err(|why| {
-            format!("{why}; run 'cargo build --release -p quorate', or set QUORATE to the program")
-        })?;
-    let bench = &Bench { program, operations, runs: u32::max(runs, 1), is_quick };
+    let bench = &Bench { program: program()?, operations, runs: u32::max(runs, 1), is_quick };
     dimensions.retain(|it| !bench.cases(it, &(it.shape)(10)).is_empty());
     if is_quick {
         return thread::scope(|scope| {

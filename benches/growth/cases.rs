@@ -3,8 +3,8 @@
 //! Invariant: every case says what its result must be, so that no case is fast because it did nothing.
 
 /// The time of the first points, in seconds: a midnight in 2015.
-const START: u64 = 1_420_070_400;
-const DAY: u64 = 86_400;
+pub const START: u64 = 1_420_070_400;
+pub const DAY: u64 = 86_400;
 
 /// The data of one run. Every database and measurement has the same series, and every series the same points.
 #[derive(Clone, Copy)]
@@ -67,7 +67,11 @@ fn between_points(host: u64, ms: u64) -> String {
     format!("DELETE FROM m0 WHERE host = 'h{host}' AND time = {START}s + {ms}ms")
 }
 
-fn list(numbers: impl Iterator<Item = u64>, glue: &str, item: impl Fn(u64) -> String) -> String {
+pub fn list(
+    numbers: impl Iterator<Item = u64>,
+    glue: &str,
+    item: impl Fn(u64) -> String,
+) -> String {
     numbers.map(item).collect::<Vec<_>>().join(glue)
 }
 

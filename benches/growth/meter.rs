@@ -26,7 +26,7 @@ pub struct Cost {
 
 /// The processor time of a process so far. A child that has ended keeps it until it is waited for.
 #[allow(unsafe_code)]
-fn processor_time(pid: i32) -> Outcome<Duration> {
+pub fn processor_time(pid: i32) -> Outcome<Duration> {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both calls only write to the variables that they are given.
     let is_read = unsafe {

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{Outcome, cases::Shape};
+use crate::{Outcome, cases::Shape, ensure};
 
 const QUIC: u16 = 26200;
 const HTTP: u16 = 26201;
@@ -37,14 +37,14 @@ impl Program {
         let path = path.canonicalize().map_err(|why| format!("{}: {why}", path.display()))?;
         let program = Self { path, home: tempfile::tempdir()? };
         for words in ["ca --cluster growth", "node --name n1", "client --name admin --role admin"] {
-            let mut command = program.command();
-            let done =
-                command.arg("certs").args(words.split(' ')).args(["--dir", "pki"]).output()?;
-            if !done.status.success() {
-                return Err(String::from_utf8_lossy(&done.stderr).into());
-            }
+            program.certify(words)?;
         }
         Ok(program)
+    }
+
+    /// Runs `quorate certs` with these words.
+    pub fn certify(&self, words: &str) -> Outcome {
+        succeed(self.command().arg("certs").args(words.split(' ')).args(["--dir", "pki"]))
     }
 
     fn command(&self) -> Command {
@@ -63,15 +63,30 @@ impl Program {
 
     /// Starts a cluster of one node.
     pub fn node(&self) -> Outcome<Server> {
+        self.member("n1", NODE_SETTINGS, None)
+    }
+
+    /// Starts a node that joins the cluster of `first`, or else creates a cluster.
+    pub fn member(&self, name: &str, settings: &str, first: Option<&Server>) -> Outcome<Server> {
         Server::start(|dir, ip| {
-            fs::write(dir.join("settings"), NODE_SETTINGS)?;
+            fs::write(dir.join("settings"), settings)?;
             let mut command = self.command();
-            command.args(["node", "--bootstrap", "--certs", "pki/n1"]);
+            command.args(["node", "--certs", &format!("pki/{name}")]);
+            match first {
+                Some(first) => command.arg(format!("--join={}:{QUIC}", first.address.0)),
+                None => command.arg("--bootstrap"),
+            };
             command.arg("--config").arg(dir.join("settings")).arg("--data").arg(dir.join("data"));
             command.arg(format!("--listen={ip}:{QUIC}")).arg(format!("--gateway={ip}:{HTTP}"));
             Ok(command)
         })
     }
+}
+
+/// Runs a command to its end, and fails with its message if it fails.
+pub fn succeed(command: &mut Command) -> Outcome {
+    let done = command.output()?;
+    ensure(done.status.success(), &String::from_utf8_lossy(&done.stderr))
 }
 
 /// Starts an InfluxDB.
@@ -158,19 +173,29 @@ impl Address {
         format!("http://{}:{HTTP}", self.0)
     }
 
-    /// HTTP/1.0 gets an answer without chunks, which ends with the connection.
-    fn post(self, path: &str, kind: &str, body: &str) -> Outcome<String> {
+    /// Sends a request, such as `GET /metrics`. HTTP/1.0 gets an answer without chunks, which ends with the connection.
+    pub fn send(self, request: &str, kind: &str, body: &[u8]) -> Outcome<Vec<u8>> {
         let mut stream = TcpStream::connect((self.0, HTTP))?;
         let head =
             format!("Host: {}\r\nContent-Type: {kind}\r\nContent-Length: {}", self.0, body.len());
-        stream.write_all(format!("POST {path} HTTP/1.0\r\n{head}\r\n\r\n{body}").as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").ok_or("the answer has no end")?;
-        match head.split(' ').nth(1) {
-            Some("200" | "204") => Ok(body.to_owned()),
-            status => Err(format!("{} {:.300}", status.unwrap_or_default(), body.trim()).into()),
+        stream.write_all(
+            &[format!("{request} HTTP/1.0\r\n{head}\r\n\r\n").as_bytes(), body].concat(),
+        )?;
+        let mut head = Vec::new();
+        stream.read_to_end(&mut head)?;
+        let end =
+            head.windows(4).position(|it| it == b"\r\n\r\n").ok_or("the answer has no end")?;
+        let body = head.split_off(end + 4);
+        match str::from_utf8(&head)?.split(' ').nth(1).unwrap_or_default() {
+            "200" | "204" => Ok(body),
+            status => {
+                Err(format!("{status} {:.300}", String::from_utf8_lossy(&body).trim()).into())
+            }
         }
+    }
+
+    pub fn post(self, path: &str, kind: &str, body: &str) -> Outcome<String> {
+        Ok(String::from_utf8(self.send(&format!("POST {path}"), kind, body.as_bytes())?)?)
     }
 
     pub fn query(self, database: u64, text: &str) -> Outcome<String> {

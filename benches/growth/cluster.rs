@@ -1,0 +1,161 @@
+//! Runs the cluster of a walk, and measures what one request costs it.
+//!
+//! Invariants: every node has a copy of every shard, and all requests go to the gateway of the first node, at quorum. A cost is
+//! the processor time of all nodes together, and it counts only if the answer has the expected number of rows.
+
+use std::{collections::BTreeMap, fmt, thread::sleep, time::Duration};
+
+use crate::{
+    COMPACTED, Outcome, ensure,
+    meter::{Meter, processor_time},
+    program, prometheus,
+    servers::{Address, Program, Server, succeed},
+    walks::{Request, Writes},
+};
+
+/// Loaded data gets its final form at once, so that no compaction runs beside the requests.
+const STORED: &str = "fold_age_ms = 200\ndense_idle_ms = 200";
+/// Writes stay fresh until their size causes a fold.
+const FRESH: &str = "fold_age_ms = 3600000";
+/// How often a load is sent. A busy machine can take longer to create shards than the gateway waits.
+const ATTEMPTS: u32 = 30;
+
+#[derive(Clone, Copy)]
+pub struct Setup {
+    pub nodes: u64,
+    /// The setting `memory`, or `default`.
+    pub memory: &'static str,
+}
+
+/// What a request has cost.
+#[derive(Clone)]
+pub struct Spent {
+    pub time: Duration,
+    /// The pages that the gateway has asked the nodes for.
+    pages: u64,
+    /// The reads that took each way.
+    ways: BTreeMap<String, u64>,
+}
+
+impl fmt::Display for Spent {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:.1} ms, {} requests", self.time.as_secs_f64() * 1e3, self.pages)?;
+        self.ways.iter().try_for_each(|(way, reads)| write!(out, ", {way} {reads}"))
+    }
+}
+
+pub struct Cluster {
+    nodes: Vec<Server>,
+    gateway: Address,
+    /// It owns the certificates that the nodes use.
+    _program: Program,
+}
+
+impl Cluster {
+    pub fn start(setup: Setup, keeps_fresh: bool) -> Outcome<Self> {
+        let memory = match setup.memory {
+            "default" => String::new(),
+            size => format!("memory = '{size}'"),
+        };
+        let folds = if keeps_fresh { FRESH } else { STORED };
+        // Comparisons between the owners would add their cost to whichever request they meet.
+        let settings =
+            format!("{memory}\ncompare_s = 3600\n[shard]\nverify_interval_s = 0\n{folds}\n");
+        let program = program()?;
+        let mut nodes = vec![program.member("n1", &settings, None)?];
+        for name in (2..=setup.nodes).map(|number| format!("n{number}")) {
+            program.certify(&format!("node --name {name}"))?;
+            nodes.push(program.member(&name, &settings, nodes.first())?);
+        }
+        let wait = format!("status --wait healthy --timeout 60s --members {}", setup.nodes);
+        succeed(program.client_of(&nodes[0]).args(wait.split(' ')))?;
+        Ok(Self { gateway: nodes[0].address, nodes, _program: program })
+    }
+
+    /// Creates a database with a shard for each day.
+    pub fn create(&self, database: u64) -> Outcome {
+        let copies = self.nodes.len();
+        let text =
+            format!("CREATE DATABASE d{database} WITH REPLICATION {copies} SHARD DURATION 1d");
+        self.gateway.query(database, &text).map(drop)
+    }
+
+    /// Writes to all owners, so that no read finds them to differ.
+    pub fn load(&self, database: u64, writes: Writes) -> Outcome {
+        let path = format!("/write?db=d{database}&precision=s&consistency=all");
+        for lines in writes {
+            let mut attempts = 1;
+            while let Err(why) = self.gateway.post(&path, "text/plain", &lines) {
+                if attempts == ATTEMPTS || !why.to_string().starts_with("503") {
+                    return Err(why);
+                }
+                attempts += 1;
+                sleep(Duration::from_millis(500));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the nodes have finished their compaction.
+    pub fn settle(&self) -> Outcome {
+        let mut nodes = self.nodes.iter();
+        nodes.try_for_each(|node| Meter::from_now(node.process.pid())?.until_idle(COMPACTED))
+    }
+
+    pub fn measure(&self, database: u64, request: &Request) -> Outcome<Spent> {
+        let before = self.counters()?;
+        let began = self.processor_time()?;
+        let answer = self.send(database, request)?;
+        let time = self.processor_time()? - began;
+        check(request, &answer)?;
+        let mut spent = Spent { time, pages: 0, ways: BTreeMap::new() };
+        for (name, count) in self.counters()? {
+            let added = count - before.get(&name).unwrap_or(&0);
+            match name.split_once("way=\"").and_then(|(_, rest)| rest.split('"').next()) {
+                Some(_) if added == 0 => {}
+                Some(way) => *spent.ways.entry(way.to_owned()).or_default() += added,
+                None => spent.pages += added,
+            }
+        }
+        Ok(spent)
+    }
+
+    fn send(&self, database: u64, request: &Request) -> Outcome<Vec<u8>> {
+        let post = |path: &str, kind, body: &[u8]| {
+            self.gateway.send(&format!("POST {path}db=d{database}"), kind, body)
+        };
+        match request {
+            Request::Query(text, _) => Ok(self.gateway.query(database, text)?.into_bytes()),
+            Request::RemoteRead(body, _) => post("/api/v1/prom/read?", prometheus::KIND, body),
+            Request::Write(lines) => post("/write?precision=s&", "text/plain", lines.as_bytes()),
+            Request::RemoteWrite(body) => post("/api/v1/prom/write?", prometheus::KIND, body),
+        }
+    }
+
+    fn processor_time(&self) -> Outcome<Duration> {
+        self.nodes.iter().map(|node| processor_time(node.process.pid())).sum()
+    }
+
+    /// The gateway's counters of pages and of reads, by their names and labels.
+    fn counters(&self) -> Outcome<BTreeMap<String, u64>> {
+        let text = String::from_utf8(self.gateway.send("GET /metrics", "text/plain", &[])?)?;
+        let names = ["quorate_client_query_pages_total", "quorate_client_reads_total"];
+        let lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+        let counters = lines.filter_map(|line| line.rsplit_once(' '));
+        counters.map(|(name, count)| Ok((name.to_owned(), count.parse()?))).collect()
+    }
+}
+
+/// Fails unless the answer has the rows or samples that the request expects.
+fn check(request: &Request, answer: &[u8]) -> Outcome {
+    let (found, expected) = match request {
+        Request::Query(_, rows) => {
+            // Parsing a long answer would take longer than the query. No name or value in the data has a bracket.
+            let text = str::from_utf8(answer)?;
+            ((text.matches("[[").count() + text.matches("],[").count()) as u64, *rows)
+        }
+        Request::RemoteRead(_, samples) => (prometheus::samples(answer)?, *samples),
+        Request::Write(_) | Request::RemoteWrite(_) => return Ok(()),
+    };
+    ensure(found == expected, &format!("the answer has {found} rows instead of {expected}"))
+}
