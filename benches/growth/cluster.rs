@@ -13,8 +13,9 @@ use crate::{
     walks::{Request, Writes},
 };
 
-/// Loaded data gets its final form at once, so that no compaction runs beside the requests.
-const STORED: &str = "fold_age_ms = 200\ndense_idle_ms = 200";
+/// Loaded data gets its final form at once, so that no compaction runs beside the requests. With a low
+/// priority, compaction on a busy machine would look as if it had ended.
+const STORED: &str = "fold_age_ms = 200\ndense_idle_ms = 200\nfold_nice = 0";
 /// Writes stay fresh until their size causes a fold.
 const FRESH: &str = "fold_age_ms = 3600000";
 /// How often a load is sent. A busy machine can take longer to create shards than the gateway waits.
@@ -27,8 +28,7 @@ pub struct Setup {
     pub memory: &'static str,
 }
 
-/// What a request has cost.
-#[derive(Clone)]
+/// What a request has cost. The counts are the means of its runs.
 pub struct Spent {
     pub time: Duration,
     /// The pages that the gateway has asked the nodes for.
@@ -47,6 +47,8 @@ impl fmt::Display for Spent {
 pub struct Cluster {
     nodes: Vec<Server>,
     gateway: Address,
+    /// The counters after the last measurement.
+    counted: BTreeMap<String, u64>,
     /// It owns the certificates that the nodes use.
     _program: Program,
 }
@@ -69,7 +71,7 @@ impl Cluster {
         }
         let wait = format!("status --wait healthy --timeout 60s --members {}", setup.nodes);
         succeed(program.client_of(&nodes[0]).args(wait.split(' ')))?;
-        Ok(Self { gateway: nodes[0].address, nodes, _program: program })
+        Ok(Self { gateway: nodes[0].address, nodes, counted: BTreeMap::new(), _program: program })
     }
 
     /// Creates a database with a shard for each day.
@@ -102,15 +104,27 @@ impl Cluster {
         nodes.try_for_each(|node| Meter::from_now(node.process.pid())?.until_idle(COMPACTED))
     }
 
-    pub fn measure(&self, database: u64, request: &Request) -> Outcome<Spent> {
-        let before = self.counters()?;
-        let began = self.processor_time()?;
-        let answer = self.send(database, request)?;
-        let time = self.processor_time()? - began;
-        check(request, &answer)?;
+    /// Sends a request until `is_enough` accepts the times of its runs, and returns the lowest of them.
+    pub fn measure(
+        &mut self,
+        database: u64,
+        request: &Request,
+        is_enough: impl Fn(&[Duration]) -> bool,
+    ) -> Outcome<Spent> {
+        let mut times = Vec::new();
+        while times.is_empty() || !is_enough(&times) {
+            let began = self.processor_time()?;
+            let answer = self.send(database, request)?;
+            times.push(self.processor_time()? - began);
+            check(request, &answer)?;
+        }
+        // Reading the metrics costs more than a small request, so all runs share one reading.
+        let now = self.counters()?;
+        let before = std::mem::replace(&mut self.counted, now);
+        let time = times.iter().copied().min().unwrap_or_default();
         let mut spent = Spent { time, pages: 0, ways: BTreeMap::new() };
-        for (name, count) in self.counters()? {
-            let added = count - before.get(&name).unwrap_or(&0);
+        for (name, count) in &self.counted {
+            let added = (count - before.get(name).unwrap_or(&0)).div_ceil(times.len() as u64);
             match name.split_once("way=\"").and_then(|(_, rest)| rest.split('"').next()) {
                 Some(_) if added == 0 => {}
                 Some(way) => *spent.ways.entry(way.to_owned()).or_default() += added,

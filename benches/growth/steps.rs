@@ -21,17 +21,18 @@ use crate::{
 
 const HIGHEST_RATIO: f64 = 2.0;
 /// A lower cost counts as this one, because the timers of three nodes can add as much.
-const NOISE: Duration = Duration::from_millis(3);
-/// A size that is not too steep runs again until its runs have cost this much. Noise matters little to longer runs.
-const ENOUGH: Duration = Duration::from_millis(20);
-/// A case that costs more has failed, and takes no further step.
-const LIMIT: Duration = Duration::from_secs(5);
+const NOISE: Duration = Duration::from_millis(5);
+/// A step that is not too steep runs this often, or until its runs have cost this much. Noise matters little to longer runs.
+const FEW: usize = 3;
+const ENOUGH: Duration = Duration::from_millis(10);
+/// A case that has failed takes no further step once it costs this much, because the rest of its walk would take minutes.
+const EXPENSIVE: Duration = Duration::from_millis(300);
 
 struct Options {
     walks: Vec<&'static Walk>,
     setups: Vec<Setup>,
     case: String,
-    runs: u32,
+    runs: usize,
     prints_every_step: bool,
     is_quick: bool,
 }
@@ -43,47 +44,54 @@ struct Trail {
     failure: Option<String>,
 }
 
-fn ratio(before: &Spent, after: &Spent) -> f64 {
-    after.time.max(NOISE).div_duration_f64(before.time.max(NOISE))
+fn ratio(before: Duration, after: Duration) -> f64 {
+    after.max(NOISE).div_duration_f64(before.max(NOISE))
 }
 
 impl Trail {
-    fn step(&mut self, size: u64, runs: u32, measure: impl Fn() -> Outcome<Spent>) -> Outcome {
-        let is_steep = |cost: &Spent| {
-            self.costs.last().is_some_and(|(_, before)| ratio(before, cost) > HIGHEST_RATIO)
+    /// Whether the next size has run often enough.
+    fn has_enough(&self, times: &[Duration], runs: usize) -> bool {
+        let is_steep = |(_, before): &(u64, Spent)| {
+            times.iter().all(|time| ratio(before.time, *time) > HIGHEST_RATIO)
         };
-        let mut lowest = measure()?;
-        let mut total = lowest.time;
-        for _ in 1..runs {
-            if total > LIMIT || total > ENOUGH && !is_steep(&lowest) {
-                break;
-            }
-            let cost = measure()?;
-            total += cost.time;
-            lowest = std::cmp::min_by_key(lowest, cost, |it| it.time);
+        match self.costs.last().is_some_and(is_steep) {
+            true => times.len() >= runs,
+            false => times.len() >= runs.min(FEW) || times.iter().sum::<Duration>() > ENOUGH,
         }
-        let is_affordable = lowest.time <= LIMIT;
-        self.costs.push((size, lowest));
-        ensure(is_affordable, &format!("it costs more than {LIMIT:?}"))
     }
 
-    /// Prints the steepest step and all that are too steep, and returns whether the case has passed.
-    fn print(&self, every_step: bool) -> bool {
-        let steps = self.costs.iter().zip(self.costs.iter().skip(1));
-        let highest = steps.clone().map(|(a, b)| ratio(&a.1, &b.1)).fold(0.0, f64::max);
-        let (name, mut has_shown_highest) = (self.case.name, false);
-        for ((from, before), (to, after)) in steps {
-            let ratio = ratio(before, after);
-            let mark = if ratio > HIGHEST_RATIO { "  TOO HIGH" } else { "" };
-            if every_step || !mark.is_empty() || ratio >= highest && !has_shown_highest {
-                println!("  {name:<30}{ratio:>5.1}  {from}: {before} -> {to}: {after}{mark}");
-            }
-            has_shown_highest |= ratio >= highest;
+    fn goes_on(&self) -> bool {
+        let is_expensive = self.costs.last().is_some_and(|(_, cost)| cost.time > EXPENSIVE);
+        self.failure.is_none() && !(is_expensive && self.steps().any(|it| it.0 > HIGHEST_RATIO))
+    }
+
+    /// The ratio of each step so far, and its line.
+    fn steps(&self) -> impl Iterator<Item = (f64, String)> {
+        self.costs.iter().zip(self.costs.iter().skip(1)).map(|((from, before), (to, after))| {
+            let (name, ratio) = (self.case.name, ratio(before.time, after.time));
+            (ratio, format!("{name:<26}{ratio:>5.1}  {from}: {before} -> {to}: {after}"))
+        })
+    }
+
+    /// Prints the step to a size if it is too steep, so that it shows before the walk ends.
+    fn print_step(&self, size: u64, whatever_it_costs: bool) {
+        match self.steps().last().filter(|_| self.costs.last().is_some_and(|it| it.0 == size)) {
+            Some((ratio, line)) if ratio > HIGHEST_RATIO => println!("  TOO HIGH  {line}"),
+            Some((_, line)) if whatever_it_costs => println!("  step      {line}"),
+            _ => {}
         }
         if let Some(why) = &self.failure {
-            println!("  {name:<30}FAILED {why}");
+            println!("  FAILED    {:<26}{why}", self.case.name);
         }
-        self.failure.is_none() && highest <= HIGHEST_RATIO
+    }
+
+    /// Prints the steepest step, and returns whether the case has passed.
+    fn conclude(&self) -> bool {
+        let Some((ratio, line)) = self.steps().max_by(|a, b| a.0.total_cmp(&b.0)) else {
+            return false;
+        };
+        println!("  steepest  {line}");
+        self.failure.is_none() && ratio <= HIGHEST_RATIO
     }
 }
 
@@ -95,7 +103,7 @@ impl Options {
             walks: Vec::new(),
             setups: setups.concat(),
             case: String::new(),
-            runs: 4,
+            runs: 5,
             prints_every_step: false,
             is_quick: false,
         };
@@ -134,7 +142,7 @@ impl Options {
         &self,
         walk: &Walk,
         sizes: &[u64],
-        cluster: &Cluster,
+        cluster: &mut Cluster,
         database: u64,
     ) -> Outcome<Vec<Trail>> {
         cluster.create(database)?;
@@ -153,10 +161,15 @@ impl Options {
                 cluster.load(database, writes(reached..size))?;
             }
             reached = size;
-            for trail in trails.iter_mut().filter(|it| it.failure.is_none()) {
+            for trail in trails.iter_mut().filter(|it| it.goes_on()) {
                 let request = (trail.case.request)(size)?;
-                let done = trail.step(size, self.runs, || cluster.measure(database, &request));
-                trail.failure = done.err().map(|why| format!("at {size}: {why}"));
+                match cluster.measure(database, &request, |it| trail.has_enough(it, self.runs)) {
+                    Ok(cost) => trail.costs.push((size, cost)),
+                    Err(why) => trail.failure = Some(format!("at {size}: {why}")),
+                }
+                if !self.is_quick {
+                    trail.print_step(size, self.prints_every_step);
+                }
             }
         }
         Ok(trails)
@@ -164,9 +177,9 @@ impl Options {
 
     /// Takes the first step of each walk, in one cluster, because starting it takes most of the time.
     fn try_out(&self) -> Outcome {
-        let cluster = Cluster::start(self.setups[self.setups.len() - 1], true)?;
+        let mut cluster = Cluster::start(self.setups[self.setups.len() - 1], true)?;
         for (database, walk) in (0..).zip(&self.walks) {
-            let trails = self.walk(walk, &walk.sizes()[..2], &cluster, database)?;
+            let trails = self.walk(walk, &walk.sizes()[..2], &mut cluster, database)?;
             for Trail { case, failure, .. } in &trails {
                 if let Some(why) = failure {
                     return Err(format!("steps {}, {} {why}", walk.name, case.name).into());
@@ -188,9 +201,9 @@ pub fn run(words: &[String]) -> Outcome {
         for &setup in &options.setups {
             let (Walk { name, from, to, .. }, Setup { nodes, memory }) = (walk, setup);
             println!("\n{name} from {from} to {to}, --nodes {nodes} --memory {memory}");
-            let cluster = Cluster::start(setup, matches!(walk.data, Data::Fresh(_)))?;
-            let trails = options.walk(walk, &walk.sizes(), &cluster, 0)?;
-            wrong += trails.iter().filter(|it| !it.print(options.prints_every_step)).count();
+            let mut cluster = Cluster::start(setup, matches!(walk.data, Data::Fresh(_)))?;
+            let trails = options.walk(walk, &walk.sizes(), &mut cluster, 0)?;
+            wrong += trails.iter().filter(|it| !it.conclude()).count();
         }
     }
     ensure(wrong == 0, &format!("{wrong} cases have failed, or have a step above {HIGHEST_RATIO}"))

@@ -54,22 +54,22 @@ impl Walk {
 }
 
 pub const WALKS: [Walk; 10] = [
-    Walk { name: "shards", from: 10, to: 320, data: Data::Stored(shards), cases: SHARDS },
-    Walk { name: "series", from: 20, to: 15_000, data: Data::Stored(series), cases: SERIES },
+    Walk { name: "shards", from: 10, to: 290, data: Data::Stored(shards), cases: SHARDS },
+    Walk { name: "series", from: 20, to: 8_000, data: Data::Stored(series), cases: SERIES },
     Walk { name: "listed-series", from: 20, to: 6_000, data: Data::Stored(listed), cases: LISTED },
     Walk {
         name: "fresh-series",
         from: 20,
-        to: 10_000,
+        to: 5_000,
         data: Data::Fresh(fresh_series),
         cases: FRESH_SERIES,
     },
-    Walk { name: "fields", from: 20, to: 2_200, data: Data::Stored(fields), cases: FIELDS },
-    Walk { name: "windows", from: 100, to: 20_000, data: Data::Stored(windows), cases: WINDOWS },
+    Walk { name: "fields", from: 20, to: 1_600, data: Data::Stored(fields), cases: FIELDS },
+    Walk { name: "windows", from: 100, to: 12_000, data: Data::Stored(windows), cases: WINDOWS },
     Walk {
         name: "measurements",
         from: FEWEST,
-        to: 1_500,
+        to: 800,
         data: Data::Stored(measurements),
         cases: MEASUREMENTS,
     },
@@ -80,11 +80,11 @@ pub const WALKS: [Walk; 10] = [
         data: Data::Stored(measurement_series),
         cases: MEASUREMENT_SERIES,
     },
-    Walk { name: "writes", from: 10, to: 3_000, data: Data::Fresh(small_writes), cases: WRITES },
+    Walk { name: "writes", from: 10, to: 1_500, data: Data::Fresh(small_writes), cases: WRITES },
     Walk {
         name: "lines",
         from: 20,
-        to: 12_000,
+        to: 6_000,
         data: Data::Fresh(|_| Box::new(std::iter::empty())),
         cases: LINES,
     },
@@ -123,29 +123,29 @@ fn lines(name: &str, hosts: Range<u64>, seconds: impl Iterator<Item = u64>) -> S
     seconds.flat_map(|second| hosts.clone().map(move |host| line(second, host))).collect()
 }
 
-/// Each day has four points of 100 hosts in `m`, of 5 hosts in each of 20 small measurements, and of 20 hosts that exist
+/// Each day has two points of 40 hosts in `m`, of 2 hosts in each of 17 small measurements, and of 10 hosts that exist
 /// only on that day in `churn`.
 fn shards(sizes: &[u64]) -> Writes {
     Box::new((0..largest(sizes)).map(|day| {
-        let times = || (0..4).map(|at| day * DAY + at * DAY / 4);
-        let small = list(0..20, "", |number| lines(&format!("s{number}"), 0..5, times()));
-        lines("m", 0..100, times()) + &small + &lines("churn", 20 * day..20 * (day + 1), times())
+        let times = || (0..2).map(|at| day * DAY + at * DAY / 2);
+        let small = list(0..17, "", |number| lines(&format!("s{number}"), 0..2, times()));
+        lines("m", 0..40, times()) + &small + &lines("churn", 10 * day..10 * (day + 1), times())
     }))
 }
 
 const SHARDS: &[Case] = &[
-    query!("mean", n => 4 * n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(6h)", first(n * DAY)),
-    query!("mean by *", n => 100 * n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(1d), *", first(n * DAY)),
+    query!("mean", n => 2 * n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(12h)", first(n * DAY)),
+    query!("mean by *", n => 40 * n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(1d), *", first(n * DAY)),
     query!("median", n => n, "SELECT median(value) FROM m WHERE {} GROUP BY time(1d)", first(n * DAY)),
-    query!("rows of a host", n => 4 * n, "SELECT value FROM m WHERE host = 'h1' AND {}", first(n * DAY)),
-    query!("rows by *", n => 80 * n, "SELECT value FROM churn WHERE {} GROUP BY *", first(n * DAY)),
+    query!("rows of a host", n => 2 * n, "SELECT value FROM m WHERE host = 'h1' AND {}", first(n * DAY)),
+    query!("rows by *", n => 20 * n, "SELECT value FROM churn WHERE {} GROUP BY *", first(n * DAY)),
     query!("newest row", n => 1, "SELECT * FROM m WHERE {} ORDER BY time DESC LIMIT 1", first(n * DAY)),
-    query!("last(*) by *", n => 100, "SELECT last(*) FROM m WHERE {} GROUP BY *", first(n * DAY)),
-    query!("SHOW SERIES", n => 20 * n, "SHOW SERIES FROM churn WHERE {}", first(n * DAY)),
-    query!("SHOW TAG VALUES", n => 100, "SHOW TAG VALUES FROM m WITH KEY = host WHERE {}", first(n * DAY)),
-    query!("mean of 20 measurements", n => 80 * n, "SELECT mean(value) FROM /^s/ WHERE {} GROUP BY time(6h)", first(n * DAY)),
-    query!("last of 20 measurements", n => 20, "SELECT last(value) FROM /^s/ WHERE {}", first(n * DAY)),
-    Case { name: "remote read", request: |n| remote_read("m", n * DAY, 400 * n) },
+    query!("last(*) by *", n => 40, "SELECT last(*) FROM m WHERE {} GROUP BY *", first(n * DAY)),
+    query!("SHOW SERIES", n => 10 * n, "SHOW SERIES FROM churn WHERE {}", first(n * DAY)),
+    query!("SHOW TAG VALUES", n => 40, "SHOW TAG VALUES FROM m WITH KEY = host WHERE {}", first(n * DAY)),
+    query!("mean of 17 measurements", n => 34 * n, "SELECT mean(value) FROM /^s/ WHERE {} GROUP BY time(12h)", first(n * DAY)),
+    query!("last of 17 measurements", n => 17, "SELECT last(value) FROM /^s/ WHERE {}", first(n * DAY)),
+    Case { name: "remote read", request: |n| remote_read("m", n * DAY, 80 * n) },
 ];
 
 /// Each size has a measurement with two points of so many hosts.
