@@ -20,7 +20,7 @@ use crate::{
 };
 
 const HIGHEST_RATIO: f64 = 2.0;
-/// A lower cost counts as this one, because the timers of three nodes can add as much.
+/// A lower cost counts as this one, because timers and a busy machine can add half as much.
 const NOISE: Duration = Duration::from_millis(5);
 /// A step that is not too steep runs this often, or until its runs have cost this much. Noise matters little to longer runs.
 const FEW: usize = 3;
@@ -54,7 +54,8 @@ impl Trail {
         let is_steep = |(_, before): &(u64, Spent)| {
             times.iter().all(|time| ratio(before.time, *time) > HIGHEST_RATIO)
         };
-        match self.costs.last().is_some_and(is_steep) {
+        // The first size also pays for cold caches, which would hide a steep first step.
+        match self.costs.last().is_none_or(is_steep) {
             true => times.len() >= runs,
             false => times.len() >= runs.min(FEW) || times.iter().sum::<Duration>() > ENOUGH,
         }
