@@ -5,7 +5,7 @@
 //!
 //! [`crate::walks`] has the walks and their cases. Each walk runs on one node and on three, with both sizes of memory, and
 //! prints the steepest step of each case. `--case` keeps the cases whose names contain a text. The exit code is 1 if a case
-//! fails or a step is too steep. With `--quick`, one cluster takes the first step of each walk, which only shows that it works.
+//! fails or a step is too steep. With `--quick`, one node takes the first step of each walk, which only shows that it works.
 //!
 //! Invariant: noise only adds to a cost, so the lowest cost of a size counts, and a step is too steep only if it was so in
 //! each of `--runs` runs.
@@ -178,7 +178,7 @@ impl Options {
 
     /// Takes the first step of each walk, in one cluster, because starting it takes most of the time.
     fn try_out(&self) -> Outcome {
-        let mut cluster = Cluster::start(self.setups[self.setups.len() - 1], true)?;
+        let mut cluster = Cluster::start(self.setups[0], true)?;
         for (database, walk) in (0..).zip(&self.walks) {
             let trails = self.walk(walk, &walk.sizes()[..2], &mut cluster, database)?;
             for Trail { case, failure, .. } in &trails {
