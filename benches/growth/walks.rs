@@ -240,18 +240,21 @@ const WINDOWS: &[Case] = &[
 /// The first size of the walk over measurements.
 const FEWEST: u64 = 10;
 
-/// A measurement has two points of four hosts. Its name begins with the least size that includes it.
+/// A measurement has two points of four hosts. Its name begins with the least size that includes it, so the names of
+/// one size are neighbours.
 fn measurements(sizes: &[u64]) -> Writes {
     let steps = [0].into_iter().chain(Vec::from(sizes)).zip(Vec::from(sizes));
     Box::new(
-        steps.map(|(from, to)| list(from..to, "", |at| lines(&format!("m{to}_{at}"), 0..4, 0..2))),
+        steps.map(|(from, to)| {
+            list(from..to, "", |at| lines(&format!("m{to:04}_{at}"), 0..4, 0..2))
+        }),
     )
 }
 
 /// The pattern for the names of so many measurements.
 fn names(count: u64) -> String {
     let sizes = tenths(FEWEST).take_while(|size| *size <= count);
-    format!("m({})_.*", Vec::from_iter(sizes.map(|size| size.to_string())).join("|"))
+    format!("m({})_.*", Vec::from_iter(sizes.map(|size| format!("{size:04}"))).join("|"))
 }
 
 const MEASUREMENTS: &[Case] = &[
