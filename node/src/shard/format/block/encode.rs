@@ -74,7 +74,9 @@ fn put_body(
 ) {
     let mut sections = std::mem::take(&mut scratch.sections);
     sections.clear();
-    let (RowGroup { spans, times, .. }, density) = (group, options.density);
+    let RowGroup { spans, times, .. } = group;
+    let values: usize = group.columns.iter().map(|column| column.present.count()).sum();
+    let density = (options.density, values / times.len().max(1));
     let lists = options.lists.filter(|_| spans.len() == 1 && times.len() >= LISTED_ROWS);
     let mut put_times = |out: &mut Vec<u8>| {
         timestamps::encode(out, times, spans, density, &mut scratch.integers);

@@ -28,7 +28,8 @@ const SAMPLE: usize = 512;
 pub(super) const FEW: usize = 64;
 /// It compresses values that pack into more than this many bits each.
 const VALUE_BITS: usize = 12;
-/// The same for times and versions. A block has them once, however many columns it has, so they are worth more work.
+/// The same for times and versions, for each value of a row. Beside many values they hardly count on the disk, but a read of one
+/// field would have to decompress them.
 const ROW_BITS: usize = 2;
 
 /// Appends integers.
@@ -36,9 +37,13 @@ pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
     encode_within(out, numbers, density, VALUE_BITS);
 }
 
-/// Like [`encode`], for the times or versions of rows.
-pub(super) fn encode_for_all_columns(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
-    encode_within(out, numbers, density, ROW_BITS);
+/// Like [`encode`], for the times or versions of rows that have `width` values on average.
+pub(super) fn encode_for_all_columns(
+    out: &mut Vec<u8>,
+    numbers: &[i64],
+    (density, width): (Density, usize),
+) {
+    encode_within(out, numbers, density, (ROW_BITS * width).min(VALUE_BITS));
 }
 
 fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usize) {

@@ -12,19 +12,19 @@ const DISTANCES: u8 = 0;
 /// The times themselves.
 const PLAIN: u8 = 1;
 
-/// Appends the times.
+/// Appends the times of rows that have `width` values on average.
 pub(super) fn encode(
     out: &mut Vec<u8>,
     times: &[i64],
     spans: &[Span],
-    density: Density,
+    (density, width): (Density, usize),
     scratch: &mut Vec<i64>,
 ) {
     scratch.clear();
     times::distances(times, spans.iter().map(|span| span.rows.len()), scratch);
     let start = out.len();
     out.push(DISTANCES);
-    integers::encode_for_all_columns(out, scratch, density);
+    integers::encode_for_all_columns(out, scratch, (density, width));
     // Times that take less than a bit each are regular, and those that take two bytes have hardly any interval.
     let least = match density {
         Density::Cheap => usize::MAX,
@@ -96,5 +96,28 @@ pub(super) fn decode(
         Ok((times, has_repeats))
     } else {
         Err(BlockError::Invalid("times do not ascend"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regular_times_of_an_open_shard_are_compressed_only_beside_few_values() {
+        let span = |at: u32| Span { series: at.into(), rows: 140 * at..140 * (at + 1) };
+        let spans = Vec::from_iter((0..30).map(span));
+        // Some series begin a little later than others.
+        let time = |row: i64| (row % 140 + row / 140 % 2) * 10_000_000_000;
+        let times = Vec::from_iter((0..30 * 140).map(time));
+        let encoded = |density| {
+            let mut out = Vec::new();
+            encode(&mut out, &times, &spans, density, &mut Vec::new());
+            assert_eq!(decode(&out, &spans, times.len()).unwrap().0, times);
+            out
+        };
+        let cheap = encoded((Density::Cheap, 10));
+        assert_eq!(encoded((Density::Balanced, 10)), cheap);
+        assert!(encoded((Density::Balanced, 1)).len() < cheap.len() / 2);
     }
 }

@@ -95,20 +95,20 @@ pub(super) fn encode_rows(
     out: &mut Vec<u8>,
     versions: &[Version],
     shared: Option<&dyn Places>,
-    density: Density,
+    (density, width): (Density, usize),
     places: &mut Vec<i64>,
 ) -> u8 {
     if let Some(shared) = shared
         && shared.look_up(versions, places)
     {
-        integers::encode_for_all_columns(out, places, density);
+        integers::encode_for_all_columns(out, places, (density, width));
         return if shared.is_paged() { PAGED_VERSIONS } else { TABLE_VERSIONS };
     }
     let table = VersionTable::new(versions.to_vec());
     put_table(out, &table.0, density);
     if table.0.len() > 1 {
         look_up(versions, &table.0, places);
-        integers::encode_for_all_columns(out, places, density);
+        integers::encode_for_all_columns(out, places, (density, width));
     }
     OWN_VERSIONS
 }
