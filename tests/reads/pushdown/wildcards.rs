@@ -178,6 +178,10 @@ fn a_wildcard_of_a_wide_measurement_has_only_the_fields_of_its_range() {
             let text = format!("SELECT {columns} FROM m WHERE {RANGE} {condition}");
             assert_eq!(ql(&client, &text).await, expected, "{text}");
         }
+        // Several selectors have the time at which the range begins, although only one of them finds a value.
+        let text = format!("SELECT last(*) FROM m WHERE {RANGE} AND host = 'b'");
+        let last = ql(&client, &text).await;
+        assert!(last.starts_with("9000000 ") && last.contains(" 3.0 "), "{last}");
         cluster.finish().await;
     });
 }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Query;
-use quorate_protocol::map::Measurement;
+use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
     PlanContext,
@@ -27,7 +27,7 @@ use crate::{
 
 /// From so many matching measurements on, the shards are asked which of them they hold.
 const MANY_MEASUREMENTS: usize = 16;
-/// So many fields hardly fit into a request, so a scan would fetch whole rows. Finding those with values costs less.
+/// With more fields, finding those that have values costs less than a column for each.
 const MANY_FIELDS: usize = 1_024;
 /// The bytes of a request that the condition of that search may take.
 const CONDITION_BYTES: usize = 4 << 10;
@@ -98,8 +98,27 @@ impl Expansion<'_> {
         self.allowance.spend(SOURCE + bytes / 128)?;
         self.allowance.hold(bytes.min(8 * CONDITION_BYTES))?;
         let condition = Division::new(self.conditions, CONDITION_BYTES, &role).pushed;
-        self.ask(Query { condition, ..place.clone() }, Wanted::Fields(measurement.name.clone()))
-            .map(Some)
+        let (select, allowance) = (self.select, self.allowance);
+        let wanted = Wanted::Fields(measurement.name.clone());
+        let names = self.ask(Query { condition, ..place.clone() }, wanted)?;
+        let has_windows = select.group_by.iter().any(|it| matches!(it, Expr::Call { .. }));
+        // Without windows, a selector of one column has the time of its point, so a call must not shrink to that.
+        let calls = select.fields.iter().filter(|it| !has_windows && !is_pattern(&it.expr));
+        for pattern in calls.filter_map(|call| call.expr.find(&is_pattern)) {
+            let mut numbers = 0;
+            for field in names.iter().filter_map(|name| measurement.field(name)) {
+                let is_matched = match pattern {
+                    Expr::Regex(pattern) => allowance.matches(pattern, &field.name)?,
+                    _ => true,
+                };
+                let is_number = !matches!(field.kind, FieldType::String | FieldType::Boolean);
+                numbers += usize::from(is_matched && is_number);
+            }
+            if numbers < 2 {
+                return Ok(None);
+            }
+        }
+        Ok(Some(names))
     }
 
     /// The tag keys of some measurements.
