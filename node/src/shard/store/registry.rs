@@ -153,7 +153,7 @@ impl Registry {
         !self.claimed.is_empty() || self.open.values().any(Entry::is_pinned)
     }
 
-    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, a lot picks any such shard instead.
+    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, a lot picks one such of the older half.
     /// Few writable shards stay open, because each takes memory and file descriptors. Within their quarter of the pool they are closed
     /// last, so that a read of many shards does not cost folds their series caches.
     /// The pool also makes way while its maps take more than `address_bytes`, but never waits for that.
@@ -178,12 +178,14 @@ impl Registry {
         let oldest = unpinned.clone().min_by_key(|(_, entry)| (is_spared(entry), entry.used));
         // A read of a few more shards than the pool holds would always close those that it needs next time.
         let lot = |id: &ShardId| xxh3_64_with_seed(&id.0.to_le_bytes(), self.clock);
-        let closed = match oldest {
-            Some((_, entry)) if !entry.is_writable() => {
-                unpinned.filter(|(_, entry)| !entry.is_writable()).min_by_key(|(id, _)| lot(id))
-            }
-            other => other,
-        };
+        let mut uses = Vec::from_iter(self.open.values().map(|entry| entry.used));
+        uses.sort_unstable();
+        let closed = oldest.map(|oldest| {
+            let is_old = |entry: &Entry| entry.used < uses[uses.len() / 2];
+            let others = unpinned.filter(|(_, entry)| is_old(entry) && !entry.is_writable());
+            let drawn = others.min_by_key(|(id, _)| lot(id));
+            drawn.filter(|_| !oldest.1.is_writable()).unwrap_or(oldest)
+        });
         closed.map_or(Vacancy::Taken, |(id, _)| Vacancy::Close(*id))
     }
 

@@ -108,7 +108,7 @@ mod tests {
         let span = |at: u32| Span { series: at.into(), rows: 140 * at..140 * (at + 1) };
         let spans = Vec::from_iter((0..30).map(span));
         // Some series begin a little later than others.
-        let time = |row: i64| (row % 140 + row / 140 % 2) * 10_000_000_000;
+        let time = |row: i64| (row % 140 + row / 140 % 4 / 3) * 10_000_000_000;
         let times = Vec::from_iter((0..30 * 140).map(time));
         let encoded = |density| {
             let mut out = Vec::new();
