@@ -3,7 +3,8 @@
 //! Keys are far cheaper than rows, so a read first lists the keys and tests them here. If most series pass, it reads all
 //! of them and drops the others. Otherwise it reads the chosen ones in batches, each with a condition made of their own
 //! tags. If the test has a list of values, and the measurement has many more series than that, the index is asked for
-//! that list in parts. A scan sends the parts of a short list with its reads instead, and lists no keys. Every request is an ordinary one, which nodes of all versions answer.
+//! that list in parts. A scan sends the parts of a short list with its reads instead, and lists no keys.
+//! Every request is an ordinary one, which nodes of all versions answer.
 //!
 //! Invariant: the answers are those of the source, in its order, without the series that fail the test.
 

@@ -153,7 +153,8 @@ impl Registry {
         !self.claimed.is_empty() || self.open.values().any(Entry::is_pinned)
     }
 
-    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, a lot picks one such of the older half.
+    /// Picks the least recently used shard if the pool is full. If that one is open only for reading, it instead
+    /// draws by lot among the read-only shards in the less recently used half of the pool.
     /// Few writable shards stay open, because each takes memory and file descriptors. Within their quarter of the pool they are closed
     /// last, so that a read of many shards does not cost folds their series caches.
     /// The pool also makes way while its maps take more than `address_bytes`, but never waits for that.
