@@ -3,7 +3,7 @@
 //! - `series` maps (hash, ordinal) to the id of a series that may have this hash.
 //! - `ids` maps an id to the full key. Only comparing that key confirms a match, so an entry that an interrupted fold
 //!   has left in `series` matches nothing.
-//! - `keys` is sorted by series key, followed by the id. Keys that are too long for LMDB are truncated there.
+//! - `keys` has the series in the [`order`] of their keys.
 //!
 //! In format 2, a dense pass stores each key once: in the [`packed`] pages of `ids`, which are also in the order of the keys.
 //! `keys` then has one entry for each page.
@@ -11,15 +11,18 @@
 //! Invariants: a key keeps its id until a dense pass rewrites the shard. `ids`, `keys` and the next id change in one
 //! transaction. Each table is written in its own order.
 
-use std::{borrow::Cow, collections::VecDeque, ops::Bound};
+mod order;
+
+use std::{borrow::Cow, ops::Bound};
 
 use bytes::Bytes;
-use heed::{MdbError, PutFlags, RoRange, RoTxn, RwTxn, types};
+use heed::{MdbError, PutFlags, RoTxn, RwTxn};
 use quorate_protocol::hash::Slice;
 
+pub(crate) use self::order::{InOrder, has_format_2, is_in_order, ordered_entry};
 use super::{
     checksum::{Sum, TableId},
-    packed::{self, AllEntries, FIRST_PLAIN, PREFIX, PackedEntries, Packer},
+    packed::{self, AllEntries, FIRST_PLAIN, Packer},
     state,
 };
 use crate::shard::store::handle::Tables;
@@ -27,14 +30,8 @@ use crate::shard::store::handle::Tables;
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;
 
-/// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's limit of 511 bytes.
-const ORDERED_MAX: usize = 480;
 /// The bytes that the hash of a series adds to a transaction.
 pub(crate) const HASH_BYTES: usize = 64;
-/// Ends an encoded key that was not truncated. It sorts before any continuation of a longer key, because a zero byte
-/// within a key is followed by [`ZERO`].
-const END: [u8; 2] = [0, 1];
-const ZERO: u8 = 0xff;
 
 /// The key of an entry in the table `series`.
 pub(crate) fn series_key(hash: u64, ordinal: u32) -> [u8; 12] {
@@ -184,25 +181,6 @@ pub(crate) fn confirm_by_key(
     if is_confirmed { Ok(()) } else { Err(MdbError::Corrupted.into()) }
 }
 
-/// Whether a series, as [`key_of`] gives it, is found in the order of keys.
-#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
-pub(crate) fn is_in_order(
-    txn: &RoTxn<'_>,
-    tables @ [_, _, _, keys, ..]: &Tables,
-    key: &Cow<'_, [u8]>,
-    id: SeriesId,
-) -> heed::Result<bool> {
-    if let Cow::Borrowed(key) = key {
-        let (ordered, value) = ordered_entry(key, id);
-        return Ok(keys.get(txn, &ordered)? == Some(value));
-    }
-    // A search would take as long as all keys with the same truncated encoding, so the neighbours are compared instead.
-    let page = keys.get_lower_than_or_equal_to(txn, &page_key(key, &id.to_be_bytes()))?;
-    let first = page.and_then(|(key, _)| key.last_chunk()).map(|id| SeriesId::from_be_bytes(*id));
-    let mut later = PackedEntries::new(txn, &tables[2], Bound::Excluded(&id.to_be_bytes()))?;
-    Ok(first.is_some_and(|first| first <= id) && later.peek()?.is_none_or(|next| *next.1 > **key))
-}
-
 /// Confirms that [`find`] was right to miss a key: fails if `keys` has it.
 pub(crate) fn confirm_absent(txn: &RoTxn<'_>, tables: &Tables, key: &[u8]) -> heed::Result<()> {
     let next = InOrder::new(txn, tables, Bound::Included(key))?.next()?;
@@ -244,17 +222,16 @@ pub(crate) fn insert_keys(
     txn: &mut RwTxn<'_>,
     tables: &Tables,
     new: &[NewSeries],
+    is_format_2: bool,
 ) -> heed::Result<()> {
-    let [_, _, ids, keys, ..] = tables;
+    let [_, _, ids, ..] = tables;
     let mut change = Sum::default();
     for new in new {
         ids.put_with_flags(txn, PutFlags::APPEND, &new.id.to_be_bytes(), &new.key)?;
         change.add(TableId::Ids, &new.id.to_be_bytes(), &new.key);
     }
     for new in new {
-        let (ordered, value) = ordered_entry(&new.key, new.id);
-        keys.put(txn, &ordered, value)?;
-        change.add(TableId::Keys, &ordered, value);
+        order::insert(txn, tables, (&new.key, new.id), is_format_2, &mut change)?;
     }
     change.record(txn, tables)?;
     new.last().map_or(Ok(()), |last| take_ids(txn, tables, last.id))
@@ -271,13 +248,6 @@ pub(crate) fn take_ids(txn: &mut RwTxn<'_>, tables: &Tables, last: SeriesId) -> 
     change.add(TableId::State, state::NEXT_SERIES, &next.to_le_bytes());
     states.put(txn, state::NEXT_SERIES, &next.to_le_bytes())?;
     change.record(txn, tables)
-}
-
-/// The key and the value of a series' entry in the table `keys`.
-pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
-    let (mut ordered, cut) = ordered(key);
-    ordered.extend(id.to_be_bytes());
-    (ordered, if cut { key } else { &[] })
 }
 
 /// A key and a value for a table.
@@ -301,170 +271,9 @@ impl KeyPacker {
         let page = self.packer.take(is_over)?;
         let (id, key) = page.entries.first()?;
         self.further += page.entries.len() as u64 - 1;
-        let in_order = (TableId::Keys, page_key(key, id), self.further.to_le_bytes().to_vec());
+        let in_order =
+            (TableId::Keys, order::page_key(key, id), self.further.to_le_bytes().to_vec());
         Some([in_order, (TableId::Ids, page.key, page.value)])
-    }
-}
-
-/// The key in `keys` for the page that begins with this series.
-fn page_key(key: &[u8], id: &[u8]) -> Vec<u8> {
-    [&PREFIX, &ordered(key).0[..], id].concat()
-}
-
-/// The order-preserving encoding of a key, and whether it was truncated.
-fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
-    let mut out = Vec::with_capacity(key.len() + END.len() + 8);
-    for &byte in key {
-        out.push(byte);
-        if byte == 0 {
-            out.push(ZERO);
-        }
-        if out.len() > ORDERED_MAX - END.len() {
-            out.truncate(ORDERED_MAX);
-            return (out, true);
-        }
-    }
-    out.extend(END);
-    (out, false)
-}
-
-/// Restores a key from its order-preserving encoding, or from the value if the encoding was truncated.
-fn restore<'a>(ordered: &'a [u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
-    if !value.is_empty() {
-        return Some(value.into());
-    }
-    let escaped = ordered.strip_suffix(&END)?;
-    if !escaped.contains(&0) {
-        return Some(escaped.into());
-    }
-    let mut key = Vec::with_capacity(escaped.len());
-    let mut bytes = escaped.iter();
-    while let Some(&byte) = bytes.next() {
-        if byte == 0 && bytes.next() != Some(&ZERO) {
-            return None;
-        }
-        key.push(byte);
-    }
-    Some(key.into())
-}
-
-/// A series key with its id.
-type Keyed<'txn> = (Cow<'txn, [u8]>, SeriesId);
-
-/// Iterates over series in the order of their keys.
-pub(crate) struct InOrder<'txn> {
-    packed: PackedEntries<'txn>,
-    plain: PlainInOrder<'txn>,
-    /// The next plain series, once it was read.
-    next: Option<Option<Keyed<'txn>>>,
-}
-
-impl<'txn> InOrder<'txn> {
-    /// Starts at the first key within the bound.
-    pub(crate) fn new(
-        txn: &'txn RoTxn<'txn>,
-        [_, _, ids, keys, ..]: &Tables,
-        from: Bound<&'txn [u8]>,
-    ) -> heed::Result<Self> {
-        let start = match from {
-            Bound::Included(key) | Bound::Excluded(key) => {
-                let (mut form, cut) = ordered(key);
-                if !cut {
-                    form.truncate(form.len() - END.len());
-                }
-                form
-            }
-            Bound::Unbounded => Vec::new(),
-        };
-        let range = (Bound::Included(start.as_slice().max(&FIRST_PLAIN)), Bound::Unbounded);
-        let entries = keys.range(txn, &range)?;
-        let plain = PlainInOrder { entries, ready: VecDeque::new(), behind: None, from };
-
-        let page = keys.get_lower_than(txn, &[&PREFIX, &start[..]].concat())?.map(|(key, _)| key);
-        let first = page.and_then(<[u8]>::last_chunk::<8>).map(|id| &id[..]);
-        let mut packed =
-            PackedEntries::new(txn, ids, first.map_or(Bound::Unbounded, Bound::Included))?;
-        // A damaged entry of `keys` must not make the search begin too late.
-        if page.is_some() && packed.peek()?.map(|(id, key)| page_key(key, id)).as_deref() != page {
-            return Err(MdbError::Corrupted.into());
-        }
-        while packed.peek()?.is_some_and(|(_, key)| !is_within(key, from)) {
-            packed.pass();
-        }
-        Ok(Self { packed, plain, next: None })
-    }
-
-    /// The next key with its id.
-    pub(crate) fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
-        let plain = self.next.take().map_or_else(|| self.plain.next(), Ok)?;
-        let is_first = |(_, key): &(&[u8], &[u8])| plain.as_ref().is_none_or(|it| **key < *it.0);
-        let Some((id, key)) = self.packed.peek()?.filter(is_first) else { return Ok(plain) };
-        let series = (key.to_vec().into(), id_in(id)?);
-        self.packed.pass();
-        self.next = Some(plain);
-        Ok(Some(series))
-    }
-}
-
-fn is_within(key: &[u8], from: Bound<&[u8]>) -> bool {
-    match from {
-        Bound::Included(from) => key >= from,
-        Bound::Excluded(from) => key > from,
-        Bound::Unbounded => true,
-    }
-}
-
-/// Iterates over the series that have entries of their own in `keys`.
-struct PlainInOrder<'txn> {
-    entries: RoRange<'txn, types::Bytes, types::Bytes>,
-    /// The rest of the current group of keys, sorted. The keys of a group have the same truncated encoding.
-    ready: VecDeque<Keyed<'txn>>,
-    /// The first entry after that group.
-    behind: Option<Entry<'txn>>,
-    from: Bound<&'txn [u8]>,
-}
-
-struct Entry<'txn> {
-    ordered: &'txn [u8],
-    value: &'txn [u8],
-    id: SeriesId,
-}
-
-impl<'txn> PlainInOrder<'txn> {
-    fn entry(&mut self) -> heed::Result<Option<Entry<'txn>>> {
-        if let Some(entry) = self.behind.take() {
-            return Ok(Some(entry));
-        }
-        let Some((key, value)) = self.entries.next().transpose()? else { return Ok(None) };
-        let (ordered, id) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
-        Ok(Some(Entry { ordered, value, id: SeriesId::from_be_bytes(*id) }))
-    }
-
-    fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
-        loop {
-            if let Some((key, id)) = self.ready.pop_front() {
-                if is_within(&key, self.from) {
-                    self.from = Bound::Unbounded;
-                    return Ok(Some((key, id)));
-                }
-                continue;
-            }
-            let Some(first) = self.entry()? else {
-                return Ok(None);
-            };
-            let group = first.ordered;
-            let mut next = Some(first);
-            while let Some(entry) = next {
-                if entry.ordered != group {
-                    self.behind = Some(entry);
-                    break;
-                }
-                let key = restore(entry.ordered, entry.value).ok_or(MdbError::Corrupted)?;
-                self.ready.push_back((key, entry.id));
-                next = self.entry()?;
-            }
-            self.ready.make_contiguous().sort();
-        }
     }
 }
 

@@ -178,7 +178,9 @@ impl Inner {
             return Err(incoming.refuse("it does not match its checksum"));
         }
         let (env, state) = open_received(directory, &|| self.cancel.is_cancelled())?;
-        let format = state.format();
+        let has_format_2 =
+            env.read(|txn, tables| series::has_format_2(txn, tables).map_err(|it| env.wrap(it)))?;
+        let format = state.format().max(1 + u32::from(has_format_2));
         if format > self.format.load(Ordering::Relaxed) {
             return Err(
                 incoming.refuse(format!("it has shard format {format}; upgrade every node first"))

@@ -151,6 +151,29 @@ fn the_keys_of_a_finished_shard_are_stored_once() {
 }
 
 #[test]
+fn an_open_shard_has_only_the_beginnings_of_long_keys_in_order() {
+    let [whole, short] = [1, 2].map(|format| {
+        let (dir, mut model) = (scratch(), Content::new());
+        let store = open_as(format, Config::default(), dir.path());
+        for round in 0..4 {
+            let mut rows = Vec::from_iter((round..1_200).step_by(4).map(container));
+            for it in &mut rows {
+                it.key = [&it.key[..], b",path=", &[b'p'; 300]].concat().into();
+                add_rows(&mut model, &it.key, &it.rows);
+            }
+            store.ingest_now(SHARD, rows).unwrap();
+        }
+        assert_content(&scan(&store, SHARD), &model);
+        assert_whole(&store);
+        let bytes = table_bytes(&store, 3..4);
+        now(store.densify(SHARD)).unwrap();
+        assert_content(&scan(&store, SHARD), &model);
+        bytes
+    });
+    assert!(short < whole / 4, "{whole}, {short}");
+}
+
+#[test]
 fn tables_that_are_sorted_in_stretches_take_late_series() {
     for format in [1, 2] {
         let (dir, mut model) = (scratch(), Content::new());

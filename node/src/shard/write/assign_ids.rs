@@ -12,12 +12,13 @@ use bytes::Bytes;
 use heed::RwTxn;
 
 use crate::shard::{
+    build::work::Work,
     error::ShardError,
     format::{
         index::Postings,
         series::{self, Lookup, NewSeries, SeriesId},
     },
-    store::handle::{OpenShard, Tables},
+    store::handle::Tables,
 };
 
 /// The number of series that one read transaction looks up. This takes some milliseconds.
@@ -42,15 +43,17 @@ pub(crate) struct IdAssignment {
     by_hash: Vec<u32>,
     /// The tags of the series. They are empty once they are committed.
     tags: Postings,
+    is_format_2: bool,
 }
 
 /// Returns the ids of series that are given by hash and key. New series get the next ids in the order of their keys.
 /// With `all_new`, the caller knows that all series are new, and the lookup is skipped.
 pub(crate) fn resolve<'a>(
-    shard: &OpenShard,
+    work: Work<'_>,
     series: impl Iterator<Item = (u64, &'a Bytes)>,
     all_new: bool,
 ) -> Result<(Vec<SeriesId>, IdAssignment), ShardError> {
+    let (shard, is_format_2) = (work.shard, work.raise_format()?);
     let series: Vec<(u64, &Bytes)> = series.collect();
     let mut ids = vec![0; series.len()];
     let (mut unknown, mut order) = (Vec::new(), Vec::new());
@@ -89,7 +92,7 @@ pub(crate) fn resolve<'a>(
     let mut by_hash: Vec<u32> = (0_u32..).take(new.len()).collect();
     by_hash.sort_unstable_by_key(|at| new[*at as usize].hash);
     let tags = Postings::of(new.iter().map(|new| (new.id, &new.key[..])));
-    Ok((ids, IdAssignment { new, by_hash, tags }))
+    Ok((ids, IdAssignment { new, by_hash, tags, is_format_2 }))
 }
 
 impl IdAssignment {
@@ -135,7 +138,7 @@ impl IdAssignment {
                 bytes += cost(new);
             }
             let some = &self.new[done..done + count];
-            commit(&mut |txn, tables| series::insert_keys(txn, tables, some))?;
+            commit(&mut |txn, tables| series::insert_keys(txn, tables, some, self.is_format_2))?;
             (done, left) = (done + count, left - bytes);
         }
         self.new.drain(..done);
@@ -153,6 +156,6 @@ impl IdAssignment {
         }
         series::insert_hashes(txn, tables, self.hashes(&self.by_hash))?;
         self.tags.enter(txn, tables, 0..self.tags.len())?;
-        series::insert_keys(txn, tables, &self.new)
+        series::insert_keys(txn, tables, &self.new, self.is_format_2)
     }
 }

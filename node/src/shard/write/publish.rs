@@ -43,7 +43,7 @@ pub(crate) fn make_live(
     let highest = gathered.highest().unwrap_or(Version(0));
     let complete = cache.is_complete();
     let named = unknown.iter().map(|series| (series.hash, &series.key));
-    let (ids, mut assignment) = assign_ids::resolve(work.shard, named, complete)?;
+    let (ids, mut assignment) = assign_ids::resolve(work, named, complete)?;
     // If the run fails, some new series may be committed without being in the cache.
     cache.set_complete(complete && unknown.is_empty());
     let finished = write_blocks(work, gathered, &ids, threads)?;

@@ -1,52 +1,61 @@
 //! Series are found by key, by id and in order, whether or not some of them are packed.
 
 use proptest::prelude::*;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
 use crate::{
-    lmdb::{EnvError, EnvLimits, Environment},
+    lmdb::{EnvError, EnvLimits, Environment, Table},
     shard::store::handle::NAMES,
+    spec::{unhex, vectors},
 };
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let short = prop::collection::vec(prop_oneof![Just(0), Just(1), Just(255), Just(b'a')], 1..6);
     let long = (470_usize..490, prop::collection::vec(prop_oneof![Just(0), Just(b'b')], 0..4));
+    // These keys have beginnings of many lengths in common, and are long enough for short entries.
+    let piece = (prop::sample::select(vec![b'a', b'a', b'b', 1, 0]), 1_usize..40);
+    let branching = (prop::collection::vec(piece, 0..4), prop_oneof![0_usize..100, 470_usize..490]);
     prop_oneof![
-        short,
-        long.prop_map(|(len, tail)| [vec![b'a'; len], tail].concat()),
-        (230_usize..250, 0_u8..3).prop_map(|(len, tail)| [vec![0; len], vec![tail]].concat()),
+        3 => branching.prop_map(|(pieces, tail)| {
+            let start = pieces.into_iter().flat_map(|(byte, len)| vec![byte; len]);
+            [b'a'].into_iter().chain(start).chain(vec![b'a'; tail]).collect()
+        }),
+        1 => short,
+        1 => long.prop_map(|(len, tail)| [vec![b'a'; len], tail].concat()),
+        1 => (230_usize..250, 0_u8..3).prop_map(|(len, tail)| [vec![0; len], vec![tail]].concat()),
     ]
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
     fn keys_come_in_order_and_keep_their_ids(
         keys in prop::collection::btree_set(key(), 1..60), hashes in 1_u64..4, from in key(),
-        is_packed: bool,
+        is_packed: bool, is_format_2 in prop::bool::weighted(0.8), seed: u64,
     ) {
         let dir = tempfile::tempdir().unwrap();
         let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 8 };
         let env = Environment::open(dir.path(), limits, NAMES).unwrap();
         // There are few hashes, so that keys collide.
         let hash = |key: &[u8]| key.len() as u64 % hashes;
-        // Every second key is added first, so that ids do not follow the order of keys.
-        let (first, second): (Vec<_>, Vec<_>) =
-            keys.into_iter().enumerate().partition(|(at, _)| at % 2 == 0);
-        let ids: Vec<(Vec<u8>, u64)> =
-            first.iter().chain(&second).map(|(_, key)| key.clone()).zip(1..).collect();
+        // The keys come in four parts, so that ids do not follow their order.
+        let part_of = |key: &[u8]| xxh3_64_with_seed(key, seed) % 4;
+        let mut keys = Vec::from_iter(keys);
+        keys.sort_by_key(|key| part_of(key));
+        let ids: Vec<(Vec<u8>, u64)> = keys.into_iter().zip(1..).collect();
         let new: Vec<NewSeries> = ids
             .iter()
             .map(|(key, id)| NewSeries { hash: hash(key), key: key.clone().into(), id: *id })
             .collect();
-        let (first, second) = new.split_at(first.len());
-        for (part, is_packed) in [(first, is_packed), (second, false)] {
+        for (at, part) in new.chunk_by(|a, b| part_of(&a.key) == part_of(&b.key)).enumerate() {
+            let is_packed = is_packed && at == 0;
             let mut by_hash: Vec<_> = part.iter().map(|new| (new.hash, new.id)).collect();
             by_hash.sort_unstable();
             env.write(|txn, tables| {
                 insert_hashes(txn, tables, by_hash.iter().copied())?;
                 if !is_packed {
-                    return insert_keys(txn, tables, part);
+                    return insert_keys(txn, tables, part, is_format_2 || at > 1);
                 }
                 let mut packer = KeyPacker::default();
                 // Pages of three series make the searches cross pages.
@@ -94,7 +103,10 @@ proptest! {
             assert_eq!(next_id(txn, tables).unwrap(), ids.len() as u64 + 1);
             assert_eq!(count(txn, tables).unwrap(), ids.len() as u64);
             for (key, id) in &ids {
-                assert_eq!(key_of(txn, tables, *id).unwrap().as_deref(), Some(&key[..]));
+                let found = key_of(txn, tables, *id).unwrap().unwrap();
+                assert!(*found == **key && is_in_order(txn, tables, &found, *id).unwrap());
+                let next = InOrder::new(txn, tables, Bound::Included(key)).unwrap().next();
+                assert_eq!(next.unwrap(), Some((found, *id)));
             }
             Ok(())
         }).unwrap();
@@ -102,4 +114,58 @@ proptest! {
         let expected: Vec<_> = ids.iter().map(|(_, id)| *id).chain([0]).collect();
         prop_assert_eq!(found, expected);
     }
+}
+
+/// Runs `check` on tables of format 2 that have got these keys one after the other.
+fn with_keys(keys: &[&[u8]], check: impl Fn(&mut RwTxn<'_>, &Tables)) {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = EnvLimits { map_bytes: 64 << 20, max_map_bytes: 1 << 30, readers: 8 };
+    let env = Environment::open(dir.path(), limits, NAMES).unwrap();
+    let written = env.write(|txn, tables| {
+        for (key, id) in keys.iter().zip(1..) {
+            let new = NewSeries { hash: 0, key: Bytes::copy_from_slice(key), id };
+            insert_keys(txn, tables, &[new], true)?;
+        }
+        check(txn, tables);
+        Ok(())
+    });
+    written.unwrap();
+}
+
+fn only_entry(txn: &RoTxn<'_>, table: &Table) -> (Vec<u8>, Vec<u8>) {
+    assert_eq!(table.len(txn).unwrap(), 1);
+    table.first(txn).unwrap().map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap()
+}
+
+#[test]
+fn short_entries_match_their_vector() {
+    for vector in vectors("shard-short-key") {
+        with_keys(&[vector.one("key").as_bytes()], |txn, tables| {
+            let (key, value) = only_entry(txn, &tables[3]);
+            assert_eq!((&key[..], value), (&vector.bytes[..], unhex(vector.one("value"))));
+            assert!(has_format_2(txn, tables).unwrap());
+        });
+    }
+    with_keys(&[b"cpu,host=a"], |txn, tables| assert!(!has_format_2(txn, tables).unwrap()));
+}
+
+#[test]
+fn every_flipped_bit_of_a_short_entry_and_of_its_key_is_noticed() {
+    let key = [b'k'; 90];
+    with_keys(&[&key], |txn, tables| {
+        for table in &tables[2..4] {
+            let (stored, value) = only_entry(txn, table);
+            for bit in 0..8 * (stored.len() + value.len()) {
+                let mut flipped = [&stored[..], &value].concat();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                table.clear(txn).unwrap();
+                table.put(txn, &flipped[..stored.len()], &flipped[stored.len()..]).unwrap();
+                let first =
+                    InOrder::new(txn, tables, Bound::Unbounded).and_then(|mut it| it.next());
+                assert!(first.is_err(), "bit {bit} gives {first:?}");
+            }
+            table.clear(txn).unwrap();
+            table.put(txn, &stored, &value).unwrap();
+        }
+    });
 }

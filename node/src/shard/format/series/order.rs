@@ -1,0 +1,332 @@
+//! The table `keys`, which has the series in the order of their keys.
+//!
+//! An entry begins with an order-preserving encoding of the series key, and ends with the id. A key that is too long for
+//! LMDB is truncated there. In format 2, a long key gets a *short entry* instead, with only as much of its beginning as tells it
+//! from the key before. Its value is the checksum of the whole key, which is in `ids`.
+//!
+//! Invariant: a short entry sorts after the whole entry that the series before would have, and no entry lies between it and
+//! its own whole entry. So the order is the same as if all entries were whole.
+
+use std::{borrow::Cow, collections::VecDeque, ops::Bound};
+
+use heed::{MdbError, RoRange, RoTxn, RwTxn, types};
+
+use super::{SeriesId, id_in};
+use crate::{
+    lmdb::Table,
+    shard::{
+        format::{
+            checksum::{Sum, TableId},
+            packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
+        },
+        store::handle::Tables,
+    },
+};
+
+/// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's limit of 511 bytes.
+const ORDERED_MAX: usize = 480;
+/// Ends an encoded key that was not truncated. It sorts before any continuation of a longer key, because a zero byte
+/// within a key is followed by [`ZERO`].
+const END: [u8; 2] = [0, 1];
+const ZERO: u8 = 0xff;
+/// A short entry has this many bytes more than it needs, so that few later keys make it longer.
+const MARGIN: usize = 8;
+/// The least bytes that a short entry saves. A reader pays for it with a lookup in `ids`.
+const SAVED: usize = 64;
+
+/// The key and the value of a series' whole entry.
+pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
+    let (mut ordered, cut) = ordered(key);
+    ordered.extend(id.to_be_bytes());
+    (ordered, if cut { key } else { &[] })
+}
+
+/// Adds the entry of a series that is in `ids`, and records that in `change`.
+pub(super) fn insert(
+    txn: &mut RwTxn<'_>,
+    [_, _, ids, keys, ..]: &Tables,
+    (key, id): (&[u8], SeriesId),
+    is_format_2: bool,
+    change: &mut Sum,
+) -> heed::Result<()> {
+    let (whole, value) = ordered_entry(key, id);
+    // The bytes that the key has in common with the one before.
+    let mut common = key.len();
+    if is_format_2 {
+        let found = keys.get_lower_than(txn, &whole)?;
+        let before = found.map(Entry::parse).transpose()?;
+        common = before.as_ref().map_or(0, |before| common_bytes(before.ordered, key));
+        if let Some((before, (stored, value))) = before.zip(found)
+            && before.abbreviates(key)
+        {
+            let other = before.key(txn, ids)?;
+            common = common_bytes(&other, key);
+            let longer = short_entry(&other, before.id, common).unwrap_or_else(|| {
+                let (whole, value) = ordered_entry(&other, before.id);
+                (whole, value.to_vec())
+            });
+            change.remove(TableId::Keys, stored, value);
+            let stored = stored.to_vec();
+            keys.delete(txn, &stored)?;
+            change.add(TableId::Keys, &longer.0, &longer.1);
+            keys.put(txn, &longer.0, &longer.1)?;
+        }
+    }
+    let (stored, value) = short_entry(key, id, common).unwrap_or_else(|| (whole, value.to_vec()));
+    change.add(TableId::Keys, &stored, &value);
+    keys.put(txn, &stored, &value)
+}
+
+fn common_bytes(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
+
+/// The short entry of a key that has `common` bytes in common with its neighbour, if that is worth it. The highest bytes of
+/// an id are zero, so the entry sorts before every longer one with the same beginning.
+fn short_entry(key: &[u8], id: SeriesId, common: usize) -> Option<(Vec<u8>, Vec<u8>)> {
+    let len = common + 1 + MARGIN;
+    let start = key.get(..len).filter(|start| !start.contains(&0))?;
+    let entry = || ([start, &id.to_be_bytes()].concat(), checksum(key).to_vec());
+    (len + SAVED <= key.len() && len + MARGIN <= ORDERED_MAX).then(entry)
+}
+
+fn checksum(key: &[u8]) -> [u8; 4] {
+    crc32fast::hash(key).to_le_bytes()
+}
+
+/// Whether the table has a page or a short entry. It can have them without a run of format 2, after a crash or a deletion.
+pub(crate) fn has_format_2(txn: &RoTxn<'_>, [_, _, _, keys, ..]: &Tables) -> heed::Result<bool> {
+    for entry in keys.iter(txn)? {
+        let entry = entry?;
+        if is_page(entry.0) || Entry::parse(entry)?.is_short() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether a series, as [`super::key_of`] gives it, is found in the order of keys.
+#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
+pub(crate) fn is_in_order(
+    txn: &RoTxn<'_>,
+    tables @ [_, _, _, keys, ..]: &Tables,
+    key: &Cow<'_, [u8]>,
+    id: SeriesId,
+) -> heed::Result<bool> {
+    if let Cow::Borrowed(key) = key {
+        let (ordered, value) = ordered_entry(key, id);
+        if let Some(stored) = keys.get(txn, &ordered)? {
+            return Ok(stored == value);
+        }
+        let before = keys.get_lower_than(txn, &ordered)?.and_then(|it| Entry::parse(it).ok());
+        return Ok(before.is_some_and(|it| it.id == id && it.is_short_for(key)));
+    }
+    // A search would take as long as all keys with the same truncated encoding, so the neighbours are compared instead.
+    let page = keys.get_lower_than_or_equal_to(txn, &page_key(key, &id.to_be_bytes()))?;
+    let first = page.and_then(|(key, _)| key.last_chunk()).map(|id| SeriesId::from_be_bytes(*id));
+    let mut later = PackedEntries::new(txn, &tables[2], Bound::Excluded(&id.to_be_bytes()))?;
+    Ok(first.is_some_and(|first| first <= id) && later.peek()?.is_none_or(|next| *next.1 > **key))
+}
+
+/// The key in `keys` for the page that begins with this series.
+pub(super) fn page_key(key: &[u8], id: &[u8]) -> Vec<u8> {
+    [&PREFIX, &ordered(key).0[..], id].concat()
+}
+
+/// The order-preserving encoding of a key, and whether it was truncated.
+fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
+    let mut out = Vec::with_capacity(key.len() + END.len() + 8);
+    for &byte in key {
+        out.push(byte);
+        if byte == 0 {
+            out.push(ZERO);
+        }
+        if out.len() > ORDERED_MAX - END.len() {
+            out.truncate(ORDERED_MAX);
+            return (out, true);
+        }
+    }
+    out.extend(END);
+    (out, false)
+}
+
+/// Restores a key from its order-preserving encoding, or from the value if the encoding was truncated.
+fn restore<'a>(ordered: &'a [u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    if !value.is_empty() {
+        return Some(value.into());
+    }
+    let escaped = ordered.strip_suffix(&END)?;
+    if !escaped.contains(&0) {
+        return Some(escaped.into());
+    }
+    let mut key = Vec::with_capacity(escaped.len());
+    let mut bytes = escaped.iter();
+    while let Some(&byte) = bytes.next() {
+        if byte == 0 && bytes.next() != Some(&ZERO) {
+            return None;
+        }
+        key.push(byte);
+    }
+    Some(key.into())
+}
+
+/// A series key with its id.
+type Keyed<'txn> = (Cow<'txn, [u8]>, SeriesId);
+
+/// Iterates over series in the order of their keys.
+pub(crate) struct InOrder<'txn> {
+    packed: PackedEntries<'txn>,
+    plain: PlainInOrder<'txn>,
+    /// The next plain series, once it was read.
+    next: Option<Option<Keyed<'txn>>>,
+    is_from_page: bool,
+}
+
+impl<'txn> InOrder<'txn> {
+    /// Starts at the first key within the bound.
+    pub(crate) fn new(
+        txn: &'txn RoTxn<'txn>,
+        [_, _, ids, keys, ..]: &Tables,
+        from: Bound<&'txn [u8]>,
+    ) -> heed::Result<Self> {
+        let start = match from {
+            Bound::Included(key) | Bound::Excluded(key) => {
+                let (mut form, cut) = ordered(key);
+                if !cut {
+                    form.truncate(form.len() - END.len());
+                }
+                form
+            }
+            Bound::Unbounded => Vec::new(),
+        };
+        let first_plain = start.as_slice().max(&FIRST_PLAIN);
+        let entries = keys.range(txn, &(Bound::Included(first_plain), Bound::Unbounded))?;
+        // A short entry before the start may stand for a key after it.
+        let before = keys.get_lower_than(txn, first_plain)?.map(Entry::parse).transpose()?;
+        let (ready, behind) = (VecDeque::new(), before.filter(Entry::is_short));
+        let plain = PlainInOrder { txn, ids: *ids, entries, ready, behind, from };
+
+        let page = keys.get_lower_than(txn, &[&PREFIX, &start[..]].concat())?.map(|(key, _)| key);
+        let first = page.and_then(<[u8]>::last_chunk::<8>).map(|id| &id[..]);
+        let mut packed =
+            PackedEntries::new(txn, ids, first.map_or(Bound::Unbounded, Bound::Included))?;
+        // A damaged entry of `keys` must not make the search begin too late.
+        if page.is_some() && packed.peek()?.map(|(id, key)| page_key(key, id)).as_deref() != page {
+            return Err(MdbError::Corrupted.into());
+        }
+        while packed.peek()?.is_some_and(|(_, key)| !is_within(key, from)) {
+            packed.pass();
+        }
+        Ok(Self { packed, plain, next: None, is_from_page: false })
+    }
+
+    /// The next key with its id.
+    pub(crate) fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
+        let plain = self.next.take().map_or_else(|| self.plain.next(), Ok)?;
+        let is_first = |(_, key): &(&[u8], &[u8])| plain.as_ref().is_none_or(|it| **key < *it.0);
+        let packed = self.packed.peek()?.filter(is_first);
+        self.is_from_page = packed.is_some();
+        let Some((id, key)) = packed else { return Ok(plain) };
+        let series = (key.to_vec().into(), id_in(id)?);
+        self.packed.pass();
+        self.next = Some(plain);
+        Ok(Some(series))
+    }
+
+    /// Whether the last series has come from a page, whose checksum has confirmed it.
+    pub(crate) const fn is_from_page(&self) -> bool {
+        self.is_from_page
+    }
+}
+
+fn is_within(key: &[u8], from: Bound<&[u8]>) -> bool {
+    match from {
+        Bound::Included(from) => key >= from,
+        Bound::Excluded(from) => key > from,
+        Bound::Unbounded => true,
+    }
+}
+
+/// Iterates over the series that have entries of their own in `keys`.
+struct PlainInOrder<'txn> {
+    txn: &'txn RoTxn<'txn>,
+    ids: Table,
+    entries: RoRange<'txn, types::Bytes, types::Bytes>,
+    /// The rest of the current group of keys, sorted. The keys of a group have the same truncated encoding.
+    ready: VecDeque<Keyed<'txn>>,
+    /// The entry that comes before those of `entries`.
+    behind: Option<Entry<'txn>>,
+    from: Bound<&'txn [u8]>,
+}
+
+struct Entry<'txn> {
+    ordered: &'txn [u8],
+    value: &'txn [u8],
+    id: SeriesId,
+}
+
+impl<'txn> Entry<'txn> {
+    fn parse((key, value): (&'txn [u8], &'txn [u8])) -> heed::Result<Self> {
+        let (ordered, id) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
+        Ok(Self { ordered, value, id: SeriesId::from_be_bytes(*id) })
+    }
+
+    /// No other kind of entry has a value of four bytes.
+    const fn is_short(&self) -> bool {
+        self.value.len() == 4
+    }
+
+    /// Whether this is a short entry with which a key begins.
+    fn abbreviates(&self, key: &[u8]) -> bool {
+        self.is_short() && key.starts_with(self.ordered)
+    }
+
+    fn is_short_for(&self, key: &[u8]) -> bool {
+        self.abbreviates(key) && self.value == checksum(key)
+    }
+
+    /// The series key.
+    fn key(&self, txn: &'txn RoTxn<'_>, ids: &Table) -> heed::Result<Cow<'txn, [u8]>> {
+        let key = if self.is_short() {
+            ids.get(txn, &self.id.to_be_bytes())?.filter(|it| self.is_short_for(it)).map(Cow::from)
+        } else {
+            restore(self.ordered, self.value)
+        };
+        Ok(key.ok_or(MdbError::Corrupted)?)
+    }
+}
+
+impl<'txn> PlainInOrder<'txn> {
+    fn entry(&mut self) -> heed::Result<Option<Entry<'txn>>> {
+        if let Some(entry) = self.behind.take() {
+            return Ok(Some(entry));
+        }
+        self.entries.next().transpose()?.map(Entry::parse).transpose()
+    }
+
+    fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
+        loop {
+            if let Some((key, id)) = self.ready.pop_front() {
+                if is_within(&key, self.from) {
+                    self.from = Bound::Unbounded;
+                    return Ok(Some((key, id)));
+                }
+                continue;
+            }
+            let Some(first) = self.entry()? else {
+                return Ok(None);
+            };
+            let group = first.ordered;
+            let mut next = Some(first);
+            while let Some(entry) = next {
+                if entry.ordered != group {
+                    self.behind = Some(entry);
+                    break;
+                }
+                self.ready.push_back((entry.key(self.txn, &self.ids)?, entry.id));
+                next = self.entry()?;
+            }
+            self.ready.make_contiguous().sort();
+        }
+    }
+}
