@@ -90,7 +90,8 @@ impl Shared<Column> {
     pub(super) fn column(column: Column, budget: Option<&Counter>) -> Arc<Self> {
         // Strings point into their batch, so only their slots take memory.
         let slot = if matches!(column.values, Values::String(_)) { size_of::<Bytes>() } else { 8 };
-        let bytes = slot * column.values.len();
+        // A batch of one wide row has hundreds of columns, which are far larger than their values.
+        let bytes = size_of::<Self>() + slot * column.values.len();
         Self::new(column, bytes, budget)
     }
 }

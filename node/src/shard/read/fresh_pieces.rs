@@ -3,7 +3,7 @@
 //! Invariant: the pieces ascend by their first time, so a read finds those of its time range by binary search. Pieces may
 //! overlap.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 /// How many of the latest pieces are tried one by one before a binary search.
 const RECENT: usize = 48;
@@ -72,6 +72,27 @@ impl Pieces {
         }
         let start = self.count_before(times.start.saturating_sub_unsigned(self.longest));
         self.list.get(start..self.count_before(times.end)).unwrap_or_default()
+    }
+
+    /// The pieces that may have the newest `count` rows within some times. `times_of` gives the times of the batches that are read.
+    pub(super) fn newest<'a>(
+        &self,
+        (count, times): (usize, &Range<i64>),
+        times_of: impl Fn(u32) -> Option<&'a [i64]>,
+    ) -> &[Piece] {
+        let rows = self.near(times).iter().rev().filter_map(|piece| {
+            let all = times_of(piece.source)?;
+            Some(of(all, &within(all, piece.rows.clone(), times)).iter().rev())
+        });
+        // Any rows will do, because the newest ones are no older than they are.
+        let mut found = BTreeSet::new();
+        for time in rows.flatten() {
+            found.insert(*time);
+            if let Some(oldest) = found.first().filter(|_| found.len() == count) {
+                return self.near(&(*oldest..times.end));
+            }
+        }
+        self.near(times)
     }
 
     /// The number of pieces that begin before a time. The list is seldom in the processor's cache, so a search comes last.

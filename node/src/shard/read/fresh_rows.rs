@@ -74,19 +74,7 @@ impl FreshRows {
 
     /// Leaves the values that deletions cover out of all rows. Ordinary new batches are ruled out here, and cost no more.
     pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &Scope) {
-        let may_cover = |deletions: &&ShardDeletions| {
-            self.sources.iter().flatten().any(|source| {
-                let (set, fields) =
-                    (&deletions.set, source.columns.iter().map(|it| (it.field, &it.name[..])));
-                match scope.measurement.as_deref() {
-                    Some(name) => {
-                        set.may_cover_in((deletions.policy, name), source.version, fields)
-                    }
-                    None => set.may_cover(source.version, fields.map(|(id, _)| id)),
-                }
-            })
-        };
-        self.deletions = deletions.filter(may_cover).cloned();
+        self.deletions = deletions.filter(|it| may_cover(it, &self.sources, scope)).cloned();
     }
 
     /// Removes the series with the smallest key, if that key is wanted.
@@ -131,6 +119,18 @@ impl FreshRows {
         }
         parts
     }
+}
+
+/// Whether a deletion may cover a value of some sources.
+fn may_cover(deletions: &ShardDeletions, sources: &[Option<Source>], scope: &Scope) -> bool {
+    sources.iter().flatten().any(|source| {
+        let (set, fields) =
+            (&deletions.set, source.columns.iter().map(|it| (it.field, &it.name[..])));
+        match scope.measurement.as_deref() {
+            Some(name) => set.may_cover_in((deletions.policy, name), source.version, fields),
+            None => set.may_cover(source.version, fields.map(|(id, _)| id)),
+        }
+    })
 }
 
 /// The fresh batches of a shard up to the record `last` that overlap some times, and the index for them.
@@ -285,17 +285,31 @@ impl Attempt {
         let Found { mut series, mut parts, mut others, next } = found;
         series.retain(|series| is_before(next.as_ref(), &series.key));
         let mut sources: Vec<_> = parts.iter().map(|_| None).collect();
-        let count = parts.iter().flatten().count();
-        let pieces = series.iter().flat_map(|series| series.pieces.near(&scope.times));
-        let unseen =
-            |it: &Piece| Some((it.source as usize, parts.get_mut(it.source as usize)?.take()?));
-        for (number, part) in pieces.filter_map(unseen).take(count) {
-            let (version, times) =
-                (part.entry.batch.header().part.version, Arc::clone(&part.times));
-            match part.columns(scope, &access.store.reads().indexed) {
-                Some(columns) => sources[number] = Some(Source { version, times, columns }),
-                None => others.push(Arc::clone(&part.entry)),
+        // Few rows need few parts, and the columns of the others need not be decoded.
+        let newest = scope.newest_rows.map(|count| {
+            let times_of = |source: u32| Some(&parts.get(source as usize)?.as_ref()?.times[..]);
+            let each = series.iter().map(|it| it.pieces.newest((count, &scope.times), times_of));
+            Vec::from_iter(each)
+        });
+        let (outside, mut left) = (others.len(), parts.iter().flatten().count());
+        // Takes the parts of some pieces, and returns whether all of their rows will be seen.
+        let mut take = |pieces: &mut dyn Iterator<Item = &Piece>| {
+            let unseen =
+                |it: &Piece| Some((it.source as usize, parts.get_mut(it.source as usize)?.take()?));
+            for (number, part) in pieces.filter_map(unseen).take(left) {
+                let (version, times) =
+                    (part.entry.batch.header().part.version, Arc::clone(&part.times));
+                match part.columns(scope, &access.store.reads().indexed) {
+                    Some(columns) => sources[number] = Some(Source { version, times, columns }),
+                    None => others.push(Arc::clone(&part.entry)),
+                }
+                left -= 1;
             }
+            let deletions = access.deletions.as_ref();
+            deletions.is_none_or(|it| others.len() == outside && !may_cover(it, &sources, scope))
+        };
+        if !newest.is_some_and(|newest| take(&mut newest.into_iter().flatten())) {
+            take(&mut series.iter().flat_map(|series| series.pieces.near(&scope.times)));
         }
         others.reverse();
         let (positions, own, lists, wants_fold, bytes) = Default::default();

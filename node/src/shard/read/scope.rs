@@ -45,6 +45,8 @@ pub(in crate::shard) struct Scope {
     pub(super) wants_one_row: bool,
     /// Whether that row is certain to be enough if it has a value in every wanted column.
     pub(super) takes_first_value: bool,
+    /// So many of the newest rows of a series are certain to be enough, unless a deletion hides them.
+    pub(super) newest_rows: Option<usize>,
     /// Whether every row needs its version. Otherwise only rows that share a time do.
     pub(super) needs_versions: bool,
     /// Whether a scan hands sparse rows out as bundles.
@@ -76,6 +78,7 @@ impl From<ScanFilter> for Scope {
             may_stop: false,
             wants_one_row: false,
             takes_first_value: false,
+            newest_rows: None,
             needs_versions: true,
             takes_bundles: filter.takes_bundles,
             grid: None,

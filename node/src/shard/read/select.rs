@@ -122,6 +122,9 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
     let is_about_one_field = evaluator.fields_to_read().len() == 1
         && selection.condition.fields().is_empty()
         && !matches!(&selection.output, Output::Picked(pick) if pick.fields.is_empty());
+    let takes_newest_rows = matches!(selection.output, Output::Rows { newest_first: true, .. })
+        && evaluator.fields_to_read().is_empty()
+        && selection.condition.fields().is_empty();
     let filter = ScanFilter {
         measurement: selection.measurement.clone(),
         fields: evaluator.fields_to_read().to_vec(),
@@ -136,6 +139,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
         may_stop: limit > 0,
         wants_one_row: limit == 1,
         takes_first_value: limit == 1 && is_about_one_field,
+        newest_rows: usize::try_from(limit).ok().filter(|rows| takes_newest_rows && *rows > 0),
         needs_versions: evaluator.keeps_versions(),
         grid,
         ..filter.into()

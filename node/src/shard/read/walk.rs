@@ -2,8 +2,8 @@
 //!
 //! Invariants: every wanted series that has an id when the walk passes its key is visited once. The position of the
 //! walk is a key, never an id, because a rewritten shard has other ids. Ids from the index are used only within one
-//! opening of the shard. A key decides nothing until a second table has confirmed it, so a flipped bit cannot invent a
-//! series, or hide one that the read asks for by key.
+//! opening of the shard. A key decides nothing until a checksum or a second table has confirmed it, so a flipped bit
+//! cannot invent a series, or hide one that the read asks for by key.
 
 use std::{
     borrow::Cow,
@@ -131,10 +131,10 @@ impl Walk {
         };
         let (mut visits, mut confirmer) = (0, Confirmer::default());
         while let Some((key, id)) = cursor.next()? {
-            // The keys of a list were confirmed and checked when it was made.
+            // The keys of a list were checked when it was made.
             let is_listed = matches!(source, Some(Series::List(_)));
             let may_want = !matches!(source, Some(Series::Set(ids)) if !ids.contains(id));
-            if may_want && !is_listed {
+            if may_want && !cursor.is_confirmed() {
                 confirmer.confirm(txn, tables, &key, id)?;
             }
             if is_after_measurement(scope, &key) {
@@ -308,6 +308,14 @@ enum Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
+    /// Whether the last key is known to be intact.
+    fn is_confirmed(&self) -> bool {
+        match self {
+            Self::Keys(keys) => keys.is_from_page(),
+            Self::List(_) => true,
+        }
+    }
+
     fn next(&mut self) -> heed::Result<Option<(Cow<'a, [u8]>, SeriesId)>> {
         match self {
             Self::Keys(keys) => keys.next(),

@@ -8,7 +8,7 @@ use quorate_protocol::select::{
 };
 
 use super::{
-    rules::host,
+    rules::{Map, Rule, host},
     select::{answers, end, expected, model_of, of_cpu, write},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
@@ -108,4 +108,26 @@ fn a_fold_removes_only_its_own_batches_from_the_index() {
         assert_eq!(indexed_by(&store, &journal, &read), now, "nothing is indexed again");
         before = now;
     }
+}
+
+#[test]
+fn the_newest_rows_need_only_the_columns_of_the_newest_batches() {
+    let (dir, map) = (scratch(), Map::default());
+    let config = Config { fresh_bytes: 1 << 30, ..Config::default() };
+    let (store, mut journal) = (map.serve(open(config, dir.path())), Journal::default());
+    // Each row comes in two writes, and the rows do not come in order.
+    for (time, half) in (0..50).flat_map(|it| [(it * 7 % 50, 0), (it * 7 % 50, 100)]) {
+        let cells = Vec::from_iter((half..half + 100).map(|field| cell(2, time, field, time)));
+        journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+    }
+    let newest = |limit| of_cpu(Condition::default(), Output::Rows { newest_first: true, limit });
+    let [one, three] = [1, 3].map(|limit| indexed_by(&store, &journal, &newest(limit)));
+
+    let times = 40..50;
+    map.delete(&Rule { times, ..Rule::up_to(1) });
+    let found = answers(&store, &newest(1), None);
+    assert!(matches!(&found[0].content, Content::Rows(rows) if rows.times == [39]), "{found:?}");
+    let all = store.inner.reads().indexed.used();
+    assert_eq!(2 * (all - one), 49 * (three - one), "{one}, {three} and {all} bytes");
+    assert!(one < three);
 }
