@@ -89,9 +89,9 @@ pub struct ClientConfig {
     /// is enough to leave a repair mark for a slow owner if the write has a timeout of 10 s. A shorter time closes
     /// sooner when no node is reachable, but gives up the copies that are still in flight.
     pub close_timeout: Duration,
-    /// Maximum encoded bytes of all pages of one query, including prefetched pages. Default 64 MiB. Each replica that
-    /// the query reads needs a page of at least 256 KiB, so a query of more than 256 replicas exceeds the default. A
-    /// higher limit reads many shards faster; 1 turns prefetching off.
+    /// Bytes of the buffers of one query, including prefetched pages. Default 64 MiB. A higher limit reads many shards
+    /// faster, and [`Client::read_bytes`](crate::Client::read_bytes) tells the least that a query takes. A query of plain
+    /// rows, with nothing for the nodes to compute, takes a page of at least 256 KiB for each replica.
     pub query_bytes: usize,
     /// Bytes of decoded rows that a query buffers for its reader. Default 8 MiB. A larger buffer helps a reader that
     /// works in bursts. A series that exceeds the limit is buffered alone.

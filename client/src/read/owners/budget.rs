@@ -1,9 +1,9 @@
 //! Limits the memory of a query's pages, and the number of pages that are fetched at a time.
 //!
-//! Invariants: every owner that is read has one page, whatever the number of shards. A page that is read ahead needs a
-//! permit, so a query holds at most `query_bytes` in pages, or one page per owner plus a sixteenth if that is more.
-//! A query with a size of its own divides that among everything it holds, and has the nodes cut long series to fit. If
-//! that size is too small for all its owners, they are read a few at a time.
+//! Invariants: every owner that is read has one page, and a page that is read ahead needs a permit. A selection or a list
+//! divides its size among everything it holds, and has the nodes cut long series to fit. If that size is too small for all
+//! its owners, they are read a few at a time. The op `Scan` cannot cut a series, so only its pages are limited: to
+//! `query_bytes`, or to one page per owner plus a sixteenth if that is more.
 //! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
 //! budget.
 
@@ -62,7 +62,7 @@ pub(crate) struct Budget {
 
 #[derive(Clone, Debug)]
 enum Size {
-    /// Every page may have this many bytes.
+    /// Every page of a scan may have this many bytes.
     Pages(usize),
     Own(Arc<OwnSize>),
 }
@@ -79,6 +79,8 @@ struct OwnSize {
     ended: AtomicUsize,
     /// Set if the read is made in sweeps. They keep as many bytes again, and `owners` are those that are read at once.
     is_swept: bool,
+    /// Whether the size also covers what waits for the application.
+    covers_read_ahead: bool,
 }
 
 impl OwnSize {
@@ -101,7 +103,7 @@ impl OwnSize {
 }
 
 impl Budget {
-    /// The budget of a query that reads from `owners` owners at once, and has `bytes` for their pages.
+    /// The budget of a scan that reads from `owners` owners at once, and has `bytes` for their pages.
     pub(crate) fn new(bytes: usize, owners: usize) -> Self {
         let owners = owners.max(1);
         // Half of the bytes are reserved for reading ahead.
@@ -116,17 +118,15 @@ impl Budget {
         Self { size, few: None, is_for_front: false, ahead, permits }
     }
 
-    /// The budget of a selection or a list. All its memory stays within `bytes`, or else its pages within `query_bytes`.
+    /// The budget of a selection or a list. Its memory stays within `bytes`, or else within `query_bytes`.
     pub(crate) fn within(
         bytes: Option<usize>,
         query_bytes: usize,
         owners: usize,
         has_windows: bool,
     ) -> Self {
-        // The other half is for the rows of series that differ.
-        let Some(bytes) = bytes else { return Self::new(query_bytes / 2, owners) };
-        let owners = owners.max(1);
-        let bytes = bytes.max(Self::least(owners));
+        let (owners, covers_read_ahead) = (owners.max(1), bytes.is_some());
+        let bytes = bytes.unwrap_or(query_bytes).max(Self::least(owners));
         let is_swept = bytes < LEAST.0 + owners * LEAST.1;
         let (bytes, owners) = if is_swept {
             let half = (bytes - owners * SWEPT.1) / 2;
@@ -134,7 +134,8 @@ impl Budget {
         } else {
             (bytes, owners)
         };
-        let size = OwnSize { bytes, has_windows, owners, ended: AtomicUsize::new(0), is_swept };
+        let ended = AtomicUsize::new(0);
+        let size = OwnSize { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
         Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
@@ -193,7 +194,7 @@ impl Budget {
 
     /// The bytes that may wait for the application, if the query has a size of its own.
     pub(crate) fn read_ahead(&self) -> Option<usize> {
-        self.own().map(|own| own.bytes / 8)
+        self.own().filter(|own| own.covers_read_ahead).map(|own| own.bytes / 8)
     }
 
     /// Adapts the budget to a limit that the owners are not told. The bytes per item are unknown, so the first page is
@@ -282,6 +283,8 @@ mod tests {
         assert!(least(10_000) < 7 << 20 && size_of::<crate::read::plan::Shard>() + 32 <= SWEPT.1);
         assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
         assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
+        let by_default = Budget::within(None, 64 << 20, 10_000, false);
+        assert_eq!(by_default.sweeping().map(|it| it.owners), Some(128));
     }
 
     #[test]
