@@ -53,7 +53,7 @@ impl Walk {
     }
 }
 
-pub const WALKS: [Walk; 10] = [
+pub const WALKS: [Walk; 11] = [
     Walk { name: "shards", from: 10, to: 290, data: Data::Stored(shards), cases: SHARDS },
     Walk { name: "series", from: 20, to: 8_000, data: Data::Stored(series), cases: SERIES },
     Walk { name: "listed-series", from: 20, to: 6_000, data: Data::Stored(listed), cases: LISTED },
@@ -66,6 +66,7 @@ pub const WALKS: [Walk; 10] = [
     },
     Walk { name: "fields", from: 20, to: 1_600, data: Data::Stored(fields), cases: FIELDS },
     Walk { name: "windows", from: 100, to: 12_000, data: Data::Stored(windows), cases: WINDOWS },
+    Walk { name: "rows", from: 500, to: 5_000, data: Data::Stored(rows), cases: ROWS },
     Walk {
         name: "measurements",
         from: FEWEST,
@@ -235,6 +236,18 @@ const WINDOWS: &[Case] = &[
     ),
     query!("rows", n => 20 * n, "SELECT value FROM m WHERE {}", first(n)),
     Case { name: "remote read", request: |n| remote_read("m", n, 20 * n) },
+];
+
+/// Each size has a measurement in which four hosts have so many rows on each day of a week.
+fn rows(sizes: &[u64]) -> Writes {
+    let days = Vec::from(sizes).into_iter().flat_map(|n| (0..7).map(move |day| (n, day * DAY)));
+    Box::new(days.map(|(n, start)| lines(&format!("m{n}"), 0..4, start..start + n)))
+}
+
+const ROWS: &[Case] = &[
+    query!("rows", n => 28 * n, "SELECT value FROM m{n} WHERE {}", first(7 * DAY)),
+    query!("median", n => 7, "SELECT median(value) FROM m{n} WHERE {} GROUP BY time(1d)", first(7 * DAY)),
+    Case { name: "remote read", request: |n| remote_read(&format!("m{n}"), 7 * DAY, 28 * n) },
 ];
 
 /// The first size of the walk over measurements.

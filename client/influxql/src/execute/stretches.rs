@@ -28,6 +28,8 @@ use crate::{
 
 /// The least replicas of a stretch, which are as many as a read asks at once.
 const FEW: usize = 16;
+/// A stretch of all rows has fewer if its read lacks this much for each. Its series would come in pieces that are not worth a request.
+const ROWS_BYTES: usize = 768 << 10;
 /// The most replicas of a stretch. A read always has the memory to keep so many open.
 const MANY: usize = 128;
 /// The memory of the query for each replica of a stretch. A read takes at least a fifth of this, however small the answer is.
@@ -72,6 +74,8 @@ pub(super) struct Stretches {
     query: Query,
     newest_first: bool,
     lack: Option<Lack>,
+    /// Whether the scan takes every row, and not what the nodes make of them.
+    takes_all_rows: bool,
     /// The replicas of the last stretch, and the memory of its answer. `None` before the first.
     last: Option<(usize, usize)>,
     has_ended: bool,
@@ -83,8 +87,12 @@ impl Stretches {
     pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>, is_final: bool) -> Self {
         let (lack, newest_first) = need(scan).unzip();
         let newest_first = newest_first.unwrap_or(run.descending);
-        let run = Arc::clone(run);
-        Self { run, query, newest_first, lack, last: None, has_ended: false, is_final }
+        let takes_all_rows = scan.grouping.is_none()
+            && scan.partials.is_none()
+            && query.pick.is_none()
+            && query.limit_per_series.is_none();
+        let (run, last, has_ended) = (Arc::clone(run), None, false);
+        Self { run, query, newest_first, lack, takes_all_rows, last, has_ended, is_final }
     }
 
     /// Whether the read may stop early. It then needs rows, and cannot tell from tables that it has enough.
@@ -174,12 +182,16 @@ impl Stretches {
 
     /// How many replicas the next stretch should have, if its first group has `nearest`.
     fn wanted(&self, nearest: usize) -> usize {
-        let may_stop = self.may_stop();
-        let Some((replicas, bytes)) = self.last else {
-            return if may_stop { NEAREST * nearest } else { FEW };
+        let (may_stop, budget) = (self.may_stop(), &self.run.budget);
+        let few = match self.takes_all_rows {
+            true => (budget.row_bytes(&self.query) / ROWS_BYTES).clamp(1, FEW),
+            false => FEW,
         };
-        let room = self.run.budget.read_bytes() / SHARE;
-        let fitting = (replicas.saturating_mul(room) / bytes.max(1)).max(FEW);
+        let Some((replicas, bytes)) = self.last else {
+            return if may_stop { NEAREST * nearest } else { few };
+        };
+        let room = budget.read_bytes() / SHARE;
+        let fitting = (replicas.saturating_mul(room) / bytes.max(1)).max(few);
         if may_stop { fitting.min(replicas * GROWTH) } else { fitting }
     }
 }

@@ -28,6 +28,17 @@ impl Budget {
 
     /// The size for the buffers of a read that begins now.
     pub(crate) fn read_bytes(&self) -> usize {
+        self.buffer_bytes(|usual| usual)
+    }
+
+    /// The same for a read of rows. Each piece of a long series takes a request, and rows are so cheap that their pieces
+    /// must be larger to be worth one.
+    pub(crate) fn row_bytes(&self, query: &Query) -> usize {
+        let takes_few = query.limit_per_series.is_some() || query.pick.is_some();
+        self.buffer_bytes(|usual| if takes_few { usual } else { usual / 2 * 5 })
+    }
+
+    fn buffer_bytes(&self, wanted: impl FnOnce(u64) -> u64) -> usize {
         let (pools, account) = (self.pools(), self.account());
         let free = |class| pools.of(class).free().saturating_add(account.spare());
         let bytes = match account.class {
@@ -35,8 +46,12 @@ impl Budget {
             own => (free(own) / 6).min(free(Class::Large) / 32),
         };
         let left = pools.most().saturating_sub(account.bytes);
-        bytes.min(left / 8) as usize
+        wanted(bytes).min(left / 8) as usize
     }
+}
+
+fn usual_bytes(budget: &Budget, _: &Query) -> usize {
+    budget.read_bytes()
 }
 
 struct Counted {
@@ -48,11 +63,12 @@ impl Counted {
     fn read<T: Send + 'static>(
         &self,
         query: Query,
+        size: fn(&Budget, &Query) -> usize,
         start: impl FnOnce(&dyn Source, Query) -> Items<T> + Send + 'static,
     ) -> Items<T> {
         let (source, budget) = (Arc::clone(&self.source), self.budget.clone());
         let started = async move {
-            let Some((bounded, bytes)) = source.within(&query, budget.read_bytes()) else {
+            let Some((bounded, bytes)) = source.within(&query, size(&budget, &query)) else {
                 return Ok(start(&*source, query));
             };
             let held = budget.reserve(bytes).await?;
@@ -71,19 +87,19 @@ impl Source for Counted {
     forward!(|it| &*it.source => map, confirm, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.read(query, |source, query| source.rows(query))
+        self.read(query, Budget::row_bytes, |source, query| source.rows(query))
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.read(query, |source, query| source.windows(query, grid))
+        self.read(query, usual_bytes, |source, query| source.windows(query, grid))
     }
 
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.read(query, |source, query| source.groups(query, grouping))
+        self.read(query, usual_bytes, |source, query| source.groups(query, grouping))
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        self.read(query, |source, query| source.list(query, listed))
+        self.read(query, usual_bytes, |source, query| source.list(query, listed))
     }
 
     fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
