@@ -23,7 +23,7 @@ from ..harness.peers import InfluxDb
 from ..harness.setup import NEVER_MS, NODES, PEERS, Setup, positive
 from ..loads import fleet, shape_data
 from ..loads.fleet import REPORT_SECONDS, START
-from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, hourly, last, recent, some_hosts, windows
+from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, some_hosts, windows
 from ..tables import Run
 
 SUMMARY = "the processor time of panels over many series, many measurements and long ranges, and a panel beside a flood"
@@ -84,9 +84,6 @@ def many_series(trial: Trial) -> Run:
         "mean by region and minute, of 4,000 hosts over an hour": by_region,
         "one mean of 200 hosts, over six hours by 20 seconds": six_hours(""),
         "the same for each host": six_hours("hostname"),
-        "maximum of five minutes, for each of 4,000 hosts": recent(END),
-        "last values of 4,000 hosts": last(END),
-        "mean by hour and host of ten fields": hourly(),
     }
     return {"panels": trial.costs(questions)} | ({} if trial.name.endswith("finished") else {"flood": flood(trial, hosts, later)})
 
