@@ -94,14 +94,18 @@ impl Collector {
     ) -> Option<Stop> {
         let mut left = all.clone();
         let mut stop = None;
-        let times =
-            self.times + rows.times[all.clone()].chunk_by(|one, next| one == next).count() as u64;
-        let mut size = self.size.clone();
-        size.add(rows, left.clone());
-        // Most pieces fit whole, and need not be measured time by time.
-        if (limit == 0 || times < limit) && size.is_below(self.most_bytes) {
-            (self.size, self.times) = (size, times);
-            left = if newest_first { all.start..all.start } else { all.end..all.end };
+        // Most pieces fit whole. Of the others, ever smaller parts are tried, so that few rows are measured time by time.
+        let below_limit = if limit == 0 { u64::MAX } else { limit.saturating_sub(self.times + 1) };
+        let mut count = left.len().min(usize::try_from(below_limit).unwrap_or(usize::MAX));
+        while (1..=left.len()).contains(&count) {
+            let (taken, rest) = split(rows.times, left.clone(), count, newest_first);
+            let mut size = self.size.clone();
+            size.add(rows, taken.clone());
+            let times = self.times + rows.times[taken].chunk_by(PartialEq::eq).count() as u64;
+            if (limit == 0 || times < limit) && size.is_below(self.most_bytes) {
+                (self.size, self.times, left) = (size, times, rest);
+            }
+            count = (count / 2).min(left.len());
         }
         while stop.is_none() && !left.is_empty() {
             let times = &rows.times[left.clone()];
@@ -110,13 +114,8 @@ impl Collector {
                 stop = Some(Stop { edge: time + i64::from(newest_first), is_cut: true });
                 break;
             }
-            let same = |other: &&i64| **other == time;
-            let taken = if newest_first {
-                left.end - times.iter().rev().take_while(same).count()..left.end
-            } else {
-                left.start..left.start + times.iter().take_while(same).count()
-            };
-            left = if newest_first { left.start..taken.start } else { taken.end..left.end };
+            let (taken, rest) = split(rows.times, left, 1, newest_first);
+            left = rest;
             self.size.add(rows, taken);
             self.times += 1;
             if self.times == limit && !limit_cuts {
@@ -268,6 +267,23 @@ impl Collector {
             windows,
         });
         Content::Windows(fields.collect())
+    }
+}
+
+/// Takes `count` rows off one end of some rows, and with them all rows of their times. Returns them and the rest.
+fn split(
+    times: &[i64],
+    rows: Range<usize>,
+    count: usize,
+    newest_first: bool,
+) -> (Range<usize>, Range<usize>) {
+    let Range { start, end } = rows;
+    if newest_first {
+        let at = start + times[rows].partition_point(|time| *time < times[end - count]);
+        (at..end, start..at)
+    } else {
+        let at = start + times[rows].partition_point(|time| *time <= times[start + count - 1]);
+        (start..at, at..end)
     }
 }
 
