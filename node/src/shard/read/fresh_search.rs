@@ -115,7 +115,9 @@ impl Search {
                 return true;
             }
             let block = entry.batch.block(name).filter(|block| block.len() >= large);
-            let Some(measurement) = block.and_then(|block| entry.measurement(block, large)) else {
+            let measurement = block.and_then(|block| entry.measurement(block, large));
+            // The index takes a few series as quickly as a search, and knows which batches have their newest rows.
+            let Some(measurement) = measurement.filter(|it| it.series_count() > FEW) else {
                 return true;
             };
             let count = || self.positions(&measurement).map_or(0, |found| found.len());

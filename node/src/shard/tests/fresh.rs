@@ -113,14 +113,15 @@ fn a_fold_removes_only_its_own_batches_from_the_index() {
 #[test]
 fn the_newest_rows_need_only_the_columns_of_the_newest_batches() {
     let (dir, map) = (scratch(), Map::default());
-    let config = Config { fresh_bytes: 1 << 30, ..Config::default() };
+    let config = Config { fresh_bytes: 1 << 30, ..tiny() };
     let (store, mut journal) = (map.serve(open(config, dir.path())), Journal::default());
     // Each row comes in two writes, and the rows do not come in order.
     for (time, half) in (0..50).flat_map(|it| [(it * 7 % 50, 0), (it * 7 % 50, 100)]) {
         let cells = Vec::from_iter((half..half + 100).map(|field| cell(2, time, field, time)));
         journal.append(&store, SHARD, batch(SHARD, 1, &cells));
     }
-    let newest = |limit| of_cpu(Condition::default(), Output::Rows { newest_first: true, limit });
+    let host = Condition::tag("host", "2");
+    let newest = |limit| of_cpu(host.clone(), Output::Rows { newest_first: true, limit });
     let [one, three] = [1, 3].map(|limit| indexed_by(&store, &journal, &newest(limit)));
 
     let times = 40..50;

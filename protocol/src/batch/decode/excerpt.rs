@@ -104,6 +104,13 @@ impl EncodedMeasurement {
         self.list
     }
 
+    /// The number of series.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn series_count(&self) -> usize {
+        self.series
+    }
+
     /// The list of series.
     #[must_use]
     pub fn series(&self) -> EncodedSeries<'_> {
