@@ -298,6 +298,42 @@ fn long_keys_fit_into_the_requests_that_follow_the_first() {
     });
 }
 
+#[test]
+fn series_that_outgrow_a_piece_together_share_the_request_for_their_second_pieces() {
+    in_world(3_911, async |world| {
+        // A piece has about 700 rows. Each host reports a little later than the one before, and host 5 at half the rate.
+        let point = |host: i64, row: i64| {
+            let time = EPOCH + row * if host == 5 { 2_000 } else { 1_000 } + host * 1_700;
+            let point = Point::builder("m").tag("host", format!("h{host:02}"));
+            point.field("n", host + row % 3).at(time).unwrap()
+        };
+        let points = |rows: std::ops::Range<i64>| {
+            Vec::from_iter(rows.flat_map(|row| (0..12).map(move |host| point(host, row))))
+        };
+        let client = world.client.with_read_bytes(0);
+        let pages = async |world: &World| {
+            let before = world.metric(PAGES, "");
+            for newest_first in [false, true] {
+                let query = Query { newest_first, level: Level::Quorum, ..Query::all("db") };
+                check(&client, &world.model, &[Question { query, form: Form::Rows }]).await;
+            }
+            // Each of the two reads asks two owners.
+            (world.metric(PAGES, "") - before) / 4.0
+        };
+        world.write_all(&points(0..650)).await;
+        assert_eq!(pages(world).await, 1.0);
+        world.write_all(&points(650..900)).await;
+        assert_eq!(pages(world).await, 3.0, "one for the second pieces, and one for host 5");
+        world.write_all(&points(900..1_600)).await;
+        assert_eq!(pages(world).await, 15.0, "each third piece has its own");
+
+        let lacking = world.owners()[0];
+        let late = [(2, -1), (3, 800), (4, 1_600), (9, 10)].map(|(host, row)| point(host, row));
+        world.write_without(late.map(|point| (lacking, point))).await;
+        pages(world).await;
+    });
+}
+
 /// A row with 1 kB of text that does not compress.
 fn log_line(series: u64, row: u64) -> Point {
     let text = large(series * 100 + row, 1 << 10).fields()[0].1.clone();

@@ -1,7 +1,8 @@
 //! Evaluates a selection over one shard: on its owners if they can, and otherwise in the client.
 //!
 //! `compare` asks the owners and checks that they agree, and `versions` fetches the rows of the series where they do not.
-//! `groups` asks for many series in one table, and comes back here for what differs.
+//! `groups` asks for many series in one table, and comes back here for what differs. `second_pieces` continues many long
+//! series at once.
 //!
 //! Invariant: the pieces of a series together are the selection's answer for the merged copies of the required number of
 //! owners, whichever way each piece was computed.
@@ -9,6 +10,7 @@
 mod compare;
 pub(super) mod groups;
 pub(super) mod kept;
+mod second_pieces;
 mod versions;
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
@@ -23,7 +25,10 @@ use quorate_protocol::{
 };
 use tokio::task::coop::consume_budget;
 
-use self::compare::{Compared, Comparison};
+use self::{
+    compare::{Compared, Comparison},
+    second_pieces::SecondPieces,
+};
 use super::{
     gather::MANY,
     outline,
@@ -72,13 +77,33 @@ pub(super) fn reading(
 pub(super) struct Selecting {
     all: Answers,
     /// The remaining times of the last series.
-    rest: Option<Box<Answers>>,
+    rest: Option<Rest>,
+    second_pieces: Option<Box<SecondPieces>>,
+}
+
+enum Rest {
+    Alone(Box<Answers>),
+    /// The next piece is among the second pieces.
+    Shared(Bytes, Range<i64>),
 }
 
 impl Selecting {
     /// Reads the series after `after`, or all series.
     fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
-        Self { all: Answers::new(shard, comparison, after), rest: None }
+        Self { all: Answers::new(shard, comparison, after), rest: None, second_pieces: None }
+    }
+
+    /// How a series goes on after its first piece.
+    async fn rest_of(&mut self, first: &SeriesAnswer) -> Result<Option<Rest>, QueryError> {
+        self.second_pieces.take_if(|pieces| !pieces.reaches(&first.key));
+        let Some(times) = first.rest.clone() else { return Ok(None) };
+        if self.second_pieces.is_none() {
+            self.second_pieces = Box::pin(SecondPieces::ask(&mut self.all, first)).await?;
+        }
+        if self.second_pieces.as_ref().is_some_and(|pieces| pieces.has(&first.key, &times)) {
+            return Ok(Some(Rest::Shared(first.key.clone(), times)));
+        }
+        Ok(self.all.continuation(first)?.map(Rest::Alone))
     }
 }
 
@@ -100,14 +125,26 @@ impl Reader for Selecting {
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
         loop {
             let mut rest = self.rest.take();
-            let answers = rest.as_deref_mut().unwrap_or(&mut self.all);
-            if let Some(answer) = answers.next().await? {
-                self.rest = answers.continuation(&answer)?;
-                return Ok(Some((answer.key, answer.content)));
-            }
-            if rest.is_none() {
-                return Ok(None);
-            }
+            let answer = match (&mut rest, &mut self.second_pieces) {
+                (Some(Rest::Shared(key, times)), Some(pieces)) => {
+                    Box::pin(pieces.take(key, times.clone())).await?
+                }
+                (Some(Rest::Alone(answers)), _) => Box::pin(answers.next()).await?,
+                _ => self.all.next().await?,
+            };
+            let Some(answer) = answer else {
+                if rest.is_none() {
+                    self.second_pieces = None;
+                    return Ok(None);
+                }
+                continue;
+            };
+            self.rest = match rest {
+                Some(Rest::Alone(answers)) => answers.continuation(&answer)?.map(Rest::Alone),
+                Some(Rest::Shared(..)) => self.all.continuation(&answer)?.map(Rest::Alone),
+                None => self.rest_of(&answer).await?,
+            };
+            return Ok(Some((answer.key, answer.content)));
         }
     }
 }
