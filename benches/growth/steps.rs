@@ -8,9 +8,9 @@
 //! fails or a step is too steep. With `--quick`, one node takes the first step of each walk, which only shows that it works.
 //!
 //! Invariant: noise only adds to a cost, so the lowest cost of a size counts, and a step is too steep only if it was so in
-//! each of `--runs` runs.
+//! each of `--runs` runs. The speed of a shared machine changes, so stored data is then measured at the size before again.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     Outcome,
@@ -41,6 +41,8 @@ struct Options {
 struct Trail {
     case: &'static Case,
     costs: Vec<(u64, Spent)>,
+    /// The cost of a size directly after the step from it has seemed too steep.
+    repeated: BTreeMap<u64, Spent>,
     failure: Option<String>,
 }
 
@@ -69,6 +71,7 @@ impl Trail {
     /// The ratio of each step so far, and its line.
     fn steps(&self) -> impl Iterator<Item = (f64, String)> {
         self.costs.iter().zip(self.costs.iter().skip(1)).map(|((from, before), (to, after))| {
+            let before = self.repeated.get(from).unwrap_or(before);
             let (name, ratio) = (self.case.name, ratio(before.time, after.time));
             (ratio, format!("{name:<26}{ratio:>5.1}  {from}: {before} -> {to}: {after}"))
         })
@@ -154,8 +157,9 @@ impl Options {
             }
         }
         let cases = walk.cases.iter().filter(|it| it.name.contains(&self.case));
-        let mut trails =
-            Vec::from_iter(cases.map(|case| Trail { case, costs: Vec::new(), failure: None }));
+        let trail =
+            |case| Trail { case, costs: Vec::new(), repeated: BTreeMap::new(), failure: None };
+        let mut trails = Vec::from_iter(cases.map(trail));
         let mut reached = 0;
         for &size in sizes {
             if let Data::Fresh(writes) = walk.data {
@@ -167,6 +171,15 @@ impl Options {
                 match cluster.measure(database, &request, |it| trail.has_enough(it, self.runs)) {
                     Ok(cost) => trail.costs.push((size, cost)),
                     Err(why) => trail.failure = Some(format!("at {size}: {why}")),
+                }
+                if let (Data::Stored(_), [.., (from, before), (to, after)]) =
+                    (&walk.data, &trail.costs[..])
+                    && *to == size
+                    && ratio(before.time, after.time) > HIGHEST_RATIO
+                {
+                    let request = (trail.case.request)(*from)?;
+                    let again = cluster.measure(database, &request, |it| it.len() >= self.runs)?;
+                    trail.repeated.insert(*from, again);
                 }
                 if !self.is_quick {
                     trail.print_step(size, self.prints_every_step);
