@@ -18,6 +18,9 @@ use crate::{
     source::{self, Items, Keys, Source, forward},
 };
 
+/// With buffers of this size, the pieces of a series are large enough, and a page still fits into the window of its stream.
+const ENOUGH_FOR_ROWS: u64 = 6 << 20;
+
 impl Budget {
     /// The source for this query. It counts the buffers of each read, and its first write ends the time in which the
     /// query can start again.
@@ -35,7 +38,8 @@ impl Budget {
     /// must be larger to be worth one.
     pub(crate) fn row_bytes(&self, query: &Query) -> usize {
         let takes_few = query.limit_per_series.is_some() || query.pick.is_some();
-        self.buffer_bytes(|usual| if takes_few { usual } else { usual / 2 * 5 })
+        let larger = |usual: u64| (usual / 2 * 5).min(ENOUGH_FOR_ROWS).max(usual);
+        self.buffer_bytes(|usual| if takes_few { usual } else { larger(usual) })
     }
 
     fn buffer_bytes(&self, wanted: impl FnOnce(u64) -> u64) -> usize {
