@@ -3,7 +3,7 @@
 //! Invariant: a scope judges a series by its canonical key alone, so it decides the same for a fresh batch and for
 //! a run.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -13,12 +13,7 @@ use quorate_protocol::{
 };
 
 use super::filter::{ScanFilter, TagFilter};
-use crate::shard::format::{
-    block::{End, WantedRows},
-    series::SeriesId,
-};
-
-pub(super) const ALL_SERIES: RangeInclusive<SeriesId> = 0..=SeriesId::MAX;
+use crate::shard::format::block::{End, WantedRows};
 
 /// What a read wants from a shard.
 #[derive(Clone, Debug)]
@@ -106,7 +101,7 @@ impl Scope {
     pub(super) fn rows(&self) -> WantedRows {
         let end = if self.newest_first { End::Newest } else { End::Oldest };
         let only = self.takes_first_value.then_some(end);
-        WantedRows { series: ALL_SERIES, times: self.times.clone(), only }
+        WantedRows { series: None, times: self.times.clone(), only }
     }
 
     /// Whether the field with this unescaped name is wanted.

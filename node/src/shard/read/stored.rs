@@ -8,12 +8,7 @@
 //! no other rows, and lies within one window of the aggregation. The first and the last row of such a block come from its
 //! header too. Versions are decoded only from the point on at which a read needs them.
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    ops::{Range, RangeInclusive},
-    sync::Arc,
-};
+use std::{cmp::Reverse, collections::BTreeMap, ops::Range, sync::Arc};
 
 use heed::RoTxn;
 use quorate_protocol::{rows::Rows, select::Grid};
@@ -73,7 +68,7 @@ impl Decoded {
     }
 
     /// Leaves other series out of the blocks from now on.
-    pub(super) fn keep_to(&mut self, series: RangeInclusive<SeriesId>) {
+    pub(super) fn keep_to(&mut self, series: Option<Arc<[SeriesId]>>) {
         if let Some(rows) = self.rows.as_mut().filter(|rows| rows.series != series) {
             rows.series = series;
             self.clear();

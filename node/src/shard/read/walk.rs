@@ -5,11 +5,7 @@
 //! opening of the shard. A key decides nothing until a checksum or a second table has confirmed it, so a flipped bit
 //! cannot invent a series, or hide one that the read asks for by key.
 
-use std::{
-    borrow::Cow,
-    ops::{Bound, RangeInclusive},
-    sync::Arc,
-};
+use std::{borrow::Cow, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::hash::series_hash;
@@ -17,7 +13,7 @@ use quorate_protocol::hash::series_hash;
 use super::{
     access::Snapshot,
     memory::{CACHE_BYTES, Lease},
-    scope::{ALL_SERIES, Scope},
+    scope::Scope,
     selections::{KEY_BYTES, Question, Selected, Series},
     slicing::Slicing,
 };
@@ -165,15 +161,14 @@ impl Walk {
         matches!(self.source.selected(), Some(Series::List(_)))
     }
 
-    /// The ids between which the walk visits series. The selection must be complete.
-    pub(super) fn ids(&self) -> RangeInclusive<SeriesId> {
-        let few = match self.source.selected() {
-            Some(Series::List(list)) if list.len() <= FEW => &list[..],
-            _ => &[],
-        };
-        let ids = few.iter().map(|(_, id)| *id);
-        let ends = ids.clone().min().zip(ids.max());
-        ends.map_or(ALL_SERIES, |(least, greatest)| least..=greatest)
+    /// The ascending ids of the series that the walk visits, if they are few. The selection must be complete.
+    pub(super) fn ids(&self) -> Option<Arc<[SeriesId]>> {
+        let Some(Series::List(list)) = self.source.selected() else { return None };
+        (list.len() <= FEW).then(|| {
+            let mut ids = Vec::from_iter(list.iter().map(|(_, id)| *id));
+            ids.sort_unstable();
+            ids.into()
+        })
     }
 
     /// Whether the selection leaves open that a series is wanted.

@@ -3,7 +3,7 @@
 //! Invariant: the ranges of an [`Excerpt`] ascend, do not overlap, and lie within the block. Numbers are decoded up to
 //! the last range, because each depends on the one before.
 
-use std::ops::{Range, RangeInclusive};
+use std::{ops::Range, sync::Arc};
 
 use quorate_protocol::batch::Presence;
 
@@ -16,10 +16,17 @@ const STEP: usize = 256;
 /// Which rows of which series a query needs.
 #[derive(Clone, Debug)]
 pub(crate) struct WantedRows {
-    pub(crate) series: RangeInclusive<SeriesId>,
+    /// Ascending ids. `None` stands for all.
+    pub(crate) series: Option<Arc<[SeriesId]>>,
     pub(crate) times: Range<i64>,
     /// Set if one of those rows is enough, provided that it has a value in every wanted column.
     pub(crate) only: Option<End>,
+}
+
+impl WantedRows {
+    pub(super) fn has_series(&self, id: SeriesId) -> bool {
+        self.series.as_ref().is_none_or(|ids| ids.binary_search(&id).is_ok())
+    }
 }
 
 /// One end of a series.
@@ -52,8 +59,8 @@ impl Excerpt {
         (spans, times, count): (&[Span], &[i64], usize),
         wanted: &WantedRows,
     ) -> (Self, Vec<Span>) {
-        let (mut ranges, mut kept, mut end) = (Vec::new(), Vec::new(), 0);
-        for span in spans.iter().filter(|span| wanted.series.contains(&span.series)) {
+        let (mut ranges, mut kept, mut end) = (Vec::<Range<usize>>::new(), Vec::new(), 0);
+        for span in spans.iter().filter(|span| wanted.has_series(span.series)) {
             let (start, own) = (span.range().start, &times[span.range()]);
             let before = |time: i64| start + own.partition_point(|row| *row < time);
             let rows = match (before(wanted.times.start)..before(wanted.times.end), wanted.only) {
@@ -65,7 +72,10 @@ impl Excerpt {
             // A block has far fewer rows than fit into u32.
             kept.push(Span { series: span.series, rows: end..end + rows.len() as u32 });
             end += rows.len() as u32;
-            ranges.push(rows);
+            match ranges.last_mut() {
+                Some(last) if last.end == rows.start => last.end = rows.end,
+                _ => ranges.push(rows),
+            }
         }
         (Self { count, ranges: (end as usize != count).then_some(ranges) }, kept)
     }
@@ -74,14 +84,26 @@ impl Excerpt {
     pub(super) fn of_values(&self, present: Presence) -> (Self, Presence) {
         let count = present.count();
         let Some(rows) = self.ranges() else { return (Self::whole(count), present) };
-        let (mut ranges, mut kept) = (Vec::new(), Presence::all(0));
-        let (mut row, mut end) = (0, 0);
+        // Both lists ascend, so one pass finds where they overlap. `passed` counts the values before the current run.
+        let (mut runs, mut passed) = (present.runs().peekable(), 0);
+        let (mut ranges, mut kept, mut row) = (Vec::new(), Presence::all(0), 0);
         for rows in rows {
-            let start = end + present.slice(row..rows.start).count();
-            (row, end) = (rows.end, start + present.slice(rows.clone()).count());
-            ranges.push(start..end);
-            kept.extend(&present, rows.clone());
+            while let Some(run) = runs.peek().filter(|run| run.start < rows.end).cloned() {
+                let both = run.start.max(rows.start)..run.end.min(rows.end);
+                if !both.is_empty() {
+                    kept.extend_with(false, row + both.start - rows.start - kept.len());
+                    kept.extend_with(true, both.len());
+                    ranges.push(passed + both.start - run.start..passed + both.end - run.start);
+                }
+                if run.end > rows.end {
+                    break;
+                }
+                passed += run.len();
+                runs.next();
+            }
+            row += rows.len();
         }
+        kept.extend_with(false, row - kept.len());
         (Self { count, ranges: Some(ranges) }, kept)
     }
 

@@ -41,19 +41,20 @@ proptest! {
     fn an_excerpt_has_the_wanted_rows_of_the_whole_block(
         (mut group, dense) in (group(), any::<bool>()),
         (from, len, column) in (0..40_i64, 0..400_i64, any::<prop::sample::Index>()),
-        ends in any::<[prop::sample::Index; 2]>(),
+        series in prop::option::of(any::<u64>()),
         only in prop::option::of(prop_oneof![Just(End::Oldest), Just(End::Newest)]),
     ) {
         group.times = group.spans.iter().flat_map(|span| 0..span.rows.len() as i64).collect();
         let block = encoded(&group, None, density(dense));
         let column = group.columns.swap_remove(column.index(group.columns.len()));
         let is_wanted = |head: &ColumnHead| (head.field, head.kind) == (column.field, column.kind());
-        let [one, other] = ends.map(|at| at.get(&group.spans).series);
-        let wanted = WantedRows { series: one.min(other)..=one.max(other), times: from..from + len, only };
+        let ids = group.spans.iter().map(|span| span.series).enumerate();
+        let series = series.map(|bits| ids.filter(|(at, _)| bits >> (at % 64) & 1 == 1).map(|(_, id)| id).collect());
+        let wanted = WantedRows { series, times: from..from + len, only };
         let view = View::parse(&block).unwrap();
         let excerpt = view.decode_for(&mut LastTimes::default(), Some(&wanted), None, &is_wanted).unwrap();
         for span in &group.spans {
-            let rows = span.range().filter(|_| wanted.series.contains(&span.series));
+            let rows = span.range().filter(|_| wanted.has_series(span.series));
             let rows = rows.filter(|row| wanted.times.contains(&group.times[*row]));
             let mut rows = Vec::from_iter(rows.map(|row| (group.times[row], column.get(row))));
             match only.filter(|_| column.present.is_all()) {

@@ -357,8 +357,8 @@ impl<'a> View<'a> {
     ) -> Result<RowGroup, BlockError> {
         let shared = shared.into();
         let section = self.only_body()?.times(shared)?;
-        let is_reached = |span: &Span| rows.is_none_or(|rows| span.series <= *rows.series.end());
-        let reached = &self.spans[..self.spans.partition_point(is_reached).max(1)];
+        let is_wanted = |span: &Span| rows.is_none_or(|rows| rows.has_series(span.series));
+        let reached = &self.spans[..=self.spans.iter().rposition(is_wanted).unwrap_or(0)];
         let (times, has_repeats) = last.decode(section, reached, self.rows)?;
         self.check_range(times)?;
         let Some(rows) = rows.filter(|_| !has_repeats) else {
