@@ -26,6 +26,11 @@ use crate::{
     result::LaterSeries,
 };
 
+mod dropping;
+
+use dropping::Dropped;
+pub(super) use dropping::WhenFull;
+
 /// How many rows beyond twice a `LIMIT` are gathered before they are sorted and cut.
 const SPARE_ROWS: usize = 1_024;
 
@@ -46,6 +51,7 @@ pub(super) struct Collector {
     /// The group that is being given out.
     output: Option<(Group, Output)>,
     headroom: Reservation,
+    dropped: Dropped,
 }
 
 /// What is added to a group.
@@ -73,6 +79,9 @@ struct State {
     content: Content,
     /// The size of the content.
     bytes: usize,
+    /// How many rows or cells the group has had, and how many all groups had had when its last one came.
+    inputs: usize,
+    last_input: usize,
 }
 
 enum Content {
@@ -87,7 +96,7 @@ impl Collector {
         let (held, run) = (run.budget.hold(), Arc::clone(run));
         let headroom = Reservation { run, bytes: 0, held, can_repeat: false };
         let (work, groups) = (Arc::new(work), BTreeMap::new());
-        Self { work, has_cells: false, groups, output: None, headroom }
+        Self { work, has_cells: false, groups, output: None, headroom, dropped: Dropped::default() }
     }
 
     pub(super) fn for_scan(scan: &Scan, run: &Arc<Run>) -> Self {
@@ -108,7 +117,7 @@ impl Collector {
     }
 
     pub(super) fn clear(&mut self) {
-        (self.groups, self.output, self.headroom.bytes) = Default::default();
+        (self.groups, self.output, self.headroom.bytes, self.dropped) = Default::default();
         self.headroom.held = self.headroom.run.budget.hold();
     }
 
@@ -125,43 +134,56 @@ impl Collector {
             if descending { self.groups.pop_first() } else { self.groups.pop_last() }?;
         self.headroom.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         self.headroom.held.force(self.headroom.bytes);
+        self.dropped.kept_inputs -= state.inputs;
         Some(key)
     }
 
-    /// Adds rows to a group. If the input `is_divisible`, this returns false instead of taking more than a fair share of
-    /// memory, and the group is then incomplete.
+    /// Adds rows to a group. Returns false if the read should stop, and that group is then incomplete.
     pub(super) async fn add(
         &mut self,
         key: &[u8],
-        input: Input<'_>,
-        is_divisible: bool,
+        mut input: Input<'_>,
+        when_full: WhenFull,
     ) -> Result<bool, Error> {
         if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
             return Ok(true);
         }
-        let (headroom, work) = (&mut self.headroom, &*self.work);
-        // Copying a known key in vain costs less than searching twice for a new one.
-        let state = self.groups.entry(key.into()).or_insert_with(|| {
-            let state = State::new(work, self.has_cells);
-            headroom.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
-            Box::new(state)
-        });
-        let mut room = Room { all: headroom, group: &mut state.bytes, is_divisible };
-        let fits = match (work, &mut state.content, input) {
-            (Work::Sort { keep }, Content::Rows(rows), Input::Rows(frame)) => {
-                room.append(rows, frame, *keep).await?
+        let (count, mut steps) = (input.len(), 0);
+        while !self.has_dropped(key) {
+            let (headroom, work) = (&mut self.headroom, &*self.work);
+            // Copying a known key in vain costs less than searching twice for a new one.
+            let state = self.groups.entry(key.into()).or_insert_with(|| {
+                let state = State::new(work, self.has_cells);
+                headroom.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
+                Box::new(state)
+            });
+            let is_divisible = when_full != WhenFull::Grow;
+            let (group, steps) = (&mut state.bytes, &mut steps);
+            let mut room = Room { all: headroom, group, is_divisible, steps };
+            let fits = match (work, &mut state.content, &mut input) {
+                (Work::Sort { keep }, Content::Rows(rows), Input::Rows(frame)) => {
+                    room.append(rows, frame, *keep).await?
+                }
+                (
+                    Work::Reduce { reductions, beside, .. },
+                    Content::Aggregators(all),
+                    Input::Rows(frame),
+                ) => room.reduce(all, reductions, frame, beside.clone()).await?,
+                (Work::Reduce { reductions, grid, .. }, Content::Cells(cells), input) => {
+                    room.merge(cells, reductions, grid.as_deref(), input).await?
+                }
+                _ => true,
+            };
+            if fits && headroom.make(0, is_divisible).await? {
+                self.dropped.note_kept(state, count);
+                return Ok(true);
             }
-            (
-                Work::Reduce { reductions, beside, .. },
-                Content::Aggregators(all),
-                Input::Rows(frame),
-            ) => room.reduce(all, reductions, &frame, beside.clone()).await?,
-            (Work::Reduce { reductions, grid, .. }, Content::Cells(cells), input) => {
-                room.merge(cells, reductions, grid.as_deref(), &input).await?
+            if !self.drop_last(when_full) {
+                return Ok(false);
             }
-            _ => true,
-        };
-        Ok(fits && headroom.make(0, is_divisible).await?)
+            self.headroom.run.budget.pause().await;
+        }
+        Ok(self.dropped.note_ignored(count))
     }
 
     /// Takes out the next rows of the group that comes first in the answer, or many groups if they may share a piece.
@@ -267,12 +289,15 @@ impl Reservation {
     }
 }
 
-/// The memory of a collector while one group grows. Its methods return false if a divisible input should be divided.
+/// The memory of a collector while one group grows. Its methods return false if a divisible input finds no room. They may
+/// then be called again with the same input, and go on where they have stopped.
 struct Room<'a> {
     all: &'a mut Reservation,
     /// The size of the group.
     group: &'a mut usize,
     is_divisible: bool,
+    /// The steps that have taken the input already: one for each aggregator, and otherwise one in all.
+    steps: &'a mut usize,
 }
 
 impl Room<'_> {
@@ -286,9 +311,12 @@ impl Room<'_> {
     async fn append(
         &mut self,
         rows: &mut Frame,
-        frame: Frame,
+        frame: &mut Frame,
         keep: Option<usize>,
     ) -> Result<bool, Error> {
+        if *self.steps > 0 {
+            return Ok(true);
+        }
         let (len, text) = (rows.len() + frame.len(), frame.text_bytes());
         let keep = keep.filter(|keep| len / 2 > keep.saturating_add(SPARE_ROWS));
         let copy = keep.map_or(0, |_| *self.group + frame.bytes());
@@ -297,7 +325,8 @@ impl Room<'_> {
             return Ok(false);
         }
         let before = rows.slot_bytes();
-        rows.append(frame);
+        rows.append(take(frame));
+        *self.steps = 1;
         self.resize(before, rows.slot_bytes() + text);
         if let Some(keep) = keep {
             let (mut all, descending, before) = (take(rows), self.all.run.descending, *self.group);
@@ -320,7 +349,8 @@ impl Room<'_> {
         beside: Range<usize>,
     ) -> Result<bool, Error> {
         let beside = Vec::from_iter(frame.columns.get(beside).unwrap_or_default());
-        for (number, (aggregator, it)) in aggregators.iter_mut().zip(reductions).enumerate() {
+        let all = aggregators.iter_mut().zip(reductions).enumerate();
+        for (number, (aggregator, it)) in all.skip(*self.steps) {
             let Some(column) = frame.columns.get(it.column) else { continue };
             if !self.all.make(aggregator.growth(&frame.times), self.is_divisible).await? {
                 return Ok(false);
@@ -328,6 +358,7 @@ impl Room<'_> {
             let before = aggregator.bytes();
             aggregator.push(&frame.times, column, &beside);
             self.resize(before, aggregator.bytes());
+            *self.steps = number + 1;
             if number % 4 == 3 {
                 self.all.run.budget.pause().await;
             }
@@ -343,17 +374,20 @@ impl Room<'_> {
         grid: Option<&Grid>,
         input: &Input<'_>,
     ) -> Result<bool, Error> {
-        let more = reductions.iter().map(|it| input.add_to(None, it, grid)).sum();
-        if !self.all.make(cells.growth(more), self.is_divisible).await? {
-            return Ok(false);
-        }
-        cells.reserve(more);
-        for (number, it) in reductions.iter().enumerate() {
-            input.add_to(Some((&mut *cells, number)), it, grid);
-            self.resize(*self.group, cells.bytes());
-            if number % 16 == 15 {
-                self.all.run.budget.pause().await;
+        if *self.steps == 0 {
+            let more = reductions.iter().map(|it| input.add_to(None, it, grid)).sum();
+            if !self.all.make(cells.growth(more), self.is_divisible).await? {
+                return Ok(false);
             }
+            cells.reserve(more);
+            for (number, it) in reductions.iter().enumerate() {
+                input.add_to(Some((&mut *cells, number)), it, grid);
+                self.resize(*self.group, cells.bytes());
+                if number % 16 == 15 {
+                    self.all.run.budget.pause().await;
+                }
+            }
+            *self.steps = 1;
         }
         if cells.is_merge_due() {
             if !self.all.make(cells.merging_bytes(), self.is_divisible).await? {
@@ -372,6 +406,15 @@ impl Room<'_> {
 }
 
 impl Input<'_> {
+    /// The number of its rows or cells.
+    fn len(&self) -> usize {
+        match self {
+            Self::Rows(frame) => frame.len(),
+            Self::Partials(_, fields) => fields.iter().map(|it| it.windows.len()).sum(),
+            Self::Table(_, _, cells) => cells.len(),
+        }
+    }
+
     /// Returns the most cells that the input has for a reduction, and adds them to a `target` under its number.
     fn add_to(
         &self,
@@ -419,20 +462,18 @@ impl Input<'_> {
 
 impl State {
     fn new(work: &Work, has_cells: bool) -> Self {
-        match work {
-            Work::Sort { .. } => Self { content: Content::Rows(Frame::default()), bytes: 0 },
-            _ if has_cells => Self { content: Content::Cells(Cells::default()), bytes: 0 },
+        let (bytes, content) = match work {
+            Work::Sort { .. } => (0, Content::Rows(Frame::default())),
+            _ if has_cells => (0, Content::Cells(Cells::default())),
             Work::Reduce { reductions, grid, beside } => {
                 let new = |it: &Reduction| {
                     Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len())
                 };
                 let all = Vec::from_iter(reductions.iter().map(new));
-                Self {
-                    bytes: all.iter().map(Aggregator::bytes).sum(),
-                    content: Content::Aggregators(all),
-                }
+                (all.iter().map(Aggregator::bytes).sum(), Content::Aggregators(all))
             }
-        }
+        };
+        Self { content, bytes, inputs: 0, last_input: 0 }
     }
 }
 

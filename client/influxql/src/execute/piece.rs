@@ -65,6 +65,11 @@ impl Run {
         if self.descending { all.max() } else { all.min() }
     }
 
+    /// Whether one group comes before another in the answer.
+    pub(super) fn precedes(&self, group: &[u8], other: &[u8]) -> bool {
+        if self.descending { group > other } else { group < other }
+    }
+
     /// How many of these times, which are in the order of the answer, do not come after `last`.
     pub(super) fn count_until(&self, times: &[i64], last: i64) -> usize {
         times.partition_point(|time| if self.descending { *time >= last } else { *time <= last })

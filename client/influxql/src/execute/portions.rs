@@ -1,7 +1,8 @@
 //! Divides a read that is too large for memory into portions: several groups, or some windows of one group.
 //!
-//! The sizes of groups are not known beforehand. A portion that overflows is given up and tried again smaller, and after a
-//! portion with room to spare the next one is larger. The reads that are given up are thus a bounded share of all.
+//! The sizes of groups are not known beforehand. A portion that is a little too large completes its first groups. One that
+//! overflows is given up and tried again smaller, and after a portion with room to spare the next one is larger. The reads that
+//! are given up are thus a bounded share of all.
 //!
 //! Invariants: the completed portions cover every group and time once, in the order of the answer. No window is divided.
 //! The groups of a portion have the same values up to some dimension, and are all that have certain values in that one. So
@@ -164,6 +165,14 @@ impl Portions {
             let width = next.abs_diff(anchor).saturating_mul(factor as u64).saturating_sub(1);
             self.cut = Some(Cut { rest, anchor: next, width, is_shortest: false });
         }
+    }
+
+    /// Moves past the groups that `is_whole`, after a read that had room for only `fitting` groups and has dropped the others.
+    pub(super) fn shortened(&mut self, fitting: usize, is_whole: impl Fn(&Key) -> bool) {
+        while self.groups().next().is_some_and(&is_whole) {
+            self.pass_group();
+        }
+        self.together = (fitting - fitting / FACTOR).clamp(1, GROUPS);
     }
 
     /// Leaves out the remaining times of a group that is being read, if its key begins like this.

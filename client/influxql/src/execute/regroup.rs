@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    collect::{Collector, Input},
+    collect::{Collector, Input, WhenFull},
     group::key_of,
     piece::{Group, Peeked, Piece, Pieces, Run},
     scan::Scanning,
@@ -87,7 +87,7 @@ impl Regrouping {
         let key = key_of(group);
         for (feed, _) in &mut self.feeds {
             while let Some(piece) = feed.head.take_if(|head| head.group.starts_with(group)) {
-                self.collector.add(&key, Input::Rows(piece.into_frame().0), false).await?;
+                self.collector.add(&key, Input::Rows(piece.into_frame().0), WhenFull::Grow).await?;
                 self.run.budget.pause().await;
                 feed.load().await?;
             }
@@ -108,7 +108,7 @@ impl Regrouping {
             if end == head.times().len() {
                 (feed.head, *taken) = (None, 0);
             }
-            self.collector.add(&key, Input::Rows(rows.unwrap_or_default()), false).await?;
+            self.collector.add(&key, Input::Rows(rows.unwrap_or_default()), WhenFull::Grow).await?;
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Reads one measurement, and turns the cluster's order, by series key, into that of the answer, by group and time.
 //!
 //! A scan first tries to read everything at once, which is all that a dashboard's query ever does. If that takes more
-//! than a fair share of memory, the scan stops, and lists from the index the groups that it has not finished. It passes on
-//! the groups before those, and reads the others in portions.
+//! than a fair share of memory, the scan drops its last groups or stops, and lists from the index the groups that it has not
+//! finished. It passes on the groups before those, and reads the others in portions.
 //!
 //! Invariants: no row of a group is passed on before all series of the group have been read up to its time. No row is of a
 //! series with a tag key that the statement's wildcards have missed.
@@ -22,7 +22,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    collect::{Collector, Input},
+    collect::{Collector, Input, WhenFull},
     group::{self, Grouper, Key},
     piece::{Piece, Pieces, Run, Sharing},
     portions::{Listing, Overflow, Portion, Portions},
@@ -138,12 +138,17 @@ impl Scanning {
             let listing = self.page().await?;
             return Ok(self.portions_of(listing));
         }
-        let Some((seen, series)) = self.read(None).await? else {
+        let (overflow, series) = self.read(None).await?.unzip();
+        if overflow.is_none() && self.collector.first_dropped().is_none() {
             return Ok(self.portions_of(Listing::default()));
-        };
-        let listing = self.unfinished(&series).await?;
+        }
+        let fitting = self.collector.groups();
+        let listing = self.unfinished(series.as_deref()).await?;
         let mut portions = self.portions_of(listing);
-        portions.overflowed(None, seen);
+        match overflow {
+            Some(seen) => portions.overflowed(None, seen),
+            None => portions.shortened(fitting, |_| false),
+        }
         Ok(portions)
     }
 
@@ -160,7 +165,7 @@ impl Scanning {
         let Page { limit, offset } = self.scan.series;
         let wanted = limit.map_or(usize::MAX, |limit| limit.saturating_add(offset));
         let mut groups = BTreeSet::new();
-        self.list(&mut groups, &[], wanted.saturating_add(1)).await?;
+        self.list(&mut groups, Some(&[]), wanted.saturating_add(1)).await?;
         let greater = if groups.len() > wanted { groups.pop_last() } else { None };
         let less = (0..offset).map_while(|_| groups.pop_first()).last();
         let (before, after) = if self.run.descending { (greater, less) } else { (less, greater) };
@@ -168,18 +173,20 @@ impl Scanning {
         Ok(Listing { before, groups, after })
     }
 
-    /// The groups that remain after a read has stopped at a key. The collector keeps those that come before them.
-    async fn unfinished(&mut self, series: &Bytes) -> Result<Listing, Error> {
+    /// The groups that remain after a read has dropped some, or has stopped at a key. The collector keeps those before them.
+    async fn unfinished(&mut self, series: Option<&[u8]>) -> Result<Listing, Error> {
         let mut groups = BTreeSet::new();
-        match series.is_empty() {
+        match series {
             // The read has stopped before its last stretch, or in the first table of a shard, so no group is known to be whole.
-            true => self.collector.clear(),
-            false => _ = groups.insert(Key::from(self.grouper.of(series))),
+            Some([]) => self.collector.clear(),
+            Some(series) => _ = groups.insert(Key::from(self.grouper.of(series))),
+            None => {}
         }
+        groups.extend(self.collector.first_dropped().cloned());
         self.list(&mut groups, series, usize::MAX).await?;
         let first = self.run.first(groups.first().into_iter().chain(groups.last())).cloned();
         while let (Some(first), Some(last)) = (&first, self.collector.last())
-            && self.run.first([first, last].into_iter()) == Some(first)
+            && !self.run.precedes(last, first)
         {
             self.list_last_collected(&mut groups).await?;
         }
@@ -217,17 +224,20 @@ impl Scanning {
         Ok(())
     }
 
-    /// Adds the groups of the series after the key `from`, and keeps the `most` least ones.
+    /// Adds the dropped groups and those of the series after the key `from`, and keeps the `most` least ones.
     async fn list(
         &mut self,
         groups: &mut BTreeSet<Key>,
-        from: &[u8],
+        from: Option<&[u8]>,
         most: usize,
     ) -> Result<(), Error> {
-        let mut keys = self.keys(from);
+        let has_dropped = self.collector.first_dropped().is_some();
+        let mut keys = self.keys(from.filter(|_| !has_dropped).unwrap_or_default());
         while let Some(series) = keys.try_next().await? {
             self.run.budget.pause().await;
-            if series[..] <= *from
+            let is_unfinished = from.is_some_and(|from| series[..] > *from)
+                || has_dropped && self.collector.has_dropped(self.grouper.of(&series));
+            if !is_unfinished
                 || has_new_tag(&self.scan, &series)
                 || !shape::selects(&self.scan.selector, &series, &self.run.budget).await?
             {
@@ -285,6 +295,8 @@ impl Scanning {
         if let Some((seen, _)) = overflow {
             self.collector.clear();
             portions.overflowed(Some(portion), seen);
+        } else if self.collector.first_dropped().is_some() {
+            portions.shortened(self.collector.groups(), |it| !self.collector.has_dropped(it));
         } else {
             portions.completed(portion, self.collector.bytes(), self.run.budget.fair_bytes());
         }
@@ -327,8 +339,8 @@ impl Scanning {
         items.map_ok(cut).try_flatten().boxed()
     }
 
-    /// Collects the answer, for the groups of a portion or else for all. A divisible read stops when it
-    /// overflows, and then also returns a key before which it has read all series.
+    /// Collects the answer, for the groups of a portion or else for all. A divisible read may drop its last groups. It stops
+    /// if that does not help, and then also returns a key before which it has read all series.
     async fn read(
         &mut self,
         portion: Option<&Portion>,
@@ -345,10 +357,8 @@ impl Scanning {
         }
     }
 
-    /// Forgets what was read, and from now on reads only series whose tag keys are known. That needs their keys, so the
-    /// nodes send no more tables.
+    /// From now on reads only series whose tag keys are known. That needs their keys, so the nodes send no more tables.
     fn leave_out_new_tags(&mut self) {
-        self.collector.clear();
         if let Some(known) = self.scan.known_tags.take() {
             let filter = SeriesFilter::new(move |series| has_only(&known, series));
             self.unfiltered = filter.over(Arc::clone(&self.run.source), self.run.budget.clone());
@@ -377,8 +387,9 @@ impl Scanning {
         let query = portion.map_or_else(|| self.scan.query.clone(), |it| self.query_of(it));
         let (mut items, expected) = (self.items(query), self.scan.expected_fields());
         let Self { run, scan, grouper, collector, .. } = self;
+        collector.clear();
         let (slots, limits) = (&scan.shape.slots, run.budget.limits());
-        let mut seen = Seen { portion, earliest: i64::MAX, latest: i64::MIN };
+        let mut seen = Seen { portion, has_place: false, earliest: i64::MAX, latest: i64::MIN };
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
         // A table counts the series of its shard so far. These are the greatest of those counts, and their sum.
         let (mut greatest, mut sum, mut overflow) = (0_u64, 0_u64, None);
@@ -404,6 +415,7 @@ impl Scanning {
                 is_wanted =
                     seen.wants(key) && shape::selects(&scan.selector, &series, &run.budget).await?;
             }
+            seen.has_place = !place.is_empty();
             let fits = match item {
                 Reduced::Groups(table) => {
                     has_tables = true;
@@ -417,12 +429,12 @@ impl Scanning {
                 Reduced::Rows(_, rows) => {
                     let Some(times) = rows.time_range().filter(|_| is_wanted) else { continue };
                     let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
-                    collector.add(key, Input::Rows(frame), seen.is_divisible_with(times)).await?
+                    collector.add(key, Input::Rows(frame), seen.when_full(times)).await?
                 }
                 Reduced::Windows(it) => {
                     let Some(times) = starts(&it).filter(|_| is_wanted) else { continue };
                     let input = Input::Partials(slots, &it.fields);
-                    collector.add(key, input, seen.is_divisible_with(times)).await?
+                    collector.add(key, input, seen.when_full(times)).await?
                 }
             };
             if !fits {
@@ -476,6 +488,8 @@ fn has_only(known: &BTreeSet<String>, series: &[u8]) -> bool {
 /// The earliest and the latest time of a row, or start of a window, that a read has collected.
 struct Seen<'a> {
     portion: Option<&'a Portion>,
+    /// Whether the last item has come with a key before which all series have been read.
+    has_place: bool,
     earliest: i64,
     latest: i64,
 }
@@ -486,10 +500,14 @@ impl Seen<'_> {
         self.portion.is_none_or(|it| *it.ends[0] <= *group && *group <= *it.ends[1])
     }
 
-    /// Notes some times, and returns whether a smaller read would leave out some of what this one has collected.
-    fn is_divisible_with(&mut self, (first, last): (i64, i64)) -> bool {
+    /// Notes the times of some input, and returns what to do if there is no room for it.
+    fn when_full(&mut self, (first, last): (i64, i64)) -> WhenFull {
         (self.earliest, self.latest) = (self.earliest.min(first), self.latest.max(last));
-        self.portion.is_none_or(|portion| portion.is_divisible(self.earliest, self.latest))
+        match self.portion {
+            Some(portion) if !portion.is_divisible(self.earliest, self.latest) => WhenFull::Grow,
+            None if self.has_place => WhenFull::StopOrDrop,
+            _ => WhenFull::Drop,
+        }
     }
 
     /// Adds the wanted groups of a table. Returns false if the read overflows.
@@ -506,11 +524,8 @@ impl Seen<'_> {
             let has_value = |cell: &usize| table.fields().iter().any(|it| it.count(*cell) > 0);
             let ends = cells.clone().find(has_value).zip(cells.clone().rfind(has_value));
             let Some((first, last)) = ends.filter(|_| self.wants(group)) else { continue };
-            let is_divisible =
-                self.is_divisible_with((table.starts()[first], table.starts()[last]));
-            if !collector
-                .add(group, Input::Table(slots, table, first..last + 1), is_divisible)
-                .await?
+            let when_full = self.when_full((table.starts()[first], table.starts()[last]));
+            if !collector.add(group, Input::Table(slots, table, first..last + 1), when_full).await?
             {
                 return Ok(false);
             }

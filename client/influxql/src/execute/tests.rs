@@ -21,14 +21,25 @@ mod shared_chunks;
 
 const SECOND: i64 = 1_000_000_000;
 
-/// A source that counts its calls, and that can show an old map until it is first asked something.
+/// A source that counts its calls and what it delivers, and that can show an old map until it is first asked something.
 struct Watched {
     memory: Memory,
     calls: AtomicUsize,
+    delivered: Arc<AtomicUsize>,
     old_map: Mutex<Option<Arc<ClusterMap>>>,
 }
 
 impl Watched {
+    fn new(memory: Memory) -> Arc<Self> {
+        let (calls, delivered, old_map) = Default::default();
+        Arc::new(Self { memory, calls, delivered, old_map })
+    }
+
+    fn counted<T: Send + 'static>(&self, items: Items<T>, size: fn(&T) -> usize) -> Items<T> {
+        let sum = Arc::clone(&self.delivered);
+        Box::pin(items.inspect_ok(move |item| _ = sum.fetch_add(size(item), Relaxed)))
+    }
+
     fn call(&self) -> &Memory {
         self.calls.fetch_add(1, Relaxed);
         self.old_map.lock().unwrap().take();
@@ -46,7 +57,7 @@ impl Source for Watched {
     }
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.call().rows(query)
+        self.counted(self.call().rows(query), |(_, rows)| rows.len())
     }
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
@@ -54,7 +65,7 @@ impl Source for Watched {
     }
 
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.call().groups(query, grouping)
+        self.counted(self.call().groups(query, grouping), |(_, item)| item.bytes())
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
@@ -87,7 +98,7 @@ async fn source() -> Arc<Watched> {
     }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    Arc::new(Watched { memory, calls: AtomicUsize::new(0), old_map: Mutex::new(None) })
+    Watched::new(memory)
 }
 
 type Row = (Arc<Series>, i64, Vec<Option<Value>>);
@@ -131,7 +142,7 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
         for order in ["", " ORDER BY time DESC", " LIMIT 70 OFFSET 9"] {
             let text = format!("{text}{order}");
             let (whole, few) = ask(&source, Limits::default(), &text).await.unwrap();
-            let little = Limits { memory_bytes: 56 << 10, ..Limits::default() };
+            let little = Limits { memory_bytes: 60 << 10, ..Limits::default() };
             let (divided, more) = ask(&source, little, &text).await.expect(&text);
             assert!(divided == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
             assert!(
@@ -139,6 +150,39 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
                 "{text}: {few}, {more}"
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
+    // The keys begin with `a`, so the groups of `b` arrive out of their order.
+    let mut batch = Batch::new();
+    for (series, step) in (0..40_i64).flat_map(|series| (0..100).map(move |step| (series, step))) {
+        let point = Point::builder("m").tag("a", (series % 7).to_string());
+        let point = point.tag("b", (series % 20).to_string()).field("v", step * 37 % 101 + series);
+        batch.push(&point.at(step * SECOND + series).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let source = Watched::new(memory);
+    for text in [
+        "SELECT v FROM m GROUP BY b",
+        "SELECT v FROM m GROUP BY a, b ORDER BY time DESC",
+        "SELECT median(v), stddev(v) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), b",
+        "SELECT mean(v), max(v) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), b",
+    ] {
+        let (whole, few) = ask(&source, Limits::default(), text).await.unwrap();
+        let (mut before, mut calls) = (source.delivered.swap(0, Relaxed), few);
+        let sizes = std::iter::successors(Some(4 << 20), |bytes| Some(bytes * 10 / 11));
+        for memory_bytes in sizes.take_while(|bytes| *bytes > 128 << 10) {
+            let limits = Limits { memory_bytes, ..Limits::default() };
+            let (divided, more) = ask(&source, limits, text).await.expect(text);
+            let read = source.delivered.swap(0, Relaxed);
+            assert!(divided == whole, "{text}: {memory_bytes}");
+            assert!(read * 10 <= before * 16, "{text}: {before}, then {read} at {memory_bytes}");
+            (before, calls) = (read, more);
+        }
+        assert!(calls > few, "{text}");
     }
 }
 
