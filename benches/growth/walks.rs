@@ -53,7 +53,7 @@ impl Walk {
     }
 }
 
-pub const WALKS: [Walk; 11] = [
+pub const WALKS: [Walk; 12] = [
     Walk { name: "shards", from: 10, to: 290, data: Data::Stored(shards), cases: SHARDS },
     Walk { name: "series", from: 20, to: 8_000, data: Data::Stored(series), cases: SERIES },
     Walk { name: "listed-series", from: 20, to: 6_000, data: Data::Stored(listed), cases: LISTED },
@@ -66,6 +66,13 @@ pub const WALKS: [Walk; 11] = [
     },
     Walk { name: "fields", from: 20, to: 1_600, data: Data::Stored(fields), cases: FIELDS },
     Walk { name: "windows", from: 100, to: 12_000, data: Data::Stored(windows), cases: WINDOWS },
+    Walk {
+        name: "one-series",
+        from: 40_000,
+        to: 330_000,
+        data: Data::Stored(one_series),
+        cases: ONE_SERIES,
+    },
     Walk { name: "rows", from: 500, to: 5_000, data: Data::Stored(rows), cases: ROWS },
     Walk {
         name: "measurements",
@@ -236,6 +243,24 @@ const WINDOWS: &[Case] = &[
     ),
     query!("rows", n => 20 * n, "SELECT value FROM m WHERE {}", first(n)),
     Case { name: "remote read", request: |n| remote_read("m", n, 20 * n) },
+];
+
+/// One host has a point in each second, so a scan can divide only its times.
+fn one_series(sizes: &[u64]) -> Writes {
+    let end = largest(sizes);
+    Box::new((0..end).step_by(5_000).map(move |at| lines("m", 0..1, at..end.min(at + 5_000))))
+}
+
+const ONE_SERIES: &[Case] = &[
+    query!(
+        "sum of a subquery", n => 1,
+        "SELECT sum(max) FROM (SELECT max(value) FROM m GROUP BY time(1s)) WHERE {}", first(n)
+    ),
+    query!(
+        "sum of medians", n => 1,
+        "SELECT sum(median) FROM (SELECT median(value) FROM m GROUP BY time(4s)) WHERE {}", first(n)
+    ),
+    query!("integral", n => 1, "SELECT integral(value) FROM m WHERE {}", first(n)),
 ];
 
 /// Each size has a measurement in which four hosts have so many rows on each day of a week.

@@ -109,6 +109,19 @@ impl Frame {
             Some(rows) => self.take(&rows[..count.min(rows.len())]),
             None => self.slice(0..count),
         };
+        self.detach();
+    }
+
+    /// Keeps the rows within some times.
+    pub(crate) fn retain(&mut self, times: &Range<i64>) {
+        let rows = Vec::from_iter((0..self.len()).filter(|row| times.contains(&self.times[*row])));
+        if rows.len() < self.len() {
+            *self = self.take(&rows);
+        }
+    }
+
+    /// Copies the texts, so that they keep no larger buffer alive.
+    pub(crate) fn detach(&mut self) {
         self.columns.iter_mut().for_each(Column::detach);
     }
 

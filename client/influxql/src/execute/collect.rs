@@ -29,7 +29,7 @@ use crate::{
 mod dropping;
 
 use dropping::Dropped;
-pub(super) use dropping::WhenFull;
+pub(super) use dropping::{KeptTimes, WhenFull};
 
 /// How many rows beyond twice a `LIMIT` are gathered before they are sorted and cut.
 const SPARE_ROWS: usize = 1_024;
@@ -58,7 +58,7 @@ pub(super) struct Collector {
 pub(super) enum Input<'a> {
     Rows(Frame),
     /// The partial aggregates of one series. Its fields ascend by id, and the slots say which reduction reads which.
-    Partials(&'a [Slot], &'a [FieldWindows]),
+    Partials(&'a [Slot], &'a mut [FieldWindows]),
     /// The same for many series: some cells of a table.
     Table(&'a [Slot], &'a Table, Range<usize>),
 }
@@ -127,14 +127,14 @@ impl Collector {
         if self.headroom.run.descending { keys.next() } else { keys.next_back() }
     }
 
-    /// Forgets the rows of the group that comes last in the answer, and returns its key.
+    /// Drops the group that comes last in the answer, and returns its key.
     pub(super) fn forget_last(&mut self) -> Option<Key> {
         let descending = self.headroom.run.descending;
         let (key, state) =
             if descending { self.groups.pop_first() } else { self.groups.pop_last() }?;
         self.headroom.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         self.headroom.held.force(self.headroom.bytes);
-        self.dropped.kept_inputs -= state.inputs;
+        self.dropped.note_forgotten(&key, &state);
         Some(key)
     }
 
@@ -148,8 +148,11 @@ impl Collector {
         if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
             return Ok(true);
         }
-        let (count, mut steps) = (input.len(), 0);
-        while !self.has_dropped(key) {
+        let (count, mut taken, mut steps) = (input.len(), 0, 0);
+        while self.takes(key, &mut input) {
+            if steps == 0 {
+                taken = input.len();
+            }
             let (headroom, work) = (&mut self.headroom, &*self.work);
             // Copying a known key in vain costs less than searching twice for a new one.
             let state = self.groups.entry(key.into()).or_insert_with(|| {
@@ -175,15 +178,15 @@ impl Collector {
                 _ => true,
             };
             if fits && headroom.make(0, is_divisible).await? {
-                self.dropped.note_kept(state, count);
-                return Ok(true);
+                self.dropped.note_kept(state, taken);
+                break;
             }
-            if !self.drop_last(when_full) {
+            // This step is rare, and its future is large.
+            if !Box::pin(self.drop_end(when_full)).await? {
                 return Ok(false);
             }
-            self.headroom.run.budget.pause().await;
         }
-        Ok(self.dropped.note_ignored(count))
+        Ok(self.dropped.note_delivered(count))
     }
 
     /// Takes out the next rows of the group that comes first in the answer, or many groups if they may share a piece.

@@ -1,6 +1,6 @@
 //! Divides a read that is too large for memory into portions: several groups, or some windows of one group.
 //!
-//! The sizes of groups are not known beforehand. A portion that is a little too large completes its first groups. One that
+//! The sizes of groups are not known beforehand. A portion that is a little too large completes its first groups or times. One that
 //! overflows is given up and tried again smaller, and after a portion with room to spare the next one is larger. The reads that
 //! are given up are thus a bounded share of all.
 //!
@@ -13,7 +13,10 @@ use std::{collections::BTreeSet, ops::Range};
 use bytes::Bytes;
 use quorate_protocol::select::Grid;
 
-use super::group::{Key, parts, shared, value_of};
+use super::{
+    collect::{Collector, KeptTimes},
+    group::{Key, parts, shared, value_of},
+};
 
 /// By how much a portion shrinks or grows at most in one step.
 const FACTOR: usize = 4;
@@ -167,12 +170,22 @@ impl Portions {
         }
     }
 
-    /// Moves past the groups that `is_whole`, after a read that had room for only `fitting` groups and has dropped the others.
-    pub(super) fn shortened(&mut self, fitting: usize, is_whole: impl Fn(&Key) -> bool) {
-        while self.groups().next().is_some_and(&is_whole) {
+    /// Moves past what a collector has kept of a read whose end it has dropped. The next portion is a little smaller than that.
+    pub(super) fn shortened(&mut self, collector: &Collector) {
+        while self.groups().next().is_some_and(|group| !collector.has_dropped(group)) {
             self.pass_group();
         }
+        let fitting = collector.groups();
         self.together = (fitting - fitting / FACTOR).clamp(1, GROUPS);
+        let Some(KeptTimes { range, width }) = collector.kept_times() else { return };
+        // The group may be newer than the list.
+        self.listing.groups.extend(collector.first_dropped().cloned());
+        let all = self.cut.take().map_or(self.times.clone(), |cut| cut.rest);
+        let (rest, anchor) = match self.descending {
+            true => (all.start..range.start, range.start - 1),
+            false => (range.end..all.end, range.end),
+        };
+        self.cut = Some(Cut { rest, anchor, width: *width, is_shortest: false });
     }
 
     /// Leaves out the remaining times of a group that is being read, if its key begins like this.

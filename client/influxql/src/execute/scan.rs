@@ -1,7 +1,7 @@
 //! Reads one measurement, and turns the cluster's order, by series key, into that of the answer, by group and time.
 //!
 //! A scan first tries to read everything at once, which is all that a dashboard's query ever does. If that takes more
-//! than a fair share of memory, the scan drops its last groups or stops, and lists from the index the groups that it has not
+//! than a fair share of memory, the scan drops the end of its answer or stops, and lists from the index the groups that it has not
 //! finished. It passes on the groups before those, and reads the others in portions.
 //!
 //! Invariants: no row of a group is passed on before all series of the group have been read up to its time. No row is of a
@@ -18,7 +18,7 @@ use quorate_client::{
 use quorate_protocol::{
     id::FieldId,
     point::key::{tags_of, unescaped_tag},
-    select::{Condition, Grid, Grouping, Listed, Table},
+    select::{Condition, Grouping, Listed, Table},
 };
 
 use super::{
@@ -34,7 +34,7 @@ use crate::{
     ast::Page,
     error::{Error, Limit},
     limits::{Budget, Held},
-    plan::tree::{Scan, Slot, Work},
+    plan::tree::{Scan, Slot},
     series_filter::narrowed,
     source::{self, Items, Keys, Source, by_series},
 };
@@ -142,22 +142,18 @@ impl Scanning {
         if overflow.is_none() && self.collector.first_dropped().is_none() {
             return Ok(self.portions_of(Listing::default()));
         }
-        let fitting = self.collector.groups();
         let listing = self.unfinished(series.as_deref()).await?;
         let mut portions = self.portions_of(listing);
         match overflow {
             Some(seen) => portions.overflowed(None, seen),
-            None => portions.shortened(fitting, |_| false),
+            None => portions.shortened(&self.collector),
         }
         Ok(portions)
     }
 
     fn portions_of(&self, listing: Listing) -> Portions {
-        let grid = match &self.scan.work {
-            Work::Sort { .. } => Grid::new(1, 0),
-            Work::Reduce { grid, .. } => grid.as_deref().cloned().unwrap_or(Grid::WHOLE),
-        };
-        Portions::new(listing, self.scan.query.from..self.scan.query.to, grid, self.run.descending)
+        let Scan { query, work, .. } = &*self.scan;
+        Portions::new(listing, query.from..query.to, work.windows(), self.run.descending)
     }
 
     /// The groups of `SLIMIT` and `SOFFSET`. As in InfluxDB, those count in ascending order.
@@ -184,6 +180,9 @@ impl Scanning {
         }
         groups.extend(self.collector.first_dropped().cloned());
         self.list(&mut groups, series, usize::MAX).await?;
+        if series.is_none() && self.collector.kept_times().is_some() {
+            return Ok(Listing { groups, ..Listing::default() });
+        }
         let first = self.run.first(groups.first().into_iter().chain(groups.last())).cloned();
         while let (Some(first), Some(last)) = (&first, self.collector.last())
             && !self.run.precedes(last, first)
@@ -296,7 +295,7 @@ impl Scanning {
             self.collector.clear();
             portions.overflowed(Some(portion), seen);
         } else if self.collector.first_dropped().is_some() {
-            portions.shortened(self.collector.groups(), |it| !self.collector.has_dropped(it));
+            portions.shortened(&self.collector);
         } else {
             portions.completed(portion, self.collector.bytes(), self.run.budget.fair_bytes());
         }
@@ -339,7 +338,7 @@ impl Scanning {
         items.map_ok(cut).try_flatten().boxed()
     }
 
-    /// Collects the answer, for the groups of a portion or else for all. A divisible read may drop its last groups. It stops
+    /// Collects the answer, for the groups of a portion or else for all. A divisible read may drop its end. It stops
     /// if that does not help, and then also returns a key before which it has read all series.
     async fn read(
         &mut self,
@@ -431,9 +430,9 @@ impl Scanning {
                     let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
                     collector.add(key, Input::Rows(frame), seen.when_full(times)).await?
                 }
-                Reduced::Windows(it) => {
+                Reduced::Windows(mut it) => {
                     let Some(times) = starts(&it).filter(|_| is_wanted) else { continue };
-                    let input = Input::Partials(slots, &it.fields);
+                    let input = Input::Partials(slots, &mut it.fields);
                     collector.add(key, input, seen.when_full(times)).await?
                 }
             };
@@ -505,8 +504,10 @@ impl Seen<'_> {
         (self.earliest, self.latest) = (self.earliest.min(first), self.latest.max(last));
         match self.portion {
             Some(portion) if !portion.is_divisible(self.earliest, self.latest) => WhenFull::Grow,
-            None if self.has_place => WhenFull::StopOrDrop,
-            _ => WhenFull::Drop,
+            _ => WhenFull::Drop {
+                seen: (self.earliest, self.latest),
+                has_place: self.has_place && self.portion.is_none(),
+            },
         }
     }
 

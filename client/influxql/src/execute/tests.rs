@@ -24,15 +24,16 @@ const SECOND: i64 = 1_000_000_000;
 /// A source that counts its calls and what it delivers, and that can show an old map until it is first asked something.
 struct Watched {
     memory: Memory,
+    table_bytes: u32,
     calls: AtomicUsize,
     delivered: Arc<AtomicUsize>,
     old_map: Mutex<Option<Arc<ClusterMap>>>,
 }
 
 impl Watched {
-    fn new(memory: Memory) -> Arc<Self> {
+    fn new(memory: Memory, table_bytes: u32) -> Arc<Self> {
         let (calls, delivered, old_map) = Default::default();
-        Arc::new(Self { memory, calls, delivered, old_map })
+        Arc::new(Self { memory, table_bytes, calls, delivered, old_map })
     }
 
     fn counted<T: Send + 'static>(&self, items: Items<T>, size: fn(&T) -> usize) -> Items<T> {
@@ -65,6 +66,7 @@ impl Source for Watched {
     }
 
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        let grouping = Grouping { bytes: grouping.bytes.min(self.table_bytes), ..grouping };
         self.counted(self.call().groups(query, grouping), |(_, item)| item.bytes())
     }
 
@@ -98,7 +100,7 @@ async fn source() -> Arc<Watched> {
     }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    Watched::new(memory)
+    Watched::new(memory, u32::MAX)
 }
 
 type Row = (Arc<Series>, i64, Vec<Option<Value>>);
@@ -160,29 +162,55 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
     for (series, step) in (0..40_i64).flat_map(|series| (0..100).map(move |step| (series, step))) {
         let point = Point::builder("m").tag("a", (series % 7).to_string());
         let point = point.tag("b", (series % 20).to_string()).field("v", step * 37 % 101 + series);
-        batch.push(&point.at(step * SECOND + series).unwrap());
+        batch.push(&point.at(step * SECOND + series * SECOND / 40).unwrap());
     }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    let source = Watched::new(memory);
-    for text in [
-        "SELECT v FROM m GROUP BY b",
-        "SELECT v FROM m GROUP BY a, b ORDER BY time DESC",
-        "SELECT median(v), stddev(v) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), b",
-        "SELECT mean(v), max(v) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), b",
+    let (tables, partials) = (memory.clone(), memory.without_pushdown());
+    let [tables, partials] = [tables, partials].map(|it| Watched::new(it, 32 << 10));
+    // No series has the tag `c`, so it makes one group.
+    for (source, text) in [
+        (&tables, "SELECT v FROM m GROUP BY b"),
+        (&tables, "SELECT v FROM m GROUP BY a, b ORDER BY time DESC"),
+        (&tables, "SELECT median(v), stddev(v) FROM m GROUP BY time(1s), b fill(none)"),
+        (&tables, "SELECT mean(v), max(v) FROM m GROUP BY time(1s), b fill(none)"),
+        (&tables, "SELECT v FROM m ORDER BY time DESC"),
+        (&tables, "SELECT difference(v) FROM m GROUP BY c"),
+        (&tables, "SELECT median(v), mode(v) FROM m GROUP BY time(1s) fill(none)"),
+        (&tables, "SELECT mean(v), max(v) FROM m GROUP BY time(50ms), c fill(none)"),
+        (&partials, "SELECT mean(v) FROM m GROUP BY time(50ms) fill(none) ORDER BY time DESC"),
     ] {
-        let (whole, few) = ask(&source, Limits::default(), text).await.unwrap();
+        let (whole, few) = ask(source, Limits::default(), text).await.unwrap();
         let (mut before, mut calls) = (source.delivered.swap(0, Relaxed), few);
-        let sizes = std::iter::successors(Some(4 << 20), |bytes| Some(bytes * 10 / 11));
-        for memory_bytes in sizes.take_while(|bytes| *bytes > 128 << 10) {
+        let sizes = std::iter::successors(Some(2 << 20), |bytes| Some(bytes * 10 / 11));
+        for memory_bytes in sizes.take_while(|bytes| *bytes > 192 << 10) {
             let limits = Limits { memory_bytes, ..Limits::default() };
-            let (divided, more) = ask(&source, limits, text).await.expect(text);
+            let (divided, more) = ask(source, limits, text).await.expect(text);
             let read = source.delivered.swap(0, Relaxed);
             assert!(divided == whole, "{text}: {memory_bytes}");
             assert!(read * 10 <= before * 16, "{text}: {before}, then {read} at {memory_bytes}");
             (before, calls) = (read, more);
         }
         assert!(calls > few, "{text}");
+    }
+}
+
+#[tokio::test]
+async fn groups_that_make_room_for_the_list_of_dropped_ones_are_read_again() {
+    // The first group has most rows, so the first read is worth finishing although it keeps few groups.
+    let mut batch = Batch::new();
+    for (group, step) in (0..4_000).map(|step| (0, step)).chain((1..1_200).map(|at| (at, 0))) {
+        let point = Point::builder("m").tag("a", format!("{group:040}")).field("v", group + step);
+        batch.push(&point.at(step * SECOND).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let (source, text) = (Watched::new(memory, u32::MAX), "SELECT stddev(v) FROM m GROUP BY a");
+    let (whole, _) = ask(&source, Limits::default(), text).await.unwrap();
+    assert_eq!(whole.len(), 1_200);
+    for kib in [150, 160, 170] {
+        let limits = Limits { memory_bytes: kib << 10, ..Limits::default() };
+        assert!(ask(&source, limits, text).await.unwrap().0 == whole, "{kib} KiB");
     }
 }
 

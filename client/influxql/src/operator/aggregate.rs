@@ -257,6 +257,11 @@ impl Aggregator {
         scratch + 3 * rows * (8 + slot + self.beside * size_of::<Value>())
     }
 
+    /// Forgets the windows that start outside some times.
+    pub(crate) fn retain(&mut self, starts: &Range<i64>) {
+        self.reducer.retain(starts);
+    }
+
     /// Closes the windows before that of `time`, and gives their results as [`Self::finish`] does. No later row
     /// may belong to them.
     pub(crate) fn take_before(&mut self, time: i64, stamp: Stamp) -> Result<Frame, Overflow> {
@@ -371,6 +376,8 @@ trait Reducer: Debug + Send + Sync {
 
     /// The most rows that closing all windows gives, and the memory that it takes to put them in order.
     fn results(&self) -> (usize, usize);
+
+    fn retain(&mut self, starts: &Range<i64>);
 
     /// Gives the results of the windows that start before a time, or of all, and forgets them.
     fn close(&mut self, before: Option<i64>, output: &mut Output);
@@ -497,6 +504,13 @@ impl<S: State> Reducer for Windows<S> {
             .map(S::results)
             .fold((0, 0), |(rows, most), (more, scratch)| (rows + more, scratch.max(most)));
         (rows, merging + scratch)
+    }
+
+    fn retain(&mut self, starts: &Range<i64>) {
+        self.states.retain(|(start, _)| starts.contains(start));
+        self.late.retain(|start, _| starts.contains(start));
+        let states = self.states.iter().map(|(_, state)| state).chain(self.late.values());
+        self.held = states.map(S::bytes).sum();
     }
 
     fn close(&mut self, before: Option<i64>, output: &mut Output) {

@@ -182,3 +182,13 @@ pub(crate) enum Work {
     /// The rows are reduced, to one frame for each reduction. The columns `beside` stay with the rows that are selected.
     Reduce { reductions: Vec<Reduction>, grid: Option<Arc<Grid>>, beside: Range<usize> },
 }
+
+impl Work {
+    /// The windows between which the times of a group may be cut.
+    pub(crate) fn windows(&self) -> Grid {
+        match self {
+            Self::Sort { .. } => Grid::new(1, 0),
+            Self::Reduce { grid, .. } => grid.as_deref().cloned().unwrap_or(Grid::WHOLE),
+        }
+    }
+}

@@ -1,41 +1,63 @@
-//! Lets a read that does not fit into memory finish its first groups, by dropping those that come last in the answer.
+//! Lets a read that does not fit into memory finish the beginning of its answer, by dropping the end.
 //!
-//! A read that is a little too large thus repeats only a little. One that is much too large stops early instead.
+//! The last groups go first, and then the last times of the only group that remains. A read that is a little too large thus
+//! repeats only a little. One that is much too large stops early instead.
 //!
-//! Invariant: every group before the first dropped one has had all its input so far, and no other group is kept.
+//! Invariants: every group before the first dropped one has had all its input so far. No other group is kept, except that
+//! the first dropped one keeps its first times if it is alone. No window is divided.
 
-use super::{Collector, Key, State};
+use std::{mem::replace, ops::Range};
+
+use super::{Collector, Content, Input, Key, State};
+use crate::{column::Frame, error::Error, limits::Budget, operator::Aggregator};
 
 /// What a collector does when its groups would take more than a fair share of memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::execute) enum WhenFull {
     /// No smaller read would help, so it takes more.
     Grow,
-    /// It drops its last groups.
-    Drop,
-    /// The read can tell which series it has delivered whole. It loses little by stopping if groups arrive in their order.
-    StopOrDrop,
+    Drop {
+        /// The earliest and the latest time of the read so far.
+        seen: (i64, i64),
+        /// Whether the read can tell which series it has delivered whole. It then loses little by stopping, if the groups
+        /// arrive in their order.
+        has_place: bool,
+    },
+}
+
+/// The times that a group keeps after it has dropped its last ones.
+#[derive(Clone)]
+pub(in crate::execute) struct KeptTimes {
+    /// One end is the boundary of a window, and the other is open.
+    pub(in crate::execute) range: Range<i64>,
+    /// How far the data of these times reaches.
+    pub(in crate::execute) width: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Dropped {
     /// The dropped group that comes first in the answer.
     first: Option<Key>,
-    /// How many rows or cells the read has delivered, and how many of those belong to the groups that are kept.
+    kept_times: Option<KeptTimes>,
+    /// How many rows or cells the read has delivered, and about how many of those are kept.
     inputs: usize,
-    pub(super) kept_inputs: usize,
+    kept_inputs: usize,
 }
 
 impl Dropped {
     pub(super) const fn note_kept(&mut self, group: &mut State, count: usize) {
-        self.inputs += count;
         self.kept_inputs += count;
         group.inputs += count;
-        group.last_input = self.inputs;
+        group.last_input = self.inputs + count;
     }
 
-    /// Notes some input of a dropped group, and returns whether the read is still worth finishing.
-    pub(super) const fn note_ignored(&mut self, count: usize) -> bool {
+    pub(super) fn note_forgotten(&mut self, key: &Key, group: &State) {
+        self.kept_inputs -= group.inputs;
+        (self.first, self.kept_times) = (Some(key.clone()), None);
+    }
+
+    /// Notes some input, whether it was kept or not, and returns whether the read is still worth finishing.
+    pub(super) const fn note_delivered(&mut self, count: usize) -> bool {
         self.inputs += count;
         self.is_worth_finishing()
     }
@@ -47,23 +69,45 @@ impl Dropped {
 }
 
 impl Collector {
-    /// This group and all that follow it in the answer must be read again.
+    /// This group and all that follow it in the answer must be read again, apart from the [`Self::kept_times`].
     pub(in crate::execute) const fn first_dropped(&self) -> Option<&Key> {
         self.dropped.first.as_ref()
+    }
+
+    pub(in crate::execute) const fn kept_times(&self) -> Option<&KeptTimes> {
+        self.dropped.kept_times.as_ref()
     }
 
     pub(in crate::execute) fn has_dropped(&self, group: &[u8]) -> bool {
         self.first_dropped().is_some_and(|first| !self.headroom.run.precedes(group, first))
     }
 
-    /// Makes room by dropping a group. Returns false if the read should stop instead.
-    pub(super) fn drop_last(&mut self, when_full: WhenFull) -> bool {
-        let may_stop = when_full == WhenFull::StopOrDrop && self.dropped.first.is_none();
-        if self.groups.len() == 1 || may_stop && self.arrive_in_order() {
-            return false;
+    /// Cuts what has been dropped off an input, and returns whether something remains.
+    pub(super) fn takes(&mut self, group: &[u8], input: &mut Input<'_>) -> bool {
+        let is_dropped = self.has_dropped(group);
+        let Some(kept) = self.kept_times() else { return !is_dropped };
+        if !is_dropped {
+            self.forget_last();
+            return true;
         }
-        self.dropped.first = self.forget_last();
-        self.dropped.is_worth_finishing()
+        self.groups.contains_key(group) && {
+            input.retain(&kept.range);
+            input.len() > 0
+        }
+    }
+
+    /// Makes room by dropping the end of the answer. Returns false if the read should stop instead.
+    pub(super) async fn drop_end(&mut self, when_full: WhenFull) -> Result<bool, Error> {
+        let WhenFull::Drop { seen, has_place } = when_full else { return Ok(false) };
+        self.headroom.run.budget.pause().await;
+        if self.groups.len() == 1 {
+            return self.drop_last_times(seen).await;
+        }
+        if has_place && self.dropped.first.is_none() && self.arrive_in_order() {
+            return Ok(false);
+        }
+        self.forget_last();
+        Ok(self.dropped.is_worth_finishing())
     }
 
     /// Whether the first quarter of the groups has had nothing from the later half of the read.
@@ -71,5 +115,83 @@ impl Collector {
         let (mut groups, count) = (self.groups.values(), self.groups.len().div_ceil(4));
         let next = || if self.headroom.run.descending { groups.next_back() } else { groups.next() };
         std::iter::from_fn(next).take(count).all(|it| it.last_input <= self.dropped.inputs / 2)
+    }
+
+    /// Drops a quarter of the times of the only group, and assumes that they have a quarter of its input.
+    async fn drop_last_times(&mut self, seen: (i64, i64)) -> Result<bool, Error> {
+        let Some(kept) = self.three_quarters(seen) else { return Ok(false) };
+        let Self { groups, headroom, dropped, .. } = self;
+        let Some((key, state)) = groups.iter_mut().next() else { return Ok(false) };
+        state.inputs = state.inputs / 4 * 3;
+        dropped.kept_inputs = state.inputs;
+        let copy = match state.content {
+            Content::Rows(_) => state.bytes + state.content.finishing_bytes(),
+            _ => 0,
+        };
+        if !dropped.is_worth_finishing() || headroom.held.set(headroom.bytes + copy).is_err() {
+            return Ok(false);
+        }
+        let mut content = replace(&mut state.content, Content::Rows(Frame::default()));
+        let times = kept.range.clone();
+        let retain = move |_: &Budget| (content.retain(&times), content);
+        let before = state.bytes;
+        (state.bytes, state.content) = headroom.held.compute(before, retain).await?;
+        headroom.bytes = headroom.bytes + state.bytes - before;
+        headroom.held.force(headroom.bytes);
+        (dropped.first, dropped.kept_times) = (Some(key.clone()), Some(kept));
+        // A group without rows would count as part of the answer.
+        Ok(state.content.finishing_bytes() > 0)
+    }
+
+    /// The whole windows within the first three quarters of the times that have data and are still kept, if there are any.
+    fn three_quarters(&self, (earliest, latest): (i64, i64)) -> Option<KeptTimes> {
+        let Range { start, end } =
+            self.kept_times().map_or(i64::MIN..i64::MAX, |it| it.range.clone());
+        let (earliest, latest, grid) =
+            (earliest.max(start), latest.min(end - 1), self.work.windows());
+        let width = latest.abs_diff(earliest) / 4 * 3;
+        let range = match self.headroom.run.descending {
+            true => grid.bounds(latest.saturating_sub_unsigned(width)).1..i64::MAX,
+            false => i64::MIN..grid.bounds(earliest.saturating_add_unsigned(width)).0,
+        };
+        (range.start <= latest && earliest < range.end).then_some(KeptTimes { range, width })
+    }
+}
+
+impl Input<'_> {
+    /// Keeps the rows within some times, or the windows that start there.
+    fn retain(&mut self, times: &Range<i64>) {
+        match self {
+            Self::Rows(frame) => frame.retain(times),
+            Self::Partials(_, fields) => {
+                fields.iter_mut().for_each(|it| it.windows.retain(|(at, _)| times.contains(at)));
+            }
+            Self::Table(_, table, cells) => {
+                let (first, starts) = (cells.start, &table.starts()[cells.clone()]);
+                let before = |time: i64| first + starts.partition_point(|start| *start < time);
+                *cells = before(times.start)..before(times.end);
+            }
+        }
+    }
+}
+
+impl Content {
+    /// Like [`Input::retain`], and returns the new size. Vectors of windows keep their room for what still comes.
+    fn retain(&mut self, times: &Range<i64>) -> usize {
+        match self {
+            Self::Rows(rows) => {
+                rows.retain(times);
+                rows.detach();
+                rows.bytes()
+            }
+            Self::Aggregators(all) => {
+                all.iter_mut().for_each(|it| it.retain(times));
+                all.iter().map(Aggregator::bytes).sum()
+            }
+            Self::Cells(cells) => {
+                cells.retain(times);
+                cells.bytes()
+            }
+        }
     }
 }

@@ -166,6 +166,14 @@ impl Cells {
         self.cells.push(Cell { place, summary });
     }
 
+    /// Forgets the windows that start outside some times.
+    pub(crate) fn retain(&mut self, starts: &Range<i64>) {
+        let is_kept = |cell: &Cell| starts.contains(&cell.place.1);
+        self.merged = self.cells[..self.merged].iter().filter(|cell| is_kept(cell)).count();
+        self.cells.retain(is_kept);
+        self.text_bytes = self.cells.iter().map(|cell| cell.summary.text_bytes()).sum();
+    }
+
     /// Whether so many cells wait for [`Self::merge`] that it is worth its time.
     pub(crate) const fn is_merge_due(&self) -> bool {
         self.cells.len() > self.merged && self.cells.len() >= 2 * self.merged

@@ -65,6 +65,13 @@ impl Reducer for Integral {
         (self.ended.len() + 1, 0)
     }
 
+    fn retain(&mut self, starts: &Range<i64>) {
+        self.ended.retain(|(start, _)| starts.contains(start));
+        if !starts.contains(&self.window.start) {
+            (self.area, self.latest) = (0.0, None);
+        }
+    }
+
     fn close(&mut self, before: Option<i64>, output: &mut Output) {
         // A last point at the very start of its window encloses no area there, so that window has no row.
         if before.is_none() && self.latest.is_some_and(|(time, _)| time != self.window.start) {
