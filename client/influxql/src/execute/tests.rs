@@ -164,6 +164,12 @@ async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
         let point = point.tag("b", (series % 20).to_string()).field("v", step * 37 % 101 + series);
         batch.push(&point.at(step * SECOND + series * SECOND / 40).unwrap());
     }
+    // The first series has only the ends, so the windows between them begin out of order.
+    for time in [1, 99 * SECOND + 1] {
+        batch.push(
+            &Point::builder("m").tag("a", "!").tag("b", "0").field("v", 7_i64).at(time).unwrap(),
+        );
+    }
     let memory = Memory::new("db", &["autogen"]);
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
     let (tables, partials) = (memory.clone(), memory.without_pushdown());

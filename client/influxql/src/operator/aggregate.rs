@@ -416,7 +416,7 @@ struct Windows<S> {
     states: Vec<(i64, S)>,
     /// The position in `states` after the one that was used last. Series mostly have the same windows, so it is tried first.
     next: usize,
-    /// The other windows. Inserting them into `states` would take quadratic time.
+    /// The other windows, which start before the last of those. Inserting them into `states` would take quadratic time.
     late: BTreeMap<i64, S>,
     /// The sum of the states' [`State::bytes`].
     held: usize,
@@ -509,6 +509,8 @@ impl<S: State> Reducer for Windows<S> {
     fn retain(&mut self, starts: &Range<i64>) {
         self.states.retain(|(start, _)| starts.contains(start));
         self.late.retain(|start, _| starts.contains(start));
+        let last = self.states.last().map_or(i64::MIN, |(start, _)| *start);
+        self.states.extend(self.late.split_off(&last));
         let states = self.states.iter().map(|(_, state)| state).chain(self.late.values());
         self.held = states.map(S::bytes).sum();
     }
