@@ -524,6 +524,27 @@ fn windows_that_do_not_fit_into_one_table_come_in_a_few() {
 }
 
 #[test]
+fn the_requests_for_tables_grow_evenly_with_the_windows() {
+    in_world(6_329, async |world| {
+        world.write_all(&Vec::from_iter((0..900).map(|it| report(0, it, it)))).await;
+        let mut most = f64::MAX;
+        for minutes in (400..=900).step_by(40) {
+            let end = EPOCH + minutes * HOUR / 60;
+            let text = format!(
+                "SELECT sum(n) FROM cpu WHERE time >= {EPOCH} AND time < {end} GROUP BY time(1m)"
+            );
+            let lines = Asked::new(&world.client, None).lines(&text, Limits::default()).await;
+            let (asked, before) =
+                (Asked::new(&world.client, Some(SMALL)), world.metric(super::PAGES, ""));
+            assert_eq!(asked.lines(&text, Limits::default()).await, lines);
+            let requests = world.metric(super::PAGES, "") - before;
+            assert!(requests > 8.0 && requests <= most, "{minutes}: {requests} of {most}");
+            most = requests * 1.6;
+        }
+    });
+}
+
+#[test]
 fn a_list_that_is_too_long_for_one_request_is_read_in_parts() {
     in_world(6_320, async |world| {
         world.write_all(&Vec::from_iter((0..60).map(|it| report(it * 100, it % 7, it)))).await;

@@ -1,8 +1,9 @@
 //! Has the owners of a shard reduce its series to tables, and compares those cell by cell.
 //!
 //! One owner sends the aggregates, and the others only digests. The cells in which owners differ are read again by series.
-//! If the owners decline, because the windows of a group do not fit into a table, the times are halved, and each half is read by itself.
-//! The whole rest of the shard is read by series if that does not help, if too few owners know tables, or if the owners' tables do not
+//! If the owners decline, because the windows of a group do not fit into a table, the times are read in spans. A span is halved
+//! after each decline and grows after each success, so the requests grow evenly with the windows.
+//! The whole rest of the shard is read by series if halving does not help, if too few owners know tables, or if the owners' tables do not
 //! cover the same series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A cell that is read again is
@@ -74,6 +75,7 @@ pub(in crate::read) fn reading(
         place: shard.floor.clone(),
         times: times.clone(),
         later: Vec::new(),
+        width: u64::MAX,
         source: match &shared.tables {
             Some(request) => {
                 Source::Tables(Box::new(Owners::new(shard, Arc::clone(request), None)))
@@ -100,21 +102,33 @@ pub(in crate::read) struct Reducing {
     source: Source,
     /// The key under which the last table is merged with other shards. None of its series sorts before it.
     place: Bytes,
-    /// The times that the source reads, and the halves that remain, with the next one last.
+    /// The times that the source reads, and the spans that remain, with the next one last.
     times: Range<i64>,
-    later: Vec<Half>,
+    later: Vec<Span>,
+    /// How long a span may be, judged by those before.
+    width: u64,
     /// The number of series in the tables of these times so far.
     series: u64,
     corrections: VecDeque<Correction>,
 }
 
 /// Some times of the series after a key.
-struct Half {
+#[derive(Clone)]
+struct Span {
     shard: Shard,
     times: Range<i64>,
     after: Option<Bytes>,
     /// The number of series in the tables up to that key.
     series: u64,
+}
+
+impl Span {
+    /// Its times within the shard's group.
+    fn used(&self) -> Option<Range<i64>> {
+        let map = self.shard.core.topology.map();
+        let group = &map.shard(self.shard.id)?.group;
+        Some(group.start.max(self.times.start)..group.end.min(self.times.end))
+    }
 }
 
 enum Source {
@@ -167,8 +181,8 @@ impl Reader for Reducing {
                 Source::Tables(owners) => owners,
                 Source::Series(reader) => {
                     let Some((key, content)) = Box::pin(reader.read()).await? else {
-                        let Some(half) = self.later.pop() else { return Ok(None) };
-                        self.read_series(half)?;
+                        let Some(span) = self.later.pop() else { return Ok(None) };
+                        self.read_series(span)?;
                         continue;
                     };
                     match piece(&key, content) {
@@ -183,7 +197,7 @@ impl Reader for Reducing {
             let (shard, times) = (owners.shard().clone(), self.times.clone());
             match next {
                 Ok(None) => match self.later.pop() {
-                    Some(half) => self.read_tables(half)?,
+                    Some(span) => self.read_on(span)?,
                     None => return Ok(None),
                 },
                 Ok(Some((last, Ok(compared)))) if compared.0.fits(&self.shared.grouping) => {
@@ -192,17 +206,17 @@ impl Reader for Reducing {
                     return Ok(Some((self.reach(place), Reduced::Groups(table))));
                 }
                 Ok(Some((_, Err(NoTable::Declined)))) => {
-                    self.halve(Half { shard, times, after, series: self.series })?;
+                    self.halve(Span { shard, times, after, series: self.series })?;
                 }
                 Err(error) if !needs_scan(&error) => return Err(error),
-                _ => self.read_series(Half { shard, times, after, series: self.series })?,
+                _ => self.read_series(Span { shard, times, after, series: self.series })?,
             }
         }
     }
 }
 
 impl Reducing {
-    /// The place of a piece with this key. Until the last half is read, no further series has been delivered whole.
+    /// The place of a piece with this key. Until the last span is read, no further series has been delivered whole.
     fn reach(&mut self, key: Bytes) -> Bytes {
         if self.later.is_empty() {
             self.place = key;
@@ -210,31 +224,52 @@ impl Reducing {
         self.place.clone()
     }
 
-    /// Reads the earlier half of some times next, or all of them by series if they lie within one window.
-    fn halve(&mut self, whole: Half) -> Result<(), Error> {
-        let (Range { start, end }, map) = (whole.times.clone(), whole.shard.core.topology.map());
-        let used =
-            map.shard(whole.shard.id).map(|it| it.group.start.max(start)..it.group.end.min(end));
-        let middle = used.and_then(|used| {
-            let (before, after) = self.shared.grouping.grid.bounds(used.start.midpoint(used.end));
-            [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
-        });
-        let Some(middle) = middle else { return self.read_series(whole) };
-        let (shard, after) = (whole.shard.clone(), whole.after.clone());
-        self.later.push(Half { shard, times: middle..end, after, series: whole.series });
-        self.read_tables(Half { times: start..middle, ..whole })
+    /// Reads the earlier half of a span next, or all of it by series if it lies within one window.
+    fn halve(&mut self, whole: Span) -> Result<(), Error> {
+        self.width = whole.used().map_or(0, |used| used.end.abs_diff(used.start) / 2);
+        match self.cut(&whole) {
+            Some(middle) => self.read_before(middle, whole),
+            None => self.read_series(whole),
+        }
     }
 
-    fn read_tables(&mut self, half: Half) -> Result<(), Error> {
-        let Some(whole) = &self.shared.tables else { return self.read_series(half) };
-        let Half { shard, times, after, series } = half;
+    /// Goes on after a span that has fitted, with a little more of the rest, or with much more if it was empty.
+    fn read_on(&mut self, rest: Span) -> Result<(), Error> {
+        let more = if self.series == 0 { self.width.saturating_mul(3) } else { self.width / 4 };
+        self.width = self.width.saturating_add(more.max(1));
+        match self.cut(&rest) {
+            Some(end) => self.read_before(end, rest),
+            None => self.read_tables(rest),
+        }
+    }
+
+    /// The boundary of a window that divides a span after about the current width.
+    fn cut(&self, span: &Span) -> Option<i64> {
+        let used = span.used()?;
+        let (before, after) =
+            self.shared.grouping.grid.bounds(used.start.checked_add_unsigned(self.width)?);
+        [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
+    }
+
+    /// Reads a span up to a time next, and keeps its rest for later.
+    fn read_before(&mut self, end: i64, whole: Span) -> Result<(), Error> {
+        match self.later.last_mut().filter(|next| next.after == whole.after) {
+            Some(next) => next.times.start = end,
+            None => self.later.push(Span { times: end..whole.times.end, ..whole.clone() }),
+        }
+        self.read_tables(Span { times: whole.times.start..end, ..whole })
+    }
+
+    fn read_tables(&mut self, span: Span) -> Result<(), Error> {
+        let Some(whole) = &self.shared.tables else { return self.read_series(span) };
+        let Span { shard, times, after, series } = span;
         let selection = Selection { from: times.start, to: times.end, ..whole.selection.clone() };
         let owners = Owners::new(shard, request(selection, whole.digest), after);
         (self.source, self.times, self.series) = (Source::Tables(Box::new(owners)), times, series);
         Ok(())
     }
 
-    fn read_series(&mut self, Half { shard, times, after, .. }: Half) -> Result<(), Error> {
+    fn read_series(&mut self, Span { shard, times, after, .. }: Span) -> Result<(), Error> {
         let by_series = &self.shared.by_series;
         let whole = by_series.evaluator.selection().clone();
         let evaluator = compile(Selection { from: times.start, to: times.end, ..whole }, 0)?;
