@@ -78,7 +78,12 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
         }
         out.truncate(start);
     }
-    if density == Density::Dense || density == Density::Balanced && values.len() >= integers::FEW {
+    let is_worth_it = match density {
+        Density::Cheap => false,
+        Density::Balanced => values.len() >= integers::FEW && !dense::is_mostly_noise(values),
+        Density::Dense => true,
+    };
+    if is_worth_it {
         out.push(DENSE);
         let key =
             |it: f64| if it.is_sign_negative() { !it.to_bits() } else { it.to_bits() | 1 << 63 };
@@ -216,4 +221,26 @@ fn spread<T: Clone + Default>(values: Vec<T>, present: &Presence) -> Vec<T> {
     }
     out.resize(present.len(), T::default());
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_dense_pass_compresses_floats_of_full_precision() {
+        let full = Vec::from_iter((0..2_000).map(|at| 40.0 * f64::from(at).sin()));
+        let single = Vec::from_iter(full.iter().map(|value| f64::from(*value as f32)));
+        let steps = Vec::from_iter((0..2_000).map(|at| full[at / 50]));
+        for (values, density, encoding) in [
+            (&full, Density::Balanced, RAW),
+            (&full, Density::Dense, DENSE),
+            (&single, Density::Balanced, DENSE),
+            (&steps, Density::Balanced, DENSE),
+        ] {
+            let mut out = Vec::new();
+            encode_floats(&mut out, values, density, &mut Vec::new());
+            assert_eq!(out[0], encoding, "{density:?}, {}", values[1]);
+        }
+    }
 }

@@ -48,6 +48,17 @@ pub(super) fn likely_orders<T: Copy>(numbers: &[T], key: impl Fn(T) -> u64) -> O
     bits.map(|bits| bits - least <= count / 4)
 }
 
+/// Whether neighbours differ in more than 40 of their 64 bits on average, as floats of full precision do. Compression saves
+/// about a sixth of those, and makes writing and reading them several times slower, so only a dense pass should do it.
+pub(super) fn is_mostly_noise(floats: &[f64]) -> bool {
+    let sample = floats.windows(2).step_by((floats.len() / SAMPLE) | 1);
+    let differing = |two: &[f64]| {
+        let bits = two[0].to_bits() ^ two[1].to_bits();
+        64_usize.saturating_sub((bits.leading_zeros() + bits.trailing_zeros()) as usize)
+    };
+    sample.clone().map(differing).sum::<usize>() > 40 * sample.len()
+}
+
 /// Compresses numbers with each of the `orders` and appends the smallest chunk. Returns false, and appends nothing, if
 /// no chunk is smaller than `limit` bytes.
 pub(super) fn encode<T: Number>(
