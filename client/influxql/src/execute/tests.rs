@@ -144,13 +144,15 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
         for order in ["", " ORDER BY time DESC", " LIMIT 70 OFFSET 9"] {
             let text = format!("{text}{order}");
             let (whole, few) = ask(&source, Limits::default(), &text).await.unwrap();
-            let little = Limits { memory_bytes: 60 << 10, ..Limits::default() };
-            let (divided, more) = ask(&source, little, &text).await.expect(&text);
-            assert!(divided == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
-            assert!(
-                few <= 2 && (more > few || order.contains("LIMIT")) && more <= 124,
-                "{text}: {few}, {more}"
-            );
+            assert!(few <= 2 && (!whole.is_empty() || order.contains("LIMIT")), "{text}: {few}");
+            // In 56 KiB, one subquery holds half of the memory, so the other reads in the smallest portions.
+            let most_at_56 = if text.contains("), (SELECT") { 180 } else { 124 };
+            for (memory_bytes, most) in [(56 << 10, most_at_56), (60 << 10, 124)] {
+                let little = Limits { memory_bytes, ..Limits::default() };
+                let (divided, more) = ask(&source, little, &text).await.expect(&text);
+                assert!(divided == whole, "{text}");
+                assert!((more > few || order.contains("LIMIT")) && more <= most, "{text}: {more}");
+            }
         }
     }
 }

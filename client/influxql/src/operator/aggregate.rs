@@ -5,7 +5,7 @@
 //! can be read one after another. Only `integral` needs its rows in order.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, btree_map::OccupiedEntry},
     fmt::Debug,
     ops::Range,
     sync::Arc,
@@ -509,8 +509,10 @@ impl<S: State> Reducer for Windows<S> {
     fn retain(&mut self, starts: &Range<i64>) {
         self.states.retain(|(start, _)| starts.contains(start));
         self.late.retain(|start, _| starts.contains(start));
-        let last = self.states.last().map_or(i64::MIN, |(start, _)| *start);
-        self.states.extend(self.late.split_off(&last));
+        // Late windows must stay before the last of the vector. If they do not, the vector has lost one, and so does not grow.
+        let last = self.states.last().map(|(start, _)| *start);
+        let behind = self.late.last_entry().filter(|it| Some(*it.key()) > last);
+        self.states.extend(behind.map(OccupiedEntry::remove_entry));
         let states = self.states.iter().map(|(_, state)| state).chain(self.late.values());
         self.held = states.map(S::bytes).sum();
     }

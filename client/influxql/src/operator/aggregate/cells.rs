@@ -202,10 +202,11 @@ impl Cells {
         self.merged = self.cells.len();
     }
 
-    /// The most memory that [`Self::finish_onto`] takes beside [`Self::bytes`].
+    /// The most memory that [`Self::finish_onto`] takes beside [`Self::bytes`], if its frames are empty.
     pub(crate) fn result_bytes(&self) -> usize {
         let slot = if self.text_bytes > 0 { size_of::<Bytes>() } else { 8 };
-        self.merging_bytes() + 3 * self.cells.len() * (8 + slot)
+        // The merge is over before the columns are made, and those get their final size at once. A byte covers the presence.
+        self.merging_bytes().max(self.cells.len() * (8 + slot + 1))
     }
 
     /// Appends the result of each reduction to its frame, by ascending time.
