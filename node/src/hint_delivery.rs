@@ -266,6 +266,7 @@ impl Delivery {
             }
             let due = self.aside.next_due();
             tokio::select! {
+                biased;
                 Some(sent) = under_way.join_next() => {
                     failed |= self.take_answer(sent.unwrap_or_else(|_| Sent { stop: true, ..Sent::default() }));
                 }

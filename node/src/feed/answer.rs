@@ -150,12 +150,13 @@ impl Feeds {
                     continue;
                 }
                 tokio::select! {
-                    () = wake.notify.notified() => {}
+                    biased;
                     changed = changes.changed() => {
                         // The channel closes only when the node stops.
                         changed.map_err(|_| Disconnected)?;
                         break;
                     }
+                    () = wake.notify.notified() => {}
                 }
             }
         }

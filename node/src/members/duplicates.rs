@@ -243,6 +243,7 @@ pub(crate) async fn wait(cx: &Context, addr: &str) {
             break;
         }
         tokio::select! {
+            biased;
             found = &mut is_there, if asking => (there, asking) = (found, false),
             _ = changes.changed() => {}
             () = sleep(if taken.is_some() { POLL_INTERVAL } else { PROBE_TIMEOUT / 10 }) => if taken.is_some() {

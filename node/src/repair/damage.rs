@@ -49,6 +49,7 @@ pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
             }
         }
         tokio::select! {
+            biased;
             () = repairs.shards.losses().noted() => {}
             changed = maps.changed(), if unknown => if changed.is_err() { return },
             () = sleep(RETRY), if failed => {}

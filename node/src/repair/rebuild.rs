@@ -168,6 +168,7 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
         let map = Arc::clone(&repairs.cx.routing.current().map);
         let waits = !map.not_whole.is_empty() || !map.moves.is_empty();
         tokio::select! {
+            biased;
             changed = maps.changed() => if changed.is_err() { return },
             () = sleep(RETRY_PAUSE), if waits => {}
         }

@@ -168,6 +168,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
     loop {
         let look = pool.plan().next_look();
         tokio::select! {
+            biased;
             () = store.cancel.cancelled() => return,
             () = store.work_wanted.notified() => {}
             () = sleep_until(look.unwrap_or_else(Instant::now)), if look.is_some() => {}
@@ -196,6 +197,7 @@ async fn tick(pool: Arc<Pool>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
+            biased;
             () = store.cancel.cancelled() => return,
             _ = ticks.tick() => {}
         }

@@ -107,6 +107,7 @@ impl Throttle {
                 metrics::counter!("quorate_shard_slowed_writes_total").increment(1);
             }
             tokio::select! {
+                biased;
                 () = self.freed.notified() => {}
                 () = sleep(pause) => {}
             }
