@@ -49,7 +49,7 @@ pub(super) fn likely_orders<T: Copy>(numbers: &[T], key: impl Fn(T) -> u64) -> O
 }
 
 /// Whether neighbours differ in more than 40 of their 64 bits on average, as floats of full precision do. Compression saves
-/// about a sixth of those, and makes writing and reading them several times slower, so only a dense pass should do it.
+/// about a sixth of those, and makes reading them more than twice as slow, so only a dense pass should do it.
 pub(super) fn is_mostly_noise(floats: &[f64]) -> bool {
     let sample = floats.windows(2).step_by((floats.len() / SAMPLE) | 1);
     let differing = |two: &[f64]| {

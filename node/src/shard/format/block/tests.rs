@@ -54,7 +54,8 @@ proptest! {
         let view = View::parse(&block).unwrap();
         let excerpt = view.decode_for(&mut LastTimes::default(), Some(&wanted), None, &is_wanted).unwrap();
         for span in &group.spans {
-            let rows = span.range().filter(|_| wanted.has_series(span.series));
+            let is_listed = wanted.series.as_ref().is_none_or(|ids| ids.contains(&span.series));
+            let rows = span.range().filter(|_| is_listed);
             let rows = rows.filter(|row| wanted.times.contains(&group.times[*row]));
             let mut rows = Vec::from_iter(rows.map(|row| (group.times[row], column.get(row))));
             match only.filter(|_| column.present.is_all()) {
