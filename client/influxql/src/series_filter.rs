@@ -3,14 +3,17 @@
 //! Keys are far cheaper than rows, so a read first lists the keys and tests them here. If most series pass, it reads all
 //! of them and drops the others. Otherwise it reads the chosen ones in batches, each with a condition made of their own
 //! tags. If the test has a list of values, and the measurement has many more series than that, the index is asked for
-//! that list in parts. A scan sends the parts of a short list with its reads instead, and lists no keys.
+//! that list in parts. If the list is the whole test, a scan sends its parts with its reads instead, and lists no keys.
 //! Every request is an ordinary one, which nodes of all versions answer.
 //!
 //! Invariant: the answers are those of the source, in its order, without the series that fail the test.
 
+mod merge;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    ops::Range,
     pin::Pin,
     sync::Arc,
 };
@@ -42,13 +45,10 @@ const OVERHEAD: usize = 4;
 const LENGTH_BYTES: usize = 2;
 /// What a key takes in memory beside its text.
 const KEY_BYTES: usize = 96;
-/// The memory for the keys of one batch, and for the keys that the parts of a list select.
+/// The memory for the keys of one batch.
 const BATCH_BYTES: usize = 512 << 10;
-const LISTED_BYTES: usize = 4 << 20;
 /// So many keys cost about as much as one more request.
 const SPARE_KEYS: usize = 1_024;
-/// The most parts of a short list. The read for each part may decode the blocks of all.
-const FEW_PARTS: usize = 8;
 
 type Accepts = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
@@ -80,26 +80,26 @@ impl SeriesFilter {
         Self { is_list: self.among.as_ref().is_some_and(ascend), ..self }
     }
 
-    /// A few conditions that can replace the filter. Each accepted series meets exactly one of them.
-    pub(crate) fn few_parts(&self) -> Option<impl ExactSizeIterator<Item = Condition>> {
-        self.is_list.then(|| self.parts())?.filter(|parts| parts.len() <= FEW_PARTS)
+    /// The parts that can replace the filter. Each accepted series is in exactly one of them.
+    pub(crate) fn as_parts(&self) -> Option<Vec<Part>> {
+        self.is_list.then(|| self.parts())?
     }
 
     /// The list of values in parts that fit into a request, unless there is no list or a value is too long.
-    fn parts(&self) -> Option<impl ExactSizeIterator<Item = Condition> + Send> {
+    fn parts(&self) -> Option<Vec<Part>> {
         let (key, values) = self.among.as_ref()?;
-        let (mut parts, mut rest) = (Vec::new(), &values[..]);
-        while !rest.is_empty() {
+        let (mut parts, mut start) = (Vec::new(), 0);
+        while start < values.len() {
             let mut bytes = key.len() + 2 * OVERHEAD;
-            let fitting = rest.iter().take_while(|value| {
+            let fitting = values[start..].iter().take_while(|value| {
                 bytes += value.len() + LENGTH_BYTES;
                 bytes <= REQUEST_BYTES
             });
-            let count = Some(fitting.count()).filter(|count| *count > 0)?;
-            parts.push(rest.split_off(..count)?);
+            let end = start + Some(fitting.count()).filter(|count| *count > 0)?;
+            parts.push(Part { key: key.clone(), values: Arc::clone(values), own: start..end });
+            start = end;
         }
-        let test = |part: &[Bytes]| Condition::TagIn { key: key.clone(), values: part.to_vec() };
-        Some(parts.into_iter().map(test))
+        Some(parts)
     }
 
     /// A source that has only the accepted series of another one. Its queries must leave 16 KiB of a request free, and
@@ -113,6 +113,21 @@ impl SeriesFilter {
 impl fmt::Debug for SeriesFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SeriesFilter").finish_non_exhaustive()
+    }
+}
+
+/// Some values of a list. They are copied only for the request that is being made.
+pub(crate) struct Part {
+    key: Bytes,
+    values: Arc<[Bytes]>,
+    own: Range<usize>,
+}
+
+impl Part {
+    /// The query for the series that have one of these values.
+    pub(crate) fn narrow(&self, query: &Query) -> Query {
+        let values = self.values[self.own.clone()].to_vec();
+        narrowed(query, Condition::TagIn { key: self.key.clone(), values })
     }
 }
 
@@ -167,7 +182,7 @@ impl Filtered {
                 Arc::clone(&self.filter.accepts),
             ));
         }
-        let keys = self.keys(&query, share).await?.peekable();
+        let keys = self.keys(&query, share).peekable();
         // The keys have passed the tests of tags, so those can give their room in the request to the batch.
         let mut query = Query { tags: Vec::new(), ..query };
         query.condition = query.condition.take().map(only_with_fields);
@@ -185,13 +200,12 @@ impl Filtered {
     }
 
     async fn names(self, query: Query, listed: Listed) -> Result<Items<Bytes>, Error> {
-        if self.filter.is_list
-            && listed != Listed::Series
-            && let Some(parts) = self.filter.parts()
+        if listed != Listed::Series
+            && let Some(parts) = self.filter.as_parts()
         {
             let mut names = Names::new(&self.budget);
-            for test in parts {
-                let mut some = self.source.list(narrowed(&query, test), listed.clone());
+            for part in parts {
+                let mut some = self.source.list(part.narrow(&query), listed.clone());
                 while let Some(name) = some.try_next().await? {
                     names.insert(&name)?;
                     self.budget.pause().await;
@@ -199,9 +213,9 @@ impl Filtered {
             }
             return Ok(names.into_items());
         }
-        let has_choice = self.filter.among.is_some() && self.filter.few_parts().is_none();
+        let has_choice = self.filter.among.is_some() && !self.filter.is_list;
         let share = if has_choice { self.share(&query).await? } else { Share::Few };
-        let mut keys = self.keys(&query, share).await?;
+        let mut keys = self.keys(&query, share);
         if listed == Listed::Series {
             return Ok(keys);
         }
@@ -232,44 +246,16 @@ impl Filtered {
     }
 
     /// The keys of the accepted series, in ascending order.
-    async fn keys(&self, query: &Query, share: Share) -> Result<Items<Bytes>, Error> {
-        if share == Share::None {
-            return Ok(stream::empty().boxed());
+    fn keys(&self, query: &Query, share: Share) -> Items<Bytes> {
+        match (share, self.filter.parts()) {
+            (Share::None, _) => stream::empty().boxed(),
+            (Share::Few, Some(parts)) => merge::keys(self, query, parts),
+            _ => self.only(self.all_keys(query), |key| key, Arc::clone(&self.filter.accepts)),
         }
-        if share == Share::Few
-            && let Some(keys) = self.keys_by_parts(query).await?
-        {
-            return Ok(keys.into_items());
-        }
-        Ok(self.accepted_keys(query))
-    }
-
-    /// Asks the index for each part of the list. Returns `None` if there is no list, or if its series are too many to
-    /// sort them here. Reading those costs more than listing all keys does.
-    async fn keys_by_parts(&self, query: &Query) -> Result<Option<Names>, Error> {
-        let Some(parts) = self.filter.parts() else { return Ok(None) };
-        let most = LISTED_BYTES.min(self.budget.limits().memory_bytes as usize / 8);
-        let mut found = Names::new(&self.budget);
-        for test in parts {
-            let mut keys = self.accepted_keys(&narrowed(query, test));
-            while let Some(key) = keys.try_next().await? {
-                found.insert(&key)?;
-                if found.held.bytes() > most {
-                    return Ok(None);
-                }
-            }
-        }
-        Ok(Some(found))
     }
 
     fn all_keys(&self, query: &Query) -> Items<Bytes> {
-        let query =
-            Query { pick: None, limit_per_series: None, newest_first: false, ..query.clone() };
-        self.source.list(query, Listed::Series)
-    }
-
-    fn accepted_keys(&self, query: &Query) -> Items<Bytes> {
-        self.only(self.all_keys(query), |key| key, Arc::clone(&self.filter.accepts))
+        self.source.list(for_keys(query), Listed::Series)
     }
 
     /// Drops the items of other series. There may be many in a row, so this pauses between them.
@@ -293,7 +279,12 @@ impl Filtered {
     }
 }
 
-pub(crate) fn narrowed(query: &Query, test: Condition) -> Query {
+/// The query for the keys of the series that another one reads.
+pub(crate) fn for_keys(query: &Query) -> Query {
+    Query { pick: None, limit_per_series: None, newest_first: false, ..query.clone() }
+}
+
+fn narrowed(query: &Query, test: Condition) -> Query {
     let mut query = query.clone();
     query.condition = Some(query.condition.take().unwrap_or_default().and(test));
     query

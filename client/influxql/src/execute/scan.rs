@@ -35,12 +35,15 @@ use crate::{
     error::{Error, Limit},
     limits::{Budget, Held},
     plan::tree::{Scan, Slot},
-    series_filter::narrowed,
+    series_filter::for_keys,
     source::{self, Items, Keys, Source, by_series},
 };
 
 /// How often a read is tried while other queries have the memory for it.
 const ATTEMPTS: usize = 20;
+/// A portion reads a long list in parts while those, times its own values of a tag, are at most so many. Beyond that it is cheaper to test the
+/// keys of its few series, because many such portions would each send the whole list.
+const PARTS_BY_VALUES: usize = 2_000;
 
 pub(super) struct Scanning {
     run: Arc<Run>,
@@ -194,12 +197,7 @@ impl Scanning {
 
     /// The keys of the scan's series, from the index. Those up to `after` are left out if the source can do that.
     fn keys(&self, after: &[u8]) -> Items<Bytes> {
-        let query = Query {
-            pick: None,
-            limit_per_series: None,
-            newest_first: false,
-            ..self.scan.query.clone()
-        };
+        let query = for_keys(&self.scan.query);
         let later = self.source.narrowed(Keys::After(Bytes::copy_from_slice(after)));
         self.run.reader(&**later.as_ref().unwrap_or(&self.source)).list(query, Listed::Series)
     }
@@ -303,18 +301,22 @@ impl Scanning {
     }
 
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
-    fn items(&self, query: Query) -> Items<(Bytes, Reduced)> {
-        let (source, queries) = match self.scan.filter.as_ref().and_then(SeriesFilter::few_parts) {
-            Some(parts) => (&self.unfiltered, parts.map(|test| narrowed(&query, test)).collect()),
-            None => (&self.source, vec![query]),
+    fn items(&self, portion: Option<&Portion>) -> Items<(Bytes, Reduced)> {
+        let query = portion.map_or_else(|| self.scan.query.clone(), |it| self.query_of(it));
+        let values = portion.and_then(|it| it.values.iter().map(Vec::len).max()).unwrap_or(0);
+        let parts = self.scan.filter.as_ref().and_then(SeriesFilter::as_parts);
+        let parts = parts.filter(|parts| parts.len() * values <= PARTS_BY_VALUES);
+        let tests_keys = self.scan.filter.is_some() && parts.is_none();
+        let whole = Stretches::new(&self.scan, query, &self.run);
+        let grouping = self.scan.grouping.clone().filter(|_| !whole.may_stop() && !tests_keys);
+        let (source, reads) = match parts {
+            Some(parts) => (&self.unfiltered, stream::iter(whole.divide(parts)).boxed()),
+            None => (&self.source, stream::iter([whole]).boxed()),
         };
-        let mut left = queries.len();
-        let read = |query| {
-            left -= 1;
-            let stretches = Stretches::new(&self.scan, query, &self.run, left == 0);
-            let grouping = self.scan.grouping.clone().filter(|_| !stretches.may_stop());
-            let (run, source) = (Arc::clone(&self.run), Arc::clone(source));
-            let partials = self.scan.partials.clone();
+        let shared =
+            (Arc::clone(&self.run), Arc::clone(source), grouping, self.scan.partials.clone());
+        let items = reads.flat_map(move |stretches| {
+            let (run, source, grouping, partials) = shared.clone();
             stretches.read(move |query| {
                 let source = run.reader(&*source);
                 match &grouping {
@@ -322,8 +324,7 @@ impl Scanning {
                     None => by_series(source, query, partials.clone()),
                 }
             })
-        };
-        let items = stream::iter(Vec::from_iter(queries.into_iter().map(read))).flatten();
+        });
         let most = self.run.rows_at_once(self.scan.shape.slots.len());
         let cut = move |(place, item): (Bytes, Reduced)| match item {
             Reduced::Rows(key, rows) if rows.len() > most => {
@@ -383,8 +384,7 @@ impl Scanning {
     }
 
     async fn try_read(&mut self, portion: Option<&Portion>) -> Result<Read, Error> {
-        let query = portion.map_or_else(|| self.scan.query.clone(), |it| self.query_of(it));
-        let (mut items, expected) = (self.items(query), self.scan.expected_fields());
+        let (mut items, expected) = (self.items(portion), self.scan.expected_fields());
         let Self { run, scan, grouper, collector, .. } = self;
         collector.clear();
         let (slots, limits) = (&scan.shape.slots, run.budget.limits());

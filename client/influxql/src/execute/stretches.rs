@@ -23,6 +23,7 @@ use super::piece::Run;
 use crate::{
     error::Error,
     plan::tree::{Scan, Slot, Work},
+    series_filter::Part,
     source::{self, Items},
 };
 
@@ -42,6 +43,7 @@ const NEAREST: usize = 2;
 const GROWTH: usize = 4;
 
 /// What a scan still lacks.
+#[derive(Clone)]
 enum Lack {
     /// A value of each of these fields.
     Values(Vec<(FieldId, FieldType)>),
@@ -69,6 +71,7 @@ impl Lack {
 }
 
 /// The part of a read that has not begun.
+#[derive(Clone)]
 pub(super) struct Stretches {
     run: Arc<Run>,
     query: Query,
@@ -84,7 +87,7 @@ pub(super) struct Stretches {
 }
 
 impl Stretches {
-    pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>, is_final: bool) -> Self {
+    pub(super) fn new(scan: &Scan, query: Query, run: &Arc<Run>) -> Self {
         let (lack, newest_first) = need(scan).unzip();
         let newest_first = newest_first.unwrap_or(run.descending);
         let takes_all_rows = scan.grouping.is_none()
@@ -92,7 +95,16 @@ impl Stretches {
             && query.pick.is_none()
             && query.limit_per_series.is_none();
         let (run, last, has_ended) = (Arc::clone(run), None, false);
-        Self { run, query, newest_first, lack, takes_all_rows, last, has_ended, is_final }
+        Self { run, query, newest_first, lack, takes_all_rows, last, has_ended, is_final: true }
+    }
+
+    /// The same read for each part of a list.
+    pub(super) fn divide(self, parts: Vec<Part>) -> impl Iterator<Item = Self> {
+        let mut left = parts.len();
+        parts.into_iter().map(move |part| {
+            left -= 1;
+            Self { query: part.narrow(&self.query), is_final: left == 0, ..self.clone() }
+        })
     }
 
     /// Whether the read may stop early. It then needs rows, and cannot tell from tables that it has enough.

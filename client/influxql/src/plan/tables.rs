@@ -31,7 +31,7 @@ pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
     selectors.sort_unstable_by_key(|selector| *selector as u8);
     selectors.dedup();
     let has_text = reductions.iter().any(|it| it.kind == FieldType::String);
-    let tests_keys = scan.filter.as_ref().is_some_and(|filter| filter.few_parts().is_none())
+    let tests_keys = scan.filter.as_ref().is_some_and(|filter| filter.as_parts().is_none())
         || scan.selector.filter.is_some();
     if tests_keys || !beside.is_empty() || has_text && !selectors.is_empty() {
         return None;

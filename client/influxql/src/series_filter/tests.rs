@@ -1,12 +1,15 @@
 //! Long conditions select the right series, in requests that nodes accept, and read little else.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::{
+    future::ready,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use quorate_client::{Batch, Level, Point};
 use quorate_protocol::point::Value;
 
 use super::*;
-use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse};
+use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse, source::Keys};
 
 const HOSTS: usize = 3_600;
 
@@ -14,10 +17,15 @@ const HOSTS: usize = 3_600;
 type IsWanted = fn(usize) -> bool;
 
 /// A source that refuses what the client refuses, and counts what it returns.
+#[derive(Clone)]
 struct Strict {
-    memory: Memory,
+    memory: Arc<Memory>,
+    /// Lists begin after this name. `None` for a source that cannot continue a list.
+    after: Option<Bytes>,
     keys: Arc<AtomicUsize>,
     series: Arc<AtomicUsize>,
+    /// The requests for windows.
+    reads: Arc<AtomicUsize>,
 }
 
 fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
@@ -26,7 +34,7 @@ fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
 }
 
 impl Source for Strict {
-    forward!(|it| &it.memory => map, confirm, write);
+    forward!(|it| &*it.memory => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         query.check().unwrap();
@@ -35,12 +43,21 @@ impl Source for Strict {
 
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
         query.check().unwrap();
+        self.reads.fetch_add(1, Relaxed);
         counted(self.memory.windows(query, grid), &self.series)
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         query.check().unwrap();
-        counted(self.memory.list(query, listed), &self.keys)
+        let (after, limit) = (self.after.clone(), query.limit.unwrap_or(usize::MAX));
+        let all = self.memory.list(Query { limit: None, ..query }, listed);
+        let later = all.try_filter(move |name| ready(Some(name) > after.as_ref()));
+        counted(later.take(limit).boxed(), &self.keys)
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        let (Keys::After(name), Some(_)) = (keys, &self.after) else { return None };
+        Some(Arc::new(Self { after: Some(name), ..self.clone() }))
     }
 }
 
@@ -59,14 +76,19 @@ async fn source() -> Arc<Strict> {
         }
         batch.push(&point.field("v", number as i64).at(number as i64).unwrap());
     }
-    let memory = Memory::new("db", &["autogen"]);
+    let memory = Arc::new(Memory::new("db", &["autogen"]));
     memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
-    Arc::new(Strict { memory, keys: Arc::default(), series: Arc::default() })
+    let (keys, series, reads) = Default::default();
+    Arc::new(Strict { memory, after: None, keys, series, reads })
 }
 
 /// The last column of an answer, and how many series were read for it.
 async fn ask(source: &Arc<Strict>, text: &str) -> (Vec<Value>, usize) {
-    let engine = Engine::over(Arc::clone(source) as _, Limits::default());
+    ask_within(source, Limits::default(), text).await
+}
+
+async fn ask_within(source: &Arc<Strict>, limits: Limits, text: &str) -> (Vec<Value>, usize) {
+    let engine = Engine::over(Arc::clone(source) as _, limits);
     let context = Context { database: Some("db".into()), ..Context::default() };
     let statement = parse(text, &Bound::default()).unwrap().remove(0);
     let chunks: Vec<Chunk> = engine.run(&statement, &context).try_collect().await.unwrap();
@@ -139,4 +161,41 @@ async fn long_lists_exclude_and_work_in_show_and_beside_fields() {
         format!("SHOW TAG VALUES FROM /^(m|{list})$/ WITH KEY = host WHERE host =~ /^({list})$/");
     let hosts = Vec::from_iter(few.iter().map(|it| Value::String(host(*it).into())));
     assert_eq!(ask(&source, &text).await, (hosts, 0));
+}
+
+#[tokio::test]
+async fn a_list_of_many_parts_lists_no_other_keys() {
+    let plain = source().await;
+    let source = Arc::new(Strict { after: Some(Bytes::new()), ..Strict::clone(&plain) });
+    let (all, _) = ask(&source, "SHOW SERIES FROM m WHERE host =~ /[02468][.]/").await;
+    let even = Vec::from_iter((0..HOSTS).step_by(2));
+    let list = format!("FROM m WHERE host =~ /^({})$/", joined(&even, "|", escaped));
+    source.keys.store(0, Relaxed);
+    let (sum, read) = ask(&source, &format!("SELECT sum(v) {list}")).await;
+    assert_eq!(sum, [Value::Integer(even.iter().sum::<usize>() as i64)]);
+    assert_eq!((read, source.keys.load(Relaxed)), (even.len(), 0));
+    // An eighth of this memory is too little for the keys, so each part needs a further request.
+    let little = Limits { memory_bytes: 3 << 20, ..Limits::default() };
+    let text = format!("SHOW SERIES {list}");
+    assert!(ask_within(&source, little.clone(), &text).await.0 == all);
+    assert_eq!(source.keys.swap(0, Relaxed), even.len());
+    assert!(ask_within(&plain, little, &text).await.0 == all);
+    assert!(plain.keys.load(Relaxed) > even.len());
+}
+
+#[tokio::test]
+async fn portions_of_many_groups_do_not_each_send_the_whole_list() {
+    let source = source().await;
+    let most = Vec::from_iter((0..HOSTS).filter(|number| number % 4 > 0));
+    let list = joined(&most, "|", escaped);
+    // The list has 36 parts, and the names of 300 groups need four or five portions.
+    for (groups, reads) in [(20, 30..40), (300, 4..50)] {
+        let text = format!(
+            "SELECT sum(v) FROM m WHERE host =~ /^({list})$/ GROUP BY host SLIMIT {groups}"
+        );
+        let sums = Vec::from_iter(most[..groups].iter().map(|it| Value::Integer(*it as i64)));
+        assert_eq!(ask(&source, &text).await, (sums, groups));
+        let made = source.reads.swap(0, Relaxed);
+        assert!(reads.contains(&made), "{groups}: {made}");
+    }
 }
