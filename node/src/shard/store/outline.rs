@@ -2,13 +2,14 @@
 //! read rule a shard out, or put it off, without opening it.
 //!
 //! Invariants: an outline is made from one snapshot, and used only until the next write to the shard. Each of its keys
-//! was confirmed in a second table. It lives in memory only, and its keys take at most [`MAX_BYTES`].
+//! was confirmed by a checksum or a second table. It lives in memory only, and its keys take at most [`MAX_BYTES`].
 
-use std::ops::{Bound, Range};
+use std::ops::{Bound, ControlFlow, Range};
 
 use bytes::Bytes;
 use heed::RoTxn;
 use quorate_protocol::{message::Spanned, point::key::measurement_of};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::handle::Tables;
 use crate::shard::format::{
@@ -18,6 +19,10 @@ use crate::shard::format::{
 
 /// The memory for the keys of one outline. It is enough for some dozens of measurements.
 const MAX_BYTES: usize = 4 << 10;
+/// The filter notes so many further keys. Two thirds of its bits are set by then, so more would rule little out.
+const MAX_OMITTED: usize = 300;
+/// So many further keys of a measurement are stepped over before a search skips the rest. A search may have to unpack a page.
+const MAX_STEPS: usize = 8;
 
 /// What a shard has stored, in short.
 #[derive(Debug)]
@@ -25,29 +30,57 @@ pub(crate) struct Outline {
     pub(crate) span: Spanned,
     /// Ascending keys, among them the first one of each measurement up to the last of them.
     firsts: Box<[Bytes]>,
-    /// Whether `firsts` covers all measurements.
-    is_complete: bool,
+    omitted: Omitted,
+}
+
+/// A Bloom filter of the measurements that an outline has no room for. Without it, one more measurement would make a read of an absent one
+/// open every shard.
+#[derive(Debug)]
+struct Omitted {
+    bits: [u8; 32],
+    /// The seed differs between shards, so that a name does not pass the filters of all of them at once.
+    seed: u64,
+}
+
+impl Omitted {
+    /// The byte and the bit of a name.
+    fn place(&self, name: &[u8]) -> (usize, u8) {
+        let hash = xxh3_64_with_seed(name, self.seed) as u8;
+        (usize::from(hash / 8), 1 << (hash % 8))
+    }
+
+    fn insert(&mut self, name: &[u8]) {
+        let (byte, bit) = self.place(name);
+        self.bits[byte] |= bit;
+    }
+
+    /// Whether this measurement, or else any, may have been omitted.
+    fn may_have(&self, name: Option<&[u8]>) -> bool {
+        match name.map(|name| self.place(name)) {
+            Some((byte, bit)) => self.bits[byte] & bit != 0,
+            None => self.bits != [0; 32],
+        }
+    }
 }
 
 impl Outline {
     pub(super) fn of(txn: &RoTxn<'_>, tables: &Tables, runs: &[Run]) -> heed::Result<Self> {
-        let (mut firsts, mut bytes) = (Vec::new(), 0);
-        let mut next = seek(txn, tables, Bound::Unbounded)?;
-        while let Some(key) = &next {
+        let (span, mut firsts, mut bytes, mut noted) = (span_of(runs), Vec::new(), 0, 0);
+        let mut omitted = Omitted { bits: [0; 32], seed: span.from.cast_unsigned() };
+        visit_measurements(txn, tables, |key| {
             bytes += size_of::<Bytes>() + key.len();
-            if bytes > MAX_BYTES {
-                break;
-            }
-            firsts.push(key.clone());
-            // The keys with tags are contiguous, but other measurements may sort between them and the bare name.
-            let name = measurement_of(key);
-            next = if name.len() == key.len() {
-                seek(txn, tables, Bound::Excluded(name))?
+            if bytes <= MAX_BYTES {
+                firsts.push(Bytes::copy_from_slice(key));
+            } else if noted < MAX_OMITTED {
+                omitted.insert(measurement_of(key));
+                noted += 1;
             } else {
-                seek(txn, tables, Bound::Included(&[name, &[b',' + 1]].concat()))?
-            };
-        }
-        Ok(Self { span: span_of(runs), firsts: firsts.into(), is_complete: next.is_none() })
+                omitted.bits.fill(u8::MAX);
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(Self { span, firsts: firsts.into(), omitted })
     }
 
     /// Whether a stored row may lie within these times.
@@ -60,7 +93,36 @@ impl Outline {
     pub(crate) fn first_key(&self, measurement: Option<&[u8]>) -> Option<Option<Bytes>> {
         let is_wanted = |key: &&Bytes| measurement.is_none_or(|name| name == measurement_of(key));
         let first = self.firsts.iter().find(is_wanted).cloned();
-        (first.is_some() || self.is_complete).then_some(first)
+        (first.is_some() || !self.omitted.may_have(measurement)).then_some(first)
+    }
+}
+
+/// Visits the first key of each measurement, in ascending order. Other measurements may sort between a bare name and its keys with
+/// tags, and the first of those keys is then visited too.
+fn visit_measurements(
+    txn: &RoTxn<'_>,
+    tables: &Tables,
+    mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
+) -> heed::Result<()> {
+    let mut name = Vec::new();
+    loop {
+        let behind = [&name[..], &[b',' + 1]].concat();
+        let from = if name.is_empty() { Bound::Unbounded } else { Bound::Included(&behind[..]) };
+        let (mut keys, mut confirmer) = (InOrder::new(txn, tables, from)?, Confirmer::default());
+        let mut steps = 0;
+        while steps < MAX_STEPS {
+            let Some((key, id)) = keys.next()? else { return Ok(()) };
+            if !keys.is_from_page() {
+                confirmer.confirm(txn, tables, &key, id)?;
+            }
+            if measurement_of(&key) == name {
+                steps += 1;
+            } else if visit(&key).is_break() {
+                return Ok(());
+            } else {
+                (name, steps) = (measurement_of(&key).to_vec(), 0);
+            }
+        }
     }
 }
 

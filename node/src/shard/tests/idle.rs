@@ -118,19 +118,21 @@ fn first_keys_and_spans_open_no_shard_twice_and_follow_writes() {
     assert_eq!(first_key(&store, 5, "cpu", 8..9).unwrap(), "cpu,host=2");
 }
 
-#[test]
-fn each_measurement_has_its_first_key_within_an_outline_and_beyond_it() {
+/// Stores four times so many measurements, checks the first key of each, and returns how many absent ones the outline rules out.
+fn ruled_out_beside(count: usize) -> usize {
     let dir = scratch();
     let store = open(Config::default(), dir.path());
-    // `m1+` sorts between `m1` and `m1,host=a`. There are more measurements than an outline holds.
-    let names = (0..100).flat_map(|it| ["", "+", "-", ", "].map(|end| format!("m{it}{end}")));
+    // `m1+` sorts between `m1` and `m1,host=a`.
+    let names = (0..count).flat_map(|it| ["", "+", "-", ", "].map(|end| format!("m{it}{end}")));
     let (mut rows, mut firsts) = (Batch::new(), Vec::new());
     for (at, name) in names.enumerate() {
-        let tagged = |host| Point::builder(&name).tag("host", host);
+        let tagged = |host: &str| Point::builder(&name).tag("host", host);
         let first = if at % 3 == 0 { Point::builder(&name) } else { tagged("a") };
-        let [first, second] = [first, tagged("b")].map(|it| it.field("v", 1_i64).at(1).unwrap());
+        let first = first.field("v", 1_i64).at(1).unwrap();
         rows.push(&first);
-        rows.push(&second);
+        for other in 0..=at % 11 {
+            rows.push(&tagged(&format!("b{other}")).field("v", 1_i64).at(1).unwrap());
+        }
         firsts.push((name, first.key().clone()));
     }
     let header = PartHeader { shard: SHARD, version: Version(1), ..PartHeader::default() };
@@ -143,7 +145,16 @@ fn each_measurement_has_its_first_key_within_an_outline_and_beyond_it() {
         assert_eq!(first_key(&store, SHARD.0, &format!("{name}!"), ALWAYS), None, "{name}");
     }
     let outline = store.inner.open.outline(SHARD).unwrap();
-    assert!(outline.first_key(Some(b"m0")).is_some() && outline.first_key(Some(b"m99")).is_none());
+    assert!(outline.first_key(Some(b"m0")).is_some());
+    (0..100).filter(|it| outline.first_key(Some(format!("x{it}").as_bytes())) == Some(None)).count()
+}
+
+#[test]
+fn each_measurement_has_its_first_key_within_an_outline_and_beyond_it() {
+    for (count, expected) in [(20, 100..101), (26, 80..100), (60, 30..75), (100, 0..1)] {
+        let ruled_out = ruled_out_beside(count);
+        assert!(expected.contains(&ruled_out), "{count}: {ruled_out}");
+    }
 }
 
 #[test]
