@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, fmt, thread::sleep, time::Duration};
 
 use crate::{
     COMPACTED, Outcome, ensure,
-    meter::{Meter, processor_time},
+    meter::processor_time,
     program, prometheus,
     servers::{Address, Program, Server, succeed},
-    walks::{Request, Writes},
+    walks::{Data, Request, Writes},
 };
 
 /// Loaded data gets its final form at once, so that no compaction runs beside the requests. With a low
@@ -18,6 +18,8 @@ use crate::{
 const STORED: &str = "fold_age_ms = 200\ndense_idle_ms = 200\nfold_nice = 0";
 /// Writes stay fresh until their size causes a fold.
 const FRESH: &str = "fold_age_ms = 3600000";
+/// Writes are folded at once, and shards stay open.
+const FOLDED: &str = "fold_age_ms = 200\ndense_idle_ms = 3600000\nfold_nice = 0";
 /// How often a load is sent. A busy machine can take longer to create shards than the gateway waits.
 const ATTEMPTS: u32 = 30;
 
@@ -47,6 +49,8 @@ impl fmt::Display for Spent {
 pub struct Cluster {
     nodes: Vec<Server>,
     gateway: Address,
+    /// Whether the cost of a write includes its folds.
+    counts_folds: bool,
     /// The counters after the last measurement.
     counted: BTreeMap<String, u64>,
     /// It owns the certificates that the nodes use.
@@ -54,12 +58,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn start(setup: Setup, keeps_fresh: bool) -> Outcome<Self> {
+    /// Starts nodes that compact as the data of a walk needs it. Without a walk, their writes stay fresh.
+    pub fn start(setup: Setup, data: Option<&Data>) -> Outcome<Self> {
         let memory = match setup.memory {
             "default" => String::new(),
             size => format!("memory = '{size}'"),
         };
-        let folds = if keeps_fresh { FRESH } else { STORED };
+        let folds = match data {
+            Some(Data::Stored(_)) => STORED,
+            Some(Data::Folded(_)) => FOLDED,
+            Some(Data::Fresh(_)) | None => FRESH,
+        };
         // Comparisons between the owners would add their cost to whichever request they meet.
         let settings =
             format!("{memory}\ncompare_s = 3600\n[shard]\nverify_interval_s = 0\n{folds}\n");
@@ -71,7 +80,8 @@ impl Cluster {
         }
         let wait = format!("status --wait healthy --timeout 60s --members {}", setup.nodes);
         succeed(program.client_of(&nodes[0]).args(wait.split(' ')))?;
-        Ok(Self { gateway: nodes[0].address, nodes, counted: BTreeMap::new(), _program: program })
+        let (gateway, counts_folds) = (nodes[0].address, folds == FOLDED);
+        Ok(Self { gateway, counts_folds, nodes, counted: BTreeMap::new(), _program: program })
     }
 
     /// Creates a database with a shard for each day.
@@ -100,8 +110,13 @@ impl Cluster {
 
     /// Waits until the nodes have finished their compaction.
     pub fn settle(&self) -> Outcome {
-        let mut nodes = self.nodes.iter();
-        nodes.try_for_each(|node| Meter::from_now(node.process.pid())?.until_idle(COMPACTED))
+        loop {
+            let before = self.processor_time()?;
+            sleep(COMPACTED);
+            if self.processor_time()? - before < COMPACTED / 20 {
+                return Ok(());
+            }
+        }
     }
 
     /// Sends a request until `is_enough` accepts the times of its runs, and returns the lowest of them.
@@ -115,6 +130,9 @@ impl Cluster {
         while times.is_empty() || !is_enough(&times) {
             let began = self.processor_time()?;
             let answer = self.send(database, request)?;
+            if self.counts_folds && matches!(request, Request::Write(_)) {
+                self.settle()?;
+            }
             times.push(self.processor_time()? - began);
             check(request, &answer)?;
         }

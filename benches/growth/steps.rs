@@ -162,8 +162,11 @@ impl Options {
         let mut trails = Vec::from_iter(cases.map(trail));
         let mut reached = 0;
         for &size in sizes {
-            if let Data::Fresh(writes) = walk.data {
+            if let Data::Fresh(writes) | Data::Folded(writes) = walk.data {
                 cluster.load(database, writes(reached..size))?;
+            }
+            if matches!(walk.data, Data::Folded(_)) && !self.is_quick {
+                cluster.settle()?;
             }
             reached = size;
             for trail in trails.iter_mut().filter(|it| it.goes_on()) {
@@ -191,7 +194,7 @@ impl Options {
 
     /// Takes the first step of each walk, in one cluster, because starting it takes most of the time.
     fn try_out(&self) -> Outcome {
-        let mut cluster = Cluster::start(self.setups[0], true)?;
+        let mut cluster = Cluster::start(self.setups[0], None)?;
         for (database, walk) in (0..).zip(&self.walks) {
             let trails = self.walk(walk, &walk.sizes()[..2], &mut cluster, database)?;
             for Trail { case, failure, .. } in &trails {
@@ -215,7 +218,7 @@ pub fn run(words: &[String]) -> Outcome {
         for &setup in &options.setups {
             let (Walk { name, from, to, .. }, Setup { nodes, memory }) = (walk, setup);
             println!("\n{name} from {from} to {to}, --nodes {nodes} --memory {memory}");
-            let mut cluster = Cluster::start(setup, matches!(walk.data, Data::Fresh(_)))?;
+            let mut cluster = Cluster::start(setup, Some(&walk.data))?;
             let trails = options.walk(walk, &walk.sizes(), &mut cluster, 0)?;
             wrong += trails.iter().filter(|it| !it.conclude()).count();
         }

@@ -3,10 +3,13 @@
 //! `docs/internals/thresholds.md` lists the thresholds that each walk crosses. A walk takes every step between its ends, so it
 //! also crosses the thresholds that depend on memory or on the lengths of names.
 //!
-//! Invariants: no size is more than a tenth above the one before. Every read says how many rows its answer must have, so that
-//! no case is fast because it did nothing.
+//! Invariants: a size is at most a tenth above the one before, or one above it. Every read says how many rows its answer must
+//! have, so that no case is fast because it did nothing.
 
-use std::{iter::successors, ops::Range};
+use std::{
+    iter::{once, successors},
+    ops::Range,
+};
 
 use crate::{
     Outcome,
@@ -36,11 +39,13 @@ pub enum Data {
     Stored(fn(sizes: &[u64]) -> Writes),
     /// Each step adds to the data, and the nodes fold it only when it gets too large.
     Fresh(fn(added: Range<u64>) -> Writes),
+    /// Each step adds to the data, and the nodes fold it at once. The cost of a write includes its folds.
+    Folded(fn(added: Range<u64>) -> Writes),
 }
 
 pub struct Walk {
     pub name: &'static str,
-    /// The first size, which is at least 10, and a bound for the last.
+    /// The first size, and a bound for the last.
     pub from: u64,
     pub to: u64,
     pub data: Data,
@@ -53,10 +58,18 @@ impl Walk {
     }
 }
 
-pub const WALKS: [Walk; 12] = [
-    Walk { name: "shards", from: 10, to: 290, data: Data::Stored(shards), cases: SHARDS },
+pub const WALKS: [Walk; 16] = [
+    Walk { name: "shards", from: 3, to: 290, data: Data::Stored(shards), cases: SHARDS },
+    Walk {
+        name: "written-shards",
+        from: 5,
+        to: 80,
+        data: Data::Folded(first_points),
+        cases: WRITTEN_SHARDS,
+    },
     Walk { name: "series", from: 20, to: 8_000, data: Data::Stored(series), cases: SERIES },
     Walk { name: "listed-series", from: 20, to: 6_000, data: Data::Stored(listed), cases: LISTED },
+    Walk { name: "long-lists", from: 500, to: 4_000, data: Data::Stored(pods), cases: LONG_LISTS },
     Walk {
         name: "fresh-series",
         from: 20,
@@ -75,6 +88,13 @@ pub const WALKS: [Walk; 12] = [
     },
     Walk { name: "rows", from: 500, to: 5_000, data: Data::Stored(rows), cases: ROWS },
     Walk {
+        name: "long-series",
+        from: 3,
+        to: 24,
+        data: Data::Stored(long_series),
+        cases: LONG_SERIES,
+    },
+    Walk {
         name: "measurements",
         from: FEWEST,
         to: 800,
@@ -87,6 +107,13 @@ pub const WALKS: [Walk; 12] = [
         to: 400,
         data: Data::Stored(measurement_series),
         cases: MEASUREMENT_SERIES,
+    },
+    Walk {
+        name: "other-measurements",
+        from: 60,
+        to: 440,
+        data: Data::Folded(other_measurements),
+        cases: OTHER_MEASUREMENTS,
     },
     Walk { name: "writes", from: 10, to: 1_500, data: Data::Fresh(small_writes), cases: WRITES },
     Walk {
@@ -106,7 +133,7 @@ macro_rules! query {
 }
 
 fn tenths(from: u64) -> impl Iterator<Item = u64> {
-    successors(Some(from), |size| Some(size + size / 10))
+    successors(Some(from), |size| Some(size + (size / 10).max(1)))
 }
 
 fn largest(sizes: &[u64]) -> u64 {
@@ -156,6 +183,16 @@ const SHARDS: &[Case] = &[
     Case { name: "remote read", request: |n| remote_read("m", n * DAY, 80 * n) },
 ];
 
+/// Each day gets its shard before the writes that are measured.
+fn first_points(days: Range<u64>) -> Writes {
+    Box::new(days.map(|day| lines("m", 0..10, once(day * DAY))))
+}
+
+const WRITTEN_SHARDS: &[Case] = &[Case {
+    name: "points of each day",
+    request: |n| Ok(Request::Write(lines("m", 0..10, (0..n).map(|day| day * DAY + n)))),
+}];
+
 /// Each size has a measurement with two points of so many hosts.
 fn series(sizes: &[u64]) -> Writes {
     Box::new(Vec::from(sizes).into_iter().map(|n| lines(&format!("m{n}"), 0..n, 0..2)))
@@ -190,6 +227,33 @@ const LISTED: &[Case] = &[
     query!("last by host", n => n, "SELECT last(value) FROM m WHERE {} GROUP BY host", pattern(n)),
     query!("newest row", n => 1, "SELECT * FROM m WHERE {} ORDER BY time DESC LIMIT 1", pattern(n)),
     query!("SHOW TAG VALUES", n => 4, "SHOW TAG VALUES FROM m WITH KEY = rack WHERE {}", pattern(n)),
+];
+
+/// Names of this length fill the parts of a list with few series.
+fn pod(number: u64) -> String {
+    format!("p{number:059}")
+}
+
+/// Both measurements have three times the pods that the longest condition lists. In `containers`, each pod has ten series.
+fn pods(sizes: &[u64]) -> Writes {
+    let count = 3 * largest(sizes);
+    let line = |at: u64, second| format!("m,pod={},rack=r{} value=1 {second}\n", pod(at), at % 4);
+    let plain = (START..START + 4).map(move |second| list(0..count, "", |at| line(at, second)));
+    let container = |at, id: u64| format!("containers,id=c{id},pod={} value=1 {START}\n", pod(at));
+    Box::new(plain.chain((0..10).map(move |id| list(0..count, "", |at| container(at, id)))))
+}
+
+fn some_pods(count: u64) -> String {
+    list(0..count, " OR ", |number| format!("pod='{}'", pod(number)))
+}
+
+const LONG_LISTS: &[Case] = &[
+    query!("mean", n => 1, "SELECT mean(value) FROM m WHERE {}", some_pods(n)),
+    query!("last by pod", n => n, "SELECT last(value) FROM m WHERE {} GROUP BY pod", some_pods(n)),
+    query!("newest row", n => 1, "SELECT * FROM m WHERE {} ORDER BY time DESC LIMIT 1", some_pods(n)),
+    query!("SHOW SERIES", n => n, "SHOW SERIES FROM m WHERE {}", some_pods(n)),
+    query!("mean by container", n => 10 * n, "SELECT mean(value) FROM containers WHERE {} GROUP BY *", some_pods(n)),
+    query!("SHOW SERIES of containers", n => 10 * n, "SHOW SERIES FROM containers WHERE {}", some_pods(n)),
 ];
 
 fn fresh_series(added: Range<u64>) -> Writes {
@@ -275,6 +339,20 @@ const ROWS: &[Case] = &[
     Case { name: "remote read", request: |n| remote_read(&format!("m{n}"), 7 * DAY, 28 * n) },
 ];
 
+/// The rows of a long series, which needs a second piece at either size of memory.
+const LONG: u64 = 20_000;
+
+/// The keys take 400 bytes, so that about twenty of them fill a request for second pieces.
+fn long_series(sizes: &[u64]) -> Writes {
+    let name = format!("m,comment={}", "x".repeat(375));
+    let pieces =
+        (0..largest(sizes)).flat_map(|host| (0..LONG).step_by(2_000).map(move |at| (host, at)));
+    Box::new(pieces.map(move |(host, at)| lines(&name, host..host + 1, at..at + 2_000)))
+}
+
+const LONG_SERIES: &[Case] =
+    &[query!("median", n => n, "SELECT median(value) FROM m WHERE {} GROUP BY host", pattern(n))];
+
 /// The first size of the walk over measurements.
 const FEWEST: u64 = 10;
 
@@ -315,6 +393,19 @@ const MEASUREMENT_SERIES: &[Case] = &[
     query!("mean", n => 20, "SELECT mean(value) FROM /^m{n}_/"),
     query!("rows of a host", n => 40, "SELECT * FROM /^m{n}_/ WHERE host = 'h1'"),
     query!("SHOW TAG VALUES", n => 80, "SHOW TAG VALUES FROM /^m{n}_/ WITH KEY = rack"),
+];
+
+/// Each of 100 shards has so many measurements that no case reads. Only the first shard has `rare`.
+fn other_measurements(added: Range<u64>) -> Writes {
+    let others =
+        list(added, "", |at| lines(&format!("m{at}"), 0..1, (0..100).map(|day| day * DAY)));
+    Box::new(once(others + &lines("rare", 0..1, 0..1)))
+}
+
+const OTHER_MEASUREMENTS: &[Case] = &[
+    query!("mean", _ => 1, "SELECT mean(value) FROM rare"),
+    query!("newest row", _ => 1, "SELECT * FROM rare ORDER BY time DESC LIMIT 1"),
+    query!("SHOW SERIES", _ => 1, "SHOW SERIES FROM rare LIMIT 1"),
 ];
 
 /// Each write has one point of 50 hosts.
