@@ -3,7 +3,7 @@
 
     benches/figures.py WORKDIR [PART]...
 
-The parts are prometheus, lines, disk, queries, panels and native; all of them take about an hour. Needs `influxd` and
+The parts are remote-write, prometheus, lines, disk, queries, panels and native; all of them take over an hour. Needs `influxd` and
 `victoria-metrics`. Every finished run is saved in benches/results/figures.json, so the same command continues an interrupted one.
 Delete that file to begin anew. QUORATE_BIN names a directory with the programs of this commit; otherwise they are built.
 
@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 
 from quorate_bench import tables
-from quorate_bench.benchmarks import native, panels, queries, writes
+from quorate_bench.benchmarks import native, panels, queries, remote_write, writes
 from quorate_bench.harness.meter import hardware
 from quorate_bench.harness.process import FailedError, check
 from quorate_bench.harness.setup import NODES, Setup
@@ -31,7 +31,7 @@ HERE = Path(__file__).resolve().parent
 RESULTS = HERE / "results/figures.json"
 # What the command itself writes, and what it does not run.
 NOT_MEASURED = [":!*.md", ":!benches/results", ":!benches/quorate_bench/tables.py"]
-PARTS = ["prometheus", "lines", "disk", "queries", "panels", "native"]
+PARTS = ["remote-write", "prometheus", "lines", "disk", "queries", "panels", "native"]
 PEERS = {"vm": ("victoria-metrics", "--version"), "influx": ("influxd", "version")}
 ROUNDS = 3
 
@@ -72,6 +72,8 @@ def measure(setup: Setup, part: str) -> Run:
         run = queries.measure(setup, ["http", "finished", *PEERS], answers)
     elif part == "panels":
         run = panels.measure(setup, list(panels.PARTS), [*NODES, *PEERS], answers)
+    elif part == "remote-write":
+        run = remote_write.measure(setup, ["http", "vm"])
     else:
         run = native.measure(setup) if part == "native" else writes.measure(setup, part)
     answers.check()
@@ -85,6 +87,7 @@ def write_tables(page: Path, saved: Run) -> None:
     parts = {
         "setup": "The figures are of commit {commit}, on {machine}.".format(**saved["setup"]),
         **{part: tables.writes(part, runs[part], titles) for part in writes.PARTS},
+        "remote-write": tables.remote_write(runs["remote-write"], titles),
         **tables.queries(runs["queries"], titles),
         **tables.panels(runs["panels"], titles),
         "native": tables.native(runs["native"]),

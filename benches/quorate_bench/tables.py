@@ -82,6 +82,12 @@ def columns(own: dict[str, str], titles: dict[str, str], measured: Iterable[str]
     return {system: title for system, title in (own | titles | own).items() if system in set(measured)}
 
 
+def remote_write(runs: list[Run], titles: dict[str, str]) -> str:
+    systems = columns({}, titles, next(iter(runs[0].values())))
+    rows = ([load, *(number(median(runs, load, system)) for system in systems)] for load in runs[0])
+    return table(["processor, µs for a sample", *systems.values()], rows)
+
+
 def queries(runs: list[Run], titles: dict[str, str]) -> dict[str, str]:
     own = {"http": "Quorate, open", "finished": "Quorate, finished"}
     systems = columns(own | {"three": "three nodes, open", "three-finished": "three nodes, finished"}, titles, runs[0])

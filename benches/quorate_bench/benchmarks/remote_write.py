@@ -4,17 +4,34 @@ Invariant: all servers get identical requests, one at a time and in turn, and th
 """
 
 import argparse
-import statistics
+from functools import cache
 from random import Random
 
+from .. import tables
 from ..harness.setup import Setup, positive
-from ..loads.shape_data import scrapes
+from ..loads.shape_data import Shape, scrapes
 from ..loads.stages import load_and_finish
-from ..tables import TITLES, print_table
+from ..tables import Run
 
 SUMMARY = "the processor time for a sample of remote write, with 250 metric names"
 # The targets, the scrapes of each, and the samples in a request.
 LOADS = [(3, 1_400, 500), (25, 400, 2_000)]
+
+
+@cache
+def requests(targets: int, count: int, batch: int) -> Shape:
+    """Making the requests takes longer than sending them, so all runs share them."""
+    return scrapes(Random(1), targets, count, batch)
+
+
+def measure(setup: Setup, systems: list[str]) -> Run:
+    """The microseconds for a sample, by load and system."""
+    found = {}
+    for targets, count, batch in setup.pick(LOADS, [(1, 5, 500)]):
+        shape = requests(targets, count, batch)
+        costs = {system: 1e6 * sum(cost.seconds for cost in load_and_finish(setup, system, shape)) / shape.count for system in systems}
+        found[f"{targets} targets, {batch:,} samples in a request"] = costs
+    return found
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -22,15 +39,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
-    systems = [system for system in TITLES if system in ("http", *setup.peers)]
-
-    def row(targets: int, count: int, batch: int) -> list[str]:
-        shape = scrapes(Random(1), targets, count, batch)
-        rounds = [
-            [sum(cost.seconds for cost in load_and_finish(setup, system, shape)) for system in systems]
-            for _ in range(setup.pick(arguments.runs, 1))
-        ]
-        cells = (f"{1e6 * statistics.median(runs) / shape.count:.2f}" for runs in zip(*rounds, strict=True))
-        return [f"{targets} targets, {batch:,} samples in a request", *cells]
-
-    print_table(["µs for a sample", *(TITLES[system] for system in systems)], (row(*load) for load in setup.pick(LOADS, [(1, 5, 500)])))
+    runs = [measure(setup, ["http", *setup.peers]) for _ in range(setup.pick(arguments.runs, 1))]
+    print(tables.remote_write(runs, tables.TITLES))
