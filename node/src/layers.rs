@@ -18,12 +18,14 @@ const ORDER: &[&str] = &[
     "tasks", "planner", "leaving", "anti_entropy", "repair", "hint_delivery", "members",
     "sink", "replica", "feed", "arrivals",
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data",
-    "meta", "shard", "journal", "handoff", "marks",
-    "handoff_error", "losses", "poison", "lmdb", "disk_watch",
 ];
 
 /// Names at the root that belong to other crates, or exist only in tests.
-const FOREIGN: &[&str] = &["disk", "executor", "segment", "small_disk", "spec"];
+#[rustfmt::skip]
+const FOREIGN: &[&str] = &[
+    "meta", "shard", "journal", "handoff", "marks", "losses", "poison", "disk_watch",
+    "disk", "executor", "segment", "spec",
+];
 
 #[test]
 fn modules_import_only_the_modules_below_them() {

@@ -10,7 +10,8 @@
 // - `anti_entropy` finds out where copies differ, and `repair` makes them equal. `hint_delivery` delivers hints, and
 //   `members` keeps the cluster together. `planner` decides which shards move.
 // - `replica` is the way of all data into the shards, and `context` is the node's view of its cluster.
-// - `meta`, `shard`, `journal` and `handoff` store the data, on top of `segment` and `disk`.
+// - `meta`, `shard`, `journal` and `handoff` store the data. They come from the crates `quorate-node-meta`,
+//   `quorate-node-shard` and `quorate-node-base`.
 
 mod anti_entropy;
 mod arrivals;
@@ -18,32 +19,19 @@ mod clock;
 pub mod config;
 mod context;
 mod data;
-mod disk_watch;
 #[doc(hidden)]
 pub mod endpoint;
 mod feed;
-#[doc(hidden)]
-pub mod handoff;
-mod handoff_error;
 mod hint_delivery;
-#[doc(hidden)]
-pub mod journal;
 #[cfg(test)]
 mod layers;
 mod leaving;
 #[doc(hidden)]
 pub mod limits;
-mod lmdb;
-mod losses;
-mod marks;
 mod members;
-#[doc(hidden)]
-pub mod meta;
 mod notice;
 mod peer;
 mod planner;
-#[doc(hidden)]
-pub mod poison;
 mod repair;
 mod replica;
 mod routing;
@@ -52,13 +40,7 @@ pub mod server;
 mod service;
 #[doc(hidden)]
 pub mod session;
-#[doc(hidden)]
-pub mod shard;
 mod sink;
-#[cfg(test)]
-#[path = "../../tests/harness/small_disk.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod small_disk;
 #[cfg(test)]
 #[path = "../../protocol/tests/spec/mod.rs"]
 mod spec;
@@ -69,6 +51,13 @@ pub mod testing;
 #[doc(hidden)]
 pub mod tools;
 
+use quorate_node_base::{disk_watch, losses, marks};
+#[doc(hidden)]
+pub use quorate_node_base::{handoff, journal, poison};
+#[doc(hidden)]
+pub use quorate_node_meta as meta;
+#[doc(hidden)]
+pub use quorate_node_shard as shard;
 #[doc(hidden)]
 pub use quorate_segment::{self as segment, disk, executor};
 

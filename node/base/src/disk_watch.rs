@@ -30,7 +30,7 @@ use self::threads::{Activity, Thread};
 use crate::executor::{Executor, Stopped};
 
 /// A healthy disk hardly ever lets a small call wait for this long.
-pub(crate) const SUSPECT: Duration = Duration::from_secs(1);
+pub const SUSPECT: Duration = Duration::from_secs(1);
 /// The time between two looks.
 const LOOK: Duration = Duration::from_millis(30);
 /// The most that a call ages between two looks.
@@ -43,7 +43,7 @@ const REMEMBERED: Duration = Duration::from_secs(10);
 
 /// What a call does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Call {
+pub enum Call {
     /// A sync of little data in the journal, a hint queue or a small file.
     Sync,
     /// A commit of the metadata.
@@ -62,24 +62,24 @@ pub(crate) enum Call {
 
 /// The present times of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Times {
+pub struct Times {
     /// What a small sync takes: the least of the last few, or the age of one that runs.
-    pub(crate) sync: Duration,
+    pub sync: Duration,
     /// The age of the oldest small sync or other short call.
-    pub(crate) small: Duration,
+    pub small: Duration,
     /// The age of the oldest commit of the metadata.
-    pub(crate) metadata: Duration,
+    pub metadata: Duration,
     /// The longest that bulk work has slept on the disk.
-    pub(crate) bulk: Duration,
+    pub bulk: Duration,
     /// The longest that a read has slept on the disk itself.
-    pub(crate) read: Duration,
+    pub read: Duration,
     /// The same, with the reads that wait for other work on the disk or for their admission.
-    pub(crate) blocked_read: Duration,
+    pub blocked_read: Duration,
 }
 
 /// The watch of one node's disk. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DiskWatch(Arc<Shared>);
+pub struct DiskWatch(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -112,7 +112,7 @@ struct Entry {
 
 /// A call, until this is dropped.
 #[must_use]
-pub(crate) struct Running<'a> {
+pub struct Running<'a> {
     watch: &'a DiskWatch,
     key: (Call, u64),
 }
@@ -138,7 +138,7 @@ impl DiskWatch {
     }
 
     /// Registers a call. Reads and bulk work must stay on this thread, and age only while it sleeps.
-    pub(crate) fn begin(&self, call: Call) -> Running<'_> {
+    pub fn begin(&self, call: Call) -> Running<'_> {
         self.begin_on(call, matches!(call, Call::Read | Call::Bulk).then(Thread::current))
     }
 
@@ -160,13 +160,13 @@ impl DiskWatch {
     }
 
     /// Runs blocking work as a call.
-    pub(crate) fn time<T>(&self, call: Call, work: impl FnOnce() -> T) -> T {
+    pub fn time<T>(&self, call: Call, work: impl FnOnce() -> T) -> T {
         let _running = self.begin(call);
         work()
     }
 
     /// Runs the blocking work of a read. It counts until its thread returns, even if the caller goes away.
-    pub(crate) async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
         executor: Executor,
         work: impl FnOnce() -> T + Send + 'static,
@@ -177,7 +177,7 @@ impl DiskWatch {
     }
 
     /// Waits for work that a report can do without, unless the disk hangs.
-    pub(crate) async fn unless_hung<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_hung<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         loop {
             let times = self.times();
@@ -191,7 +191,7 @@ impl DiskWatch {
     }
 
     /// The times as of the last look.
-    pub(crate) fn times(&self) -> Times {
+    pub fn times(&self) -> Times {
         let state = self.state();
         let (mut times, mut behind) = (Times::default(), Duration::ZERO);
         for ((call, _), entry) in &state.running {
@@ -215,7 +215,7 @@ impl DiskWatch {
     }
 
     /// Looks at the running calls, until it is dropped.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         loop {
             self.0.begun.notified().await;
             let mut last = Instant::now();

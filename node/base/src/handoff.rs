@@ -71,7 +71,7 @@ pub use config::HandoffConfig;
 pub use drain::DrainConfig;
 pub use expire::Expiry;
 pub use inspect::{Look, Seen};
-pub(crate) use ledger::is_slot;
+pub use ledger::is_slot;
 pub use marks::{Mark, MarkReason, Marks};
 pub use open::OpenReport;
 pub use outcome::{DiscardReason, QuarantineReason, Terminal};
@@ -111,7 +111,7 @@ impl Handoff {
     }
 
     /// Like [`open`](Self::open), and notes unreadable hints in `losses`, now and later.
-    pub(crate) fn open_noting(
+    pub fn open_noting(
         config: HandoffConfig,
         directory: PathBuf,
         salt: u64,
@@ -219,14 +219,14 @@ impl Handoff {
     }
 
     /// Sets hints in flight aside. No answer is expected for them, so they can expire like any others.
-    pub(crate) fn set_aside(&self, target: NodeId, sequences: &[Sequence]) {
+    pub fn set_aside(&self, target: NodeId, sequences: &[Sequence]) {
         if let Some(queue) = self.shared.queue(target) {
             queue.set_aside(sequences.iter().map(|sequence| sequence.0));
         }
     }
 
     /// Makes those of these hints available again that are still set aside.
-    pub(crate) fn resume(&self, target: NodeId, sequences: &[Sequence]) {
+    pub fn resume(&self, target: NodeId, sequences: &[Sequence]) {
         if let Some(queue) = self.shared.queue(target) {
             queue.resume(sequences.iter().map(|sequence| sequence.0));
             self.shared.notify();
@@ -234,11 +234,7 @@ impl Handoff {
     }
 
     /// Calls back with the number of hints that are set aside, and a test for whether a hint is among them.
-    pub(crate) fn look_aside(
-        &self,
-        target: NodeId,
-        look: impl FnOnce(usize, &dyn Fn(&Sequence) -> bool),
-    ) {
+    pub fn look_aside(&self, target: NodeId, look: impl FnOnce(usize, &dyn Fn(&Sequence) -> bool)) {
         if let Some(queue) = self.shared.queue(target) {
             let aside = &queue.state().aside;
             look(aside.len(), &|sequence| aside.contains_key(&sequence.0));

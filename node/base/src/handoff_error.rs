@@ -71,7 +71,8 @@ impl HandoffError {
     }
 
     /// The error code that a peer receives.
-    pub(crate) const fn code(&self) -> Code {
+    #[doc(hidden)]
+    pub const fn code(&self) -> Code {
         match self {
             Self::QueueFull { .. } | Self::TotalFull { .. } => Code::QueueFull,
             Self::DiskFull => Code::DiskFull,

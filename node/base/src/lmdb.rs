@@ -27,31 +27,31 @@ use heed::{
 };
 
 pub use self::error::EnvError;
-pub(crate) use self::{
+pub use self::{
     audit::{Audit, last_commits},
     files::{allocate, is_uninitialized, read_through, remove_lock},
 };
 use crate::disk::is_full;
 
 /// A named LMDB database of raw keys and values. It lives as long as its environment.
-pub(crate) type Table = Database<'static, Bytes, Bytes>;
+pub type Table = Database<'static, Bytes, Bytes>;
 
 /// With fewer free bytes than this on the file system, a failed write is attributed to a full disk.
 const LITTLE_ROOM: u64 = 1 << 20;
 
 /// The size limits of an environment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct EnvLimits {
+pub struct EnvLimits {
     /// The initial map size, in bytes. It takes only address space until it is used.
-    pub(crate) map_bytes: usize,
+    pub map_bytes: usize,
     /// The maximum map size, in bytes.
-    pub(crate) max_map_bytes: usize,
+    pub max_map_bytes: usize,
     /// The maximum number of concurrent read transactions.
-    pub(crate) readers: u32,
+    pub readers: u32,
 }
 
 /// The result of opening an environment for reading only.
-pub(crate) enum ReadOnly<T> {
+pub enum ReadOnly<T> {
     /// It has all tables.
     Whole(T),
     /// Nothing was ever committed to it.
@@ -75,7 +75,7 @@ struct Opened<const N: usize> {
 }
 
 /// An open environment with `N` tables, whose map grows on demand.
-pub(crate) struct Environment<const N: usize> {
+pub struct Environment<const N: usize> {
     /// Every transaction holds this lock shared, and a resize holds it exclusively. It is `None` after a failed resize,
     /// because LMDB's pointers are then invalid.
     opened: RwLock<Option<Opened<N>>>,
@@ -179,7 +179,7 @@ pub(crate) fn open(
 
 /// Gives the memory of closed environments back to the operating system. LMDB allocates the pages of a writable
 /// environment with the C library's `malloc`, and glibc keeps freed memory that lies between blocks in use.
-pub(crate) fn release_memory() {
+pub fn release_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         // SAFETY: this is glibc's signature, and any thread may call the function at any time.
@@ -202,7 +202,7 @@ fn open_error(path: &Path, source: heed::Error) -> EnvError {
 impl<const N: usize> Environment<N> {
     /// Opens or creates the environment and its databases; the directory must exist. A file that is truncated, whose
     /// pages are damaged or that lacks a database is refused with [`EnvError::Damaged`].
-    pub(crate) fn open(
+    pub fn open(
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
@@ -215,7 +215,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// As [`Self::open`], for a new file or one that the caller has audited.
-    pub(crate) fn open_audited(
+    pub fn open_audited(
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
@@ -226,7 +226,7 @@ impl<const N: usize> Environment<N> {
 
     /// As [`Self::open_audited`], but changes no file until the first write. Until then the environment takes one file
     /// descriptor and a few kilobytes, instead of three descriptors and up to some megabytes.
-    pub(crate) fn open_lazily(
+    pub fn open_lazily(
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
@@ -254,7 +254,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// Whether the environment is open for writing.
-    pub(crate) fn is_writable(&self) -> bool {
+    pub fn is_writable(&self) -> bool {
         self.is_writable.load(Ordering::Acquire)
     }
 
@@ -285,12 +285,12 @@ impl<const N: usize> Environment<N> {
     }
 
     /// The size of the map, in bytes. This never waits.
-    pub(crate) fn map_bytes(&self) -> usize {
+    pub fn map_bytes(&self) -> usize {
         self.mapped.load(Ordering::Relaxed)
     }
 
     /// The end of the last page that was ever used, in bytes.
-    pub(crate) fn used_bytes(&self) -> Result<u64, EnvError> {
+    pub fn used_bytes(&self) -> Result<u64, EnvError> {
         self.with(|opened| Ok(opened.used_bytes()))
     }
 
@@ -320,7 +320,7 @@ impl<const N: usize> Environment<N> {
 
     /// Closes the environment and opens it again at its last commit, because LMDB takes no more writes after
     /// [`EnvError::Sync`]. If opening fails, the next transaction tries again.
-    pub(crate) fn reopen(&self) -> Result<(), EnvError> {
+    pub fn reopen(&self) -> Result<(), EnvError> {
         let mut exclusive = self.exclusive();
         // Close it first, because a path cannot be open twice.
         *exclusive = None;
@@ -337,7 +337,7 @@ impl<const N: usize> Environment<N> {
     ///
     /// # Errors
     /// [`EnvError::Full`]: the disk has no room for them.
-    pub(crate) fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
+    pub fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
         self.with(|opened| {
             let used = opened.used_bytes();
             let (from, to) = (self.reserved.load(Ordering::Relaxed).max(used), used + bytes);
@@ -360,7 +360,7 @@ impl<const N: usize> Environment<N> {
 
     /// Runs `body` on a snapshot. It must be quick, because pages that are freed meanwhile cannot be reused. It must
     /// not start another transaction of this environment, which would deadlock with a waiting resize.
-    pub(crate) fn read<T, E: From<EnvError>>(
+    pub fn read<T, E: From<EnvError>>(
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
@@ -379,7 +379,7 @@ impl<const N: usize> Environment<N> {
 
     /// As [`Self::read`], for a `body` that takes long. A write that has to reopen the environment or to grow its map
     /// waits for it, and other reads go on meanwhile.
-    pub(crate) fn read_long<T, E: From<EnvError>>(
+    pub fn read_long<T, E: From<EnvError>>(
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
@@ -388,7 +388,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// Audits the open file. Writes wait only while the free list is read; a snapshot keeps the other pages in place.
-    pub(crate) fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
+    pub fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
         let _long = self.long_reads.read().unwrap_or_else(PoisonError::into_inner);
         self.with(|Opened { env, .. }| {
             let no_commits = self.is_writable().then(|| env.write_txn()).transpose();
@@ -402,7 +402,7 @@ impl<const N: usize> Environment<N> {
 
     /// Runs `body` in a write transaction, then commits and syncs it. If the map has to grow, the transaction is
     /// aborted and `body` runs again.
-    pub(crate) fn write<T>(
+    pub fn write<T>(
         &self,
         mut body: impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
     ) -> Result<T, EnvError> {
@@ -459,7 +459,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// Adds the path of the environment to an error of LMDB.
-    pub(crate) fn wrap(&self, source: heed::Error) -> EnvError {
+    pub fn wrap(&self, source: heed::Error) -> EnvError {
         let path = self.path.clone();
         match source {
             heed::Error::Mdb(MdbError::ReadersFull) => EnvError::ReadersFull { path },
@@ -469,7 +469,7 @@ impl<const N: usize> Environment<N> {
 
     /// Opens an audited environment for reading only. No other process may have it open. This changes no file in the
     /// directory, not even the lock file.
-    pub(crate) fn open_read_only(
+    pub fn open_read_only(
         path: &Path,
         names: [&'static str; N],
     ) -> Result<ReadOnly<Self>, EnvError> {
@@ -561,7 +561,7 @@ fn grown(bytes: usize) -> usize {
 }
 
 /// The address space of this process, in bytes. That is 128 TiB on most servers, and 512 GiB on a Raspberry Pi.
-pub(crate) fn address_space() -> usize {
+pub fn address_space() -> usize {
     // Linux puts the stacks into the upper half of the address space.
     let local = 0_u8;
     let all = std::ptr::from_ref(std::hint::black_box(&local)).addr().checked_next_power_of_two();

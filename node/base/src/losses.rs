@@ -1,7 +1,7 @@
 //! Collects the data that the stores find damaged or missing, until repair has made durable marks for it.
 //!
 //! Invariant: reporting a loss is cheap and needs no map. The readers of the journal, the shards and the hint queues call
-//! [`Losses::note`] from any thread. [`crate::repair::damage`] does the rest.
+//! [`Losses::note`] from any thread. The node's `repair::damage` does the rest.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 /// The owner whose copy has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub enum Owner {
     /// This node.
     Here,
     /// The node that a hint was for.
@@ -21,11 +21,11 @@ pub(crate) enum Owner {
 }
 
 /// The earliest and the latest time of the lost points. `None` means all times of the shard.
-pub(crate) type Range = Option<(i64, i64)>;
+pub type Range = Option<(i64, i64)>;
 
 /// The losses that have no mark yet. Clones share their content.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Losses(Arc<Noted>);
+pub struct Losses(Arc<Noted>);
 
 #[derive(Debug, Default)]
 struct Noted {
@@ -38,7 +38,7 @@ struct Noted {
 
 impl Losses {
     /// Notes that an owner may lack points of these times. Returns at once.
-    pub(crate) fn note(&self, who: Owner, shard: Option<ShardId>, range: Range) {
+    pub fn note(&self, who: Owner, shard: Option<ShardId>, range: Range) {
         if let (Owner::Here, Some(shard)) = (who, shard) {
             self.suspect(shard);
         }
@@ -50,17 +50,17 @@ impl Losses {
     }
 
     /// Notes that the files of a shard may be damaged. The shard uses no stored digests until it is verified.
-    pub(crate) fn suspect(&self, shard: ShardId) {
+    pub fn suspect(&self, shard: ShardId) {
         *self.suspects().entry(shard).or_default() += 1;
     }
 
     /// How often a shard was suspected since it was last verified; `None` if it was not.
-    pub(crate) fn suspicion(&self, shard: ShardId) -> Option<u64> {
+    pub fn suspicion(&self, shard: ShardId) -> Option<u64> {
         self.suspects().get(&shard).copied()
     }
 
     /// A verification has found the shard intact. It stays suspect if it was reported again since `suspicion` was read.
-    pub(crate) fn clear_suspicion(&self, shard: ShardId, suspicion: u64) {
+    pub fn clear_suspicion(&self, shard: ShardId, suspicion: u64) {
         let mut suspects = self.suspects();
         if suspects.get(&shard) == Some(&suspicion) {
             suspects.remove(&shard);
@@ -72,12 +72,12 @@ impl Losses {
     }
 
     /// Waits until a loss was noted since the last call.
-    pub(crate) async fn noted(&self) {
+    pub async fn noted(&self) {
         self.0.wanted.notified().await;
     }
 
     /// The losses that have no mark yet.
-    pub(crate) fn waiting(&self) -> MutexGuard<'_, BTreeMap<(Owner, Option<ShardId>), Range>> {
+    pub fn waiting(&self) -> MutexGuard<'_, BTreeMap<(Owner, Option<ShardId>), Range>> {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -119,7 +119,7 @@ pub struct Mark {
 pub(crate) type Key = (ShardId, NodeId, MarkReason);
 
 impl Mark {
-    pub(crate) fn key(&self) -> Key {
+    pub fn key(&self) -> Key {
         (self.shard, self.owner, self.reason)
     }
 
@@ -173,10 +173,10 @@ type Live = Arc<Mutex<Kept>>;
 
 /// A mark as it was at some moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SeenMark {
-    pub(crate) mark: Mark,
+pub struct SeenMark {
+    pub mark: Mark,
     /// The mark's count of additions at that moment.
-    pub(crate) added: u64,
+    pub added: u64,
 }
 
 /// An operation on the file.
@@ -241,7 +241,7 @@ impl Marks {
     }
 
     /// Whether the file was damaged when it was opened, so that marks may be missing.
-    pub(crate) const fn was_damaged(&self) -> bool {
+    pub const fn was_damaged(&self) -> bool {
         self.was_damaged
     }
 
@@ -264,7 +264,7 @@ impl Marks {
     }
 
     /// A snapshot of all marks, for [`Self::end`].
-    pub(crate) fn seen(&self) -> Vec<SeenMark> {
+    pub fn seen(&self) -> Vec<SeenMark> {
         let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
         let added = |mark: &Mark| live.added.get(&mark.key()).copied().unwrap_or_default();
         let marks = live.marks.values();
@@ -272,12 +272,12 @@ impl Marks {
     }
 
     /// Waits until something was added since the last call.
-    pub(crate) async fn added(&self) {
+    pub async fn added(&self) {
         self.wanted.notified().await;
     }
 
     /// Ends a mark, durably, unless something was added to it since it was seen.
-    pub(crate) async fn end(&self, seen: SeenMark) -> Result<(), HandoffError> {
+    pub async fn end(&self, seen: SeenMark) -> Result<(), HandoffError> {
         self.submit(Item::End(seen)).await
     }
 
@@ -297,7 +297,7 @@ impl Marks {
     }
 
     /// One mark, if it exists.
-    pub(crate) fn get(&self, key: Key) -> Option<Mark> {
+    pub fn get(&self, key: Key) -> Option<Mark> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.get(&key).copied()
     }
 

@@ -32,7 +32,7 @@ tokio::task_local! {
 
 /// The serial numbers of the certificates that a request was made with.
 #[derive(Clone, Debug)]
-pub(crate) struct Author(Arc<[Serial]>);
+pub struct Author(Arc<[Serial]>);
 
 impl FromIterator<Serial> for Author {
     fn from_iter<I: IntoIterator<Item = Serial>>(serials: I) -> Self {
@@ -42,21 +42,22 @@ impl FromIterator<Serial> for Author {
 
 impl Author {
     /// The author of the request that this task answers. The node's own work has none.
-    pub(crate) fn current() -> Option<Self> {
+    pub fn current() -> Option<Self> {
         AUTHOR.try_with(Clone::clone).ok()
     }
 
     /// Runs work for this author.
-    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         AUTHOR.scope(self, work)
     }
 
-    pub(crate) fn serials(&self) -> &[Serial] {
+    /// The serials of the certificates.
+    pub fn serials(&self) -> &[Serial] {
         &self.0
     }
 
     /// Fails if the map, or `is_revoked`, has revoked one of the certificates.
-    pub(crate) fn check(
+    pub fn check(
         &self,
         map: &ClusterMap,
         is_revoked: impl Fn(&Serial) -> bool,
@@ -85,7 +86,7 @@ struct Lead {
 }
 
 /// The certificate that a change revokes.
-pub(crate) fn revoked_by(change: &Change) -> Option<Serial> {
+pub fn revoked_by(change: &Change) -> Option<Serial> {
     match change {
         Change::Define { edit: Edit::RecordCertificate(it) } if it.is_revoked => {
             Some(Serial::new(&it.serial))

@@ -40,49 +40,49 @@ pub(super) const GAPS: &str = "gaps";
 /// The ids skipped between a lost cluster and its successor. The lost nodes may have assigned them, so they are never
 /// assigned again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Gap {
+pub struct Gap {
     /// The cluster that was lost.
-    pub(crate) cluster: ClusterId,
+    pub cluster: ClusterId,
     /// The first ids that the lost cluster may have assigned.
-    pub(crate) from: NextIds,
+    pub from: NextIds,
     /// The first ids after the gap.
-    pub(crate) to: NextIds,
+    pub to: NextIds,
 }
 
 impl Gap {
     /// Whether this database was made by the lost nodes.
-    pub(crate) fn has_database(&self, id: DatabaseId) -> bool {
+    pub fn has_database(&self, id: DatabaseId) -> bool {
         (self.from.database..self.to.database).contains(&id.0)
     }
 
     /// Whether this policy was made by the lost nodes.
-    pub(crate) fn has_policy(&self, id: PolicyId) -> bool {
+    pub fn has_policy(&self, id: PolicyId) -> bool {
         (self.from.policy..self.to.policy).contains(&id.0)
     }
 
     /// The shards that the lost nodes may have made.
-    pub(crate) const fn shards(&self) -> Range<u64> {
+    pub const fn shards(&self) -> Range<u64> {
         self.from.shard..self.to.shard
     }
 }
 
 /// The end of a node's metadata log, and its voters.
-pub(crate) struct End {
+pub struct End {
     /// The term of the last entry of its log.
-    pub(crate) term: u64,
+    pub term: u64,
     /// The leader that wrote the last entry.
-    pub(crate) author: NodeId,
+    pub author: NodeId,
     /// The last entry.
-    pub(crate) last: u64,
+    pub last: u64,
     /// The last entry that the map includes.
-    pub(crate) applied: u64,
+    pub applied: u64,
     /// The latest voters in the log; two lists during a change of voters.
-    pub(crate) voters: Vec<Vec<NodeId>>,
+    pub voters: Vec<Vec<NodeId>>,
 }
 
 impl Meta {
     /// The end of this node's metadata log, or `None` if Raft is not running.
-    pub(crate) fn end(&self) -> Option<End> {
+    pub fn end(&self) -> Option<End> {
         let (_, raft) = self.raft.get()?;
         let now = raft.metrics().borrow().clone();
         now.running_state.ok()?;
@@ -97,7 +97,7 @@ impl Meta {
     }
 
     /// Who votes, as far as this node knows; two lists while that is being changed.
-    pub(crate) fn electorate(&self) -> Vec<Vec<NodeId>> {
+    pub fn electorate(&self) -> Vec<Vec<NodeId>> {
         let Some((_, raft)) = self.raft.get() else { return Vec::new() };
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
@@ -106,13 +106,13 @@ impl Meta {
     }
 
     /// The ids that lost nodes may have assigned, one gap for each recovery of this cluster.
-    pub(crate) fn gaps(&self) -> Vec<Gap> {
+    pub fn gaps(&self) -> Vec<Gap> {
         self.store().map(|store| store.resident.get().gaps.clone()).unwrap_or_default()
     }
 
     /// Makes this node's metadata that of `cluster`, with `node` as its only voter. Nothing happens if it
     /// is already.
-    pub(crate) async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
+    pub async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
         let gate = Arc::clone(&self.gate);
         store.persist(move |store, txn| go_on(store, txn, &gate, cluster, node)).await?;
@@ -123,7 +123,7 @@ impl Meta {
 }
 
 /// The map in metadata that was put aside; an empty one if that is damaged.
-pub(crate) fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
+pub fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
     match inspect(dir)? {
         Stored::Intact(stored) => Ok(stored.map),
         Stored::Nothing | Stored::Damaged(_) => Ok(ClusterMap::default()),
@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
     use crate::executor::Executor;
-    use crate::meta::{
+    use crate::{
         MetaConfig, NewNode, Peer, RaftOp, RaftTransport, TransportError, TransportFuture,
         WallClock, command::Command, store::seal,
     };

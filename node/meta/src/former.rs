@@ -28,9 +28,9 @@ const COMMAND_BYTES: usize = 256 << 10;
 
 /// The metadata that a node had in an earlier cluster.
 #[derive(Debug)]
-pub(crate) struct Former {
+pub struct Former {
     /// The map after the last entry.
-    pub(crate) map: ClusterMap,
+    pub map: ClusterMap,
     pub(crate) end: LastEntry,
 }
 
@@ -40,7 +40,7 @@ pub(super) fn last_entry(id: LogId) -> LastEntry {
 
 impl Former {
     /// Reads metadata that was put aside. Returns `None` if it is empty.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
+    pub fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
         let mut map = match inspect(dir)? {
             Stored::Intact(stored) => stored.map,
             Stored::Nothing => return Ok(None),
@@ -67,7 +67,7 @@ impl Former {
     }
 
     /// All access, in ranges that each fit into a command, in the order in which they are to be applied.
-    pub(crate) fn access(&self) -> Vec<LostAccess> {
+    pub fn access(&self) -> Vec<LostAccess> {
         self.access_in(COMMAND_BYTES)
     }
 

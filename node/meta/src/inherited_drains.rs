@@ -1,7 +1,7 @@
 //! Remembers the drains of nodes that have got a new id, until the new id has that wish too.
 //!
 //! A replacement drops the wishes of the old id, and the state machine cannot change that, because old logs are replayed.
-//! So every node notes the drain beside the map, in the same transaction, and [`crate::service::moves::inherit_drains`] proposes
+//! So every node notes the drain beside the map, in the same transaction, and the node's `inherit_drains` proposes
 //! it again.
 //!
 //! Invariants: only a node of the same name inherits a drain. A node that an operator has put in the place of another one
@@ -77,7 +77,7 @@ fn pending(all: &[Inherited], map: &ClusterMap, now_ns: u64) -> Vec<Draining> {
 
 impl Meta {
     /// The drains that members of this map have inherited, and that the map does not list yet.
-    pub(crate) fn inherited_drains(&self, map: &ClusterMap) -> Vec<Wish> {
+    pub fn inherited_drains(&self, map: &ClusterMap) -> Vec<Wish> {
         let Ok(store) = self.store() else { return Vec::new() };
         let drains = pending(&store.resident.get().inherited, map, (self.clock)());
         drains.into_iter().map(|Draining { node, leave }| Wish::Drain { node, leave }).collect()
@@ -89,7 +89,7 @@ mod tests {
     use quorate_protocol::id::{ClusterId, NodeId};
 
     use super::*;
-    use crate::meta::state;
+    use crate::state;
 
     /// Three members, of which n3 is being drained and is to leave.
     struct Log {

@@ -29,7 +29,7 @@ const RECORDS: [&str; 11] = [
 
 /// What a metadata directory holds.
 #[derive(Debug)]
-pub(crate) enum Stored {
+pub enum Stored {
     /// It is missing or empty, or no node has taken part in a cluster with it.
     Nothing,
     /// This part of its file is damaged.
@@ -40,18 +40,20 @@ pub(crate) enum Stored {
 
 /// The parts of a node's metadata that are needed to start it.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Intact {
-    pub(crate) node: NodeId,
-    pub(crate) map: ClusterMap,
+pub struct Intact {
+    /// The id that the directory belongs to.
+    pub node: NodeId,
+    /// The map as far as the node has applied the log.
+    pub map: ClusterMap,
     /// Whether the node needs no other vote to lead.
-    pub(crate) votes_alone: bool,
+    pub votes_alone: bool,
 }
 
 /// Reads the whole directory.
 ///
 /// # Errors
 /// The file cannot be read, or a later version wrote it.
-pub(crate) fn inspect(dir: &Path) -> Result<Stored, StoreError> {
+pub fn inspect(dir: &Path) -> Result<Stored, StoreError> {
     let file = dir.join("data.mdb");
     if !file.try_exists()? || is_uninitialized(&file) {
         return Ok(Stored::Nothing);

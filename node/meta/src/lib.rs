@@ -1,10 +1,12 @@
-//! Metadata: the nodes, databases, shard groups and field types the whole cluster agrees on.
+//! Metadata: the nodes, databases, shard groups and field types the whole cluster agrees on. Programs use `quorate-node`
+//! instead of this crate, and only the settings and errors that it names are shown here.
 //!
-//! The nodes form one Raft group of openraft, whose names appear nowhere outside this module. This file has the handle
+//! The nodes form one Raft group of openraft, whose names appear nowhere outside this crate. This file has the handle
 //! that a node uses.
 //!
 //! - The log holds a `command` in each entry, and `state` says what a command does to the map. `version_gate` holds back the
-//!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers.
+//!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers,
+//!   as far as `visibility` lets them see.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
 //!   opened, and `stall` waits for a full disk.
 //! - `network`, `append` and `serve` carry Raft's messages, and `links` finds a way around a link that does not work.
@@ -34,7 +36,8 @@ mod handover;
 mod inherited_drains;
 mod inspect;
 mod lease;
-pub(crate) mod links;
+#[doc(hidden)]
+pub mod links;
 mod log;
 mod machine;
 mod map_history;
@@ -44,7 +47,8 @@ mod newest_time;
 mod position;
 mod pre_vote;
 mod quorum;
-pub(crate) mod raft;
+#[doc(hidden)]
+pub mod raft;
 mod raft_control;
 mod removal_advice;
 mod resident;
@@ -57,7 +61,15 @@ mod start;
 mod state;
 mod store;
 mod version_gate;
+mod visibility;
 
+#[cfg(test)]
+#[path = "../../../tests/harness/small_disk.rs"]
+#[allow(unreachable_pub, reason = "it is public where it comes from")]
+mod small_disk;
+#[cfg(test)]
+#[path = "../../../protocol/tests/spec/mod.rs"]
+mod spec;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -71,6 +83,7 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{BasicNode, error::Fatal};
+use quorate_node_base::{disk_watch, lmdb};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
@@ -79,35 +92,46 @@ use quorate_protocol::{
     message::{Proposed, RaftRole},
     restore::RestoreStep,
 };
+use quorate_segment::executor::{self, Executor};
 use tokio::{
     sync::{OnceCell, RwLock, watch},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::executor::Executor;
 use command::{Command, Raft};
 use store::Store;
 
-pub(crate) use authors::{Author, revoked_by};
-pub use config::MetaConfig;
-pub use error::{MetaError, StoreError};
-pub(crate) use forced_recovery::{Gap, former_map};
-pub(crate) use former::Former;
-pub(crate) use inspect::{Intact, Stored, inspect};
-pub use map_history::News;
-pub(crate) use map_history::{SCHEMAS_MINOR, encode_whole};
-pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
-pub(crate) use removal_advice::if_gone_for_good;
-pub(crate) use restoring::unfinished_restore;
-pub use stall::Trouble;
-pub(crate) use state::{NearlyFull, Withdrawn, may_forget, with_wish, withdraw};
+#[doc(hidden)]
+pub use self::{
+    authors::{Author, revoked_by},
+    forced_recovery::{Gap, former_map},
+    former::Former,
+    inspect::{Intact, Stored, inspect},
+    map_history::{News, SCHEMAS_MINOR},
+    network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture},
+    removal_advice::if_gone_for_good,
+    restoring::unfinished_restore,
+    stall::Trouble,
+    state::{NearlyFull, Withdrawn, may_forget, with_wish, withdraw},
+    visibility::{limits, visible},
+};
+pub use self::{
+    config::MetaConfig,
+    error::{MetaError, StoreError},
+};
+
+/// Unused. It stays for `quorate_node::config::TABLES`, which a release has.
+#[doc(hidden)]
+pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 
 /// Tells the wall clock's time in ns since the Unix epoch.
+#[doc(hidden)]
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// What a node says about itself when it bootstraps; the same as in [`Change::AddNode`].
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct NewNode {
     /// Name as in its certificate.
     pub name: String,
@@ -121,6 +145,7 @@ pub struct NewNode {
 
 /// The end of a node's log, as indexes of entries; 0 if there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct LogEnd {
     /// The last entry that is there.
     pub last: u64,
@@ -129,6 +154,7 @@ pub struct LogEnd {
 }
 
 /// This node's part of the metadata group.
+#[doc(hidden)]
 pub struct Meta {
     config: Arc<MetaConfig>,
     clock: WallClock,
@@ -207,7 +233,7 @@ impl Meta {
     }
 
     /// Like [`Self::since`], for a peer that speaks this minor version. It may get smaller updates.
-    pub(crate) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
+    pub fn since_for(&self, after: MetaIndex, minor: u16) -> News {
         self.map_history.since_for(after, minor)
     }
 
@@ -285,22 +311,22 @@ impl Meta {
     }
 
     /// The minor version that a node speaks, as far as it has ever said so.
-    pub(crate) fn minor_of(&self, node: NodeId) -> Option<u16> {
+    pub fn minor_of(&self, node: NodeId) -> Option<u16> {
         self.gate.said(node)
     }
 
     /// Whether every member has said that it speaks this minor version.
-    pub(crate) fn all_speak(&self, map: &ClusterMap, minor: u16) -> bool {
+    pub fn all_speak(&self, map: &ClusterMap, minor: u16) -> bool {
         map.index.0 > 0 && self.gate.check_minor(map, minor, None).is_ok()
     }
 
     /// Whether this node's version differs from the recorded one; see [`Meta::note_minor`].
-    pub(crate) fn is_news(&self, node: NodeId, minor: u16) -> bool {
+    pub fn is_news(&self, node: NodeId, minor: u16) -> bool {
         self.gate.is_news(node, minor)
     }
 
     /// Takes note of the minor version that a member, or this node, speaks.
-    pub(crate) async fn note_minor(&self, node: NodeId, minor: u16) {
+    pub async fn note_minor(&self, node: NodeId, minor: u16) {
         let Ok(store) = self.store() else { return };
         if let Err(error) = self.gate.note(&store, node, minor).await {
             tracing::warn!(%node, %error, "the version that a member speaks could not be noted");
@@ -343,7 +369,7 @@ impl Meta {
     }
 
     /// The leader that this node has last voted for or heard of, whether it can be asked or not.
-    pub(crate) fn known_leader(&self) -> Option<NodeId> {
+    pub fn known_leader(&self) -> Option<NodeId> {
         self.raft.get()?.1.metrics().borrow().current_leader.map(NodeId)
     }
 
@@ -377,12 +403,12 @@ impl Meta {
     }
 
     /// Whether this node has led, or followed a leader, since it has started.
-    pub(crate) fn has_been_led(&self) -> bool {
+    pub fn has_been_led(&self) -> bool {
         self.heard.is_led() || self.leads().is_some()
     }
 
     /// Sets whether this node is barred from campaigning. Vote requests are filtered before they get here.
-    pub(crate) fn hold_elections(&self, held: bool) {
+    pub fn hold_elections(&self, held: bool) {
         self.heard.hold(held);
         if let Some((_, raft)) = self.raft.get() {
             raft.runtime_config().elect(self.heard.may_campaign());
@@ -424,7 +450,7 @@ impl Meta {
     }
 
     /// The Raft term of this node, which grows with every election.
-    pub(crate) fn term(&self) -> u64 {
+    pub fn term(&self) -> u64 {
         self.raft.get().map_or(0, |(_, raft)| raft.metrics().borrow().current_term)
     }
 
@@ -496,7 +522,7 @@ impl Meta {
     }
 
     /// The part of `map_size` that the file has taken. LMDB never gives any of it back.
-    pub(crate) fn file_bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         self.store().map_or(0, |store| store.resident.get().file_bytes)
     }
 

@@ -24,7 +24,7 @@ const AVOIDED: Duration = Duration::from_secs(10);
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Links(Mutex<State>);
+pub struct Links(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -52,25 +52,25 @@ impl Links {
     }
 
     /// Records that a member has a connection to this node now.
-    pub(crate) fn note_incoming(&self, member: NodeId) {
+    pub fn note_incoming(&self, member: NodeId) {
         let now = Instant::now();
         let since = self.incoming_for(member).map_or(now, |age| now - age);
         self.state().incoming.insert(member, (since, now));
     }
 
     /// For how long a member has been connected to this node, if it is.
-    pub(crate) fn incoming_for(&self, member: NodeId) -> Option<Duration> {
+    pub fn incoming_for(&self, member: NodeId) -> Option<Duration> {
         let (since, latest) = *self.state().incoming.get(&member)?;
         (latest.elapsed() < FRESH).then(|| since.elapsed())
     }
 
     /// Records the nodes that a member reaches.
-    pub(crate) fn note_reach(&self, member: NodeId, nodes: BTreeSet<NodeId>) {
+    pub fn note_reach(&self, member: NodeId, nodes: BTreeSet<NodeId>) {
         self.state().reaches.insert(member, nodes);
     }
 
     /// Whether a member has reported that it reaches a node.
-    pub(crate) fn reaches(&self, member: NodeId, node: NodeId) -> bool {
+    pub fn reaches(&self, member: NodeId, node: NodeId) -> bool {
         self.state().reaches.get(&member).is_some_and(|nodes| nodes.contains(&node))
     }
 
@@ -87,12 +87,12 @@ impl Links {
     }
 
     /// Whether a member has lately refused this node's appends.
-    pub(crate) fn is_refused_by(&self, member: NodeId) -> bool {
+    pub fn is_refused_by(&self, member: NodeId) -> bool {
         self.state().refused.get(&member).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
     /// Allows relays if the members that answer directly are `enough`.
-    pub(crate) fn allow_relays(&self, enough: impl FnOnce(Vec<NodeId>) -> bool) {
+    pub fn allow_relays(&self, enough: impl FnOnce(Vec<NodeId>) -> bool) {
         let followers = self.state().followers().collect();
         let may_relay = enough(followers);
         self.state().may_relay = may_relay;

@@ -3,7 +3,7 @@
 //! Invariants: the steps are consecutive and end at the map. Each is encoded once, however many watchers there are.
 //! Their total size is bounded, and a watcher that is behind the oldest step gets the whole map, which is encoded once
 //! for each index. Nothing waits for a watcher, and no watcher gets the parts that only nodes may see.
-//! [`super::machine`] fills the map history, and [`super::Meta`] reads it. [`crate::service::grants`] filters it for clients
+//! [`super::machine`] fills the map history, and [`super::Meta`] reads it. [`super::visibility`] filters it for clients
 //! with grants.
 
 use std::{
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 /// The minor version from which watchers get the schemas of policies, and the changes that remove fields. Earlier ones get
 /// the whole map in the place of the latter.
-pub(crate) const SCHEMAS_MINOR: u16 = 4;
+pub const SCHEMAS_MINOR: u16 = 4;
 /// A watcher before this minor version searches all measurements for each such change, so the whole map is cheaper for it
 /// than a step with many of them.
 const QUICK_REMOVAL_MINOR: u16 = 6;
@@ -212,7 +212,7 @@ enum WholeRef<'a> {
     Whole(&'a ClusterMap),
 }
 
-fn encode(update: &impl Serialize) -> Bytes {
+pub(super) fn encode(update: &impl Serialize) -> Bytes {
     // A map is plain data: encoding fails only where memory does.
     postcard::to_allocvec(update).map(Bytes::from).unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use super::{Meta, command::Entry, store::unseal};
 impl Meta {
     /// The time of the last command in the log. It is 0 if the node has a map whose commands are gone, and `None` for a node
     /// without metadata. This call blocks.
-    pub(crate) fn newest_time(&self) -> Option<u64> {
+    pub fn newest_time(&self) -> Option<u64> {
         let found = self.store().ok()?.read(|tables, txn| {
             for row in tables.log.rev_iter(txn)? {
                 let entry: Entry = unseal("log entry", row?.1)?;

@@ -3,7 +3,7 @@
 //! Invariant: a committed entry is on the disks of a majority of the voters. So if a majority has no entry beyond
 //! what this node has applied, this node has applied every entry that was committed before they were asked. That also
 //! holds if the voters have changed, because the first change that this node lacks needed a majority of the voters that
-//! it knows. No leader takes part, so reads continue during an election. [`crate::service::current`] does the asking.
+//! it knows. No leader takes part, so reads continue during an election. The node's `service::current` does the asking.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,21 +13,21 @@ use super::{Meta, MetaError, quorum::decides};
 
 /// What this node has applied, and the members of the group at that moment.
 #[derive(Clone, Debug)]
-pub(crate) struct Position {
-    pub(crate) applied: u64,
-    pub(crate) members: Vec<NodeId>,
+pub struct Position {
+    pub applied: u64,
+    pub members: Vec<NodeId>,
     /// One set of voters, or two while the voters change.
     configs: Vec<BTreeSet<u64>>,
 }
 
 impl Position {
     /// Whether these nodes are a majority of the voters.
-    pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+    pub fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
         !self.configs.is_empty() && decides(&self.configs, &nodes.map(|node| node.0).collect())
     }
 
     /// Whether these ends of logs prove that no map anywhere was newer than this node's when they were asked for.
-    pub(crate) fn is_current(&self, ends: &BTreeMap<NodeId, MetaLogEnd>) -> bool {
+    pub fn is_current(&self, ends: &BTreeMap<NodeId, MetaLogEnd>) -> bool {
         let level = ends.iter().filter(|(_, end)| end.last <= self.applied);
         // An entry that no member has applied is in no map, so reads need not wait for it, on full disks for example.
         let has_no_more = |node| ends.get(node).is_some_and(|end| end.applied <= self.applied);
@@ -38,7 +38,7 @@ impl Position {
 
 impl Meta {
     /// This node's position now.
-    pub(crate) fn position(&self) -> Result<Position, MetaError> {
+    pub fn position(&self) -> Result<Position, MetaError> {
         let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
@@ -51,7 +51,7 @@ impl Meta {
     }
 
     /// Returns when this node has applied an entry beyond `index`.
-    pub(crate) async fn applies_beyond(&self, index: u64) {
+    pub async fn applies_beyond(&self, index: u64) {
         if let Some((_, raft)) = self.raft.get() {
             let mut metrics = raft.metrics();
             let beyond =
@@ -65,7 +65,7 @@ impl Meta {
 
     /// The end of this node's log. The library's metrics may lag behind what the node has acknowledged and published,
     /// so this asks the store and the map.
-    pub(crate) fn durable_end(&self) -> Result<MetaLogEnd, MetaError> {
+    pub fn durable_end(&self) -> Result<MetaLogEnd, MetaError> {
         let unreadable = || MetaError::Stopped("its log cannot be read".to_owned());
         let last = self.store()?.resident.get().last.ok_or_else(unreadable)?.map(|id| id.index);
         let applied = self.position()?.applied.max(self.map().index.0);

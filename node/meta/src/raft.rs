@@ -19,7 +19,7 @@ use quorate_transport::{
 };
 use tokio::time::Instant;
 
-use crate::meta::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture, links::Links};
+use crate::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture, links::Links};
 
 /// Largest answer on a stream of its own, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
@@ -27,16 +27,17 @@ const MAX_ANSWER: usize = 1 << 20;
 const LARGE: usize = 32 << 10;
 
 /// The minor protocol version that added handovers and the choice of voters.
-pub(crate) const HANDOVER: u16 = 1;
+pub const HANDOVER: u16 = 1;
 
 /// The transport to all members.
-pub(crate) struct Lanes {
+pub struct Lanes {
     pool: Arc<Pool>,
     links: Arc<Links>,
 }
 
 impl Lanes {
-    pub(crate) fn new(pool: Arc<Pool>, links: Arc<Links>) -> Arc<Self> {
+    /// Sends over the connections of `pool`, and around the broken links that `links` knows.
+    pub fn new(pool: Arc<Pool>, links: Arc<Links>) -> Arc<Self> {
         Arc::new(Self { pool, links })
     }
 
@@ -72,7 +73,7 @@ fn failed(error: RequestError) -> TransportError {
 }
 
 /// Sends a message of Raft over a connection, and returns the payload of the answer.
-pub(crate) async fn send(
+pub async fn send(
     connection: &Arc<Connection>,
     op: RaftOp,
     payload: Bytes,

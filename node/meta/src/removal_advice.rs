@@ -19,7 +19,7 @@ const NAMED_GROUPS: usize = 8;
 const NAMED_COMMANDS: usize = 12;
 
 /// What to do about a member that will not return, as a sentence without its full stop.
-pub(crate) fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
+pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
     let name = map.name_of(node);
     let remove = format!("'quorate node-ctl remove {name} --yes'");
     let start_empty = format!("run 'quorate node' as {name} with an empty data directory");

@@ -17,7 +17,7 @@ const HUNG: Duration = Duration::from_secs(30);
 
 impl Meta {
     /// Puts the commits under a watch. This must come before the start.
-    pub(crate) fn watched_by(self, disk: DiskWatch) -> Self {
+    pub fn watched_by(self, disk: DiskWatch) -> Self {
         if let Some(store) = &mut *self.lock_store() {
             store.disk = disk;
         }
@@ -25,22 +25,23 @@ impl Meta {
     }
 
     /// Sets whether this node leaves the lead to the others, and whether it leaves them its shards too.
-    pub(crate) fn set_resigned(&self, has_resigned: bool, is_withdrawn: bool) {
+    pub fn set_resigned(&self, has_resigned: bool, is_withdrawn: bool) {
         self.heard.resign(has_resigned);
         self.stall.set_resigned(has_resigned, is_withdrawn);
     }
 
-    pub(crate) fn has_resigned(&self) -> bool {
+    /// Whether the node keeps from leading.
+    pub fn has_resigned(&self) -> bool {
         self.stall.has_resigned()
     }
 
     /// Waits until this node has resigned.
-    pub(crate) async fn resigned(&self) {
+    pub async fn resigned(&self) {
         self.stall.resigned().await;
     }
 
     /// Whether the disk keeps this node from storing newer maps, so that requests would wait for them in vain.
-    pub(crate) fn is_stuck(&self) -> bool {
+    pub fn is_stuck(&self) -> bool {
         let hangs = |times: Times| match self.stall.is_withdrawn() {
             true => times.sync >= SUSPECT,
             false => times.metadata >= HUNG,
@@ -57,13 +58,13 @@ impl Meta {
     }
 
     /// For how long no majority has answered this leader within a heartbeat.
-    pub(crate) fn unconfirmed_for(&self) -> Duration {
+    pub fn unconfirmed_for(&self) -> Duration {
         let ms = self.raft.get().and_then(|(_, it)| it.metrics().borrow().millis_since_quorum_ack);
         ms.map_or_else(|| self.heard.silence(), Duration::from_millis)
     }
 
     /// Hands the lead to one of these voters, if this node has it. Returns whether it has seen another node lead.
-    pub(crate) async fn hand_over_to(&self, successors: &BTreeSet<NodeId>) -> bool {
+    pub async fn hand_over_to(&self, successors: &BTreeSet<NodeId>) -> bool {
         let Some((id, raft)) = self.raft.get() else { return false };
         let control = self.control(id.0, raft.clone());
         let limit = Duration::from_millis(self.config.handover_ms) * PATIENCE;
@@ -72,7 +73,7 @@ impl Meta {
     }
 
     /// Waits until this node knows that a node other than `old` leads.
-    pub(crate) async fn succeeded(&self, old: NodeId) {
+    pub async fn succeeded(&self, old: NodeId) {
         if let Some((_, raft)) = self.raft.get() {
             let mut metrics = raft.metrics();
             let other = metrics.wait_for(|now| now.current_leader.is_some_and(|it| it != old.0));

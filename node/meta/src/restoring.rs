@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Meta;
 
 /// Says that a database is being restored, and how to finish or give up the restore. Returns `None` for any other database.
-pub(crate) fn unfinished_restore(map: &ClusterMap, database: DatabaseId) -> Option<String> {
+pub fn unfinished_restore(map: &ClusterMap, database: DatabaseId) -> Option<String> {
     Some(Unfinished::of(map.database(database)?)?.advice())
 }
 

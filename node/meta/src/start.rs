@@ -59,12 +59,12 @@ impl Meta {
 
     /// Whether this store has replaced one that was lost, and the node has not caught up since. Such a node must not
     /// vote or lead: the cluster may count on entries and promises that it no longer has.
-    pub(crate) fn has_forgotten(&self) -> bool {
+    pub fn has_forgotten(&self) -> bool {
         self.forgotten.load(Ordering::Relaxed)
     }
 
     /// Changes [`Meta::has_forgotten`], durably.
-    pub(crate) async fn set_forgotten(&self, forgotten: bool) -> Result<(), MetaError> {
+    pub async fn set_forgotten(&self, forgotten: bool) -> Result<(), MetaError> {
         let store = self.store()?;
         store
             .run(move |store| store.write(|store, txn| store.put(txn, FORGOT, &forgotten)))

@@ -42,9 +42,9 @@ use quorate_protocol::{
     name,
 };
 
-pub(crate) use self::fill::NearlyFull;
-pub(crate) use self::forgetting::may_forget;
-pub(crate) use self::withdraw::{Withdrawn, withdraw};
+pub use self::fill::NearlyFull;
+pub use self::forgetting::may_forget;
+pub use self::withdraw::{Withdrawn, withdraw};
 use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
@@ -71,7 +71,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
 }
 
 /// The map as it would be with a wish, for dry runs.
-pub(crate) fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
+pub fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
     let mut map = map.clone();
     wishes::wish(&mut map, wish).map_err(|Refusal { code, detail }| (code, detail))?;
     Ok(map)
@@ -266,7 +266,7 @@ macro_rules! take_id {
                 $next = after;
                 Ok(id)
             }
-            None => Err($crate::meta::state::refuse(
+            None => Err($crate::state::refuse(
                 quorate_protocol::code::Code::LimitExceeded,
                 "no ids left",
             )),

@@ -146,7 +146,7 @@ impl Gate {
 
 impl Meta {
     /// Fails unless every member has said that it speaks this minor version. `me` is this node.
-    pub(crate) fn check_spoken(&self, me: NodeId, minor: u16) -> Result<(), MetaError> {
+    pub fn check_spoken(&self, me: NodeId, minor: u16) -> Result<(), MetaError> {
         let map = self.map();
         // A node that joins replays old maps, which lack the later members.
         map.node(me).ok_or(MetaError::NotStarted)?;
@@ -154,7 +154,7 @@ impl Meta {
     }
 
     /// Tells when [`Self::check_spoken`] may have another result for the same map.
-    pub(crate) fn watch_spoken(&self) -> watch::Receiver<()> {
+    pub fn watch_spoken(&self) -> watch::Receiver<()> {
         self.gate.changes.subscribe()
     }
 }

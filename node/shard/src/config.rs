@@ -1,7 +1,7 @@
 //! Settings of the shard store: the table `[shard]` of the node's configuration.
 //!
 //! Invariant: the settings bound the memory of the store, and the methods here say how each budget is divided.
-//! [`crate::config::NodeConfig::memory_parts`] adds them up.
+//! The node's `NodeConfig::memory_parts` adds them up.
 
 use documented::{Documented, DocumentedFields};
 use quorate_protocol::message::IMAGE_PIECE;
@@ -224,12 +224,14 @@ impl Default for Config {
 impl Config {
     /// The memory of one thread of a fold or a compaction: a block of each run that it reads, and the blocks that it
     /// builds and encodes.
-    pub(crate) fn thread_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn thread_bytes(&self) -> u64 {
         (self.block_bytes.max(1) as u64).saturating_mul(12)
     }
 
     /// The memory of one merge. A long merge and the small one that interrupts it share half of `compaction_bytes`.
-    pub(crate) fn merge_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn merge_bytes(&self) -> u64 {
         (self.compaction_bytes / 4).max((self.block_bytes as u64).saturating_mul(16))
     }
 
@@ -239,23 +241,27 @@ impl Config {
     }
 
     /// The memory for the shards that are open for writing.
-    pub(crate) const fn writer_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub const fn writer_bytes(&self) -> u64 {
         self.open_bytes / 4 * 3
     }
 
     /// The memory for version tables. A read would decode a table for each block if two of them did not fit.
-    pub(crate) fn version_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn version_bytes(&self) -> u64 {
         (self.open_bytes / 4).max((1 << 20) + (1 << 10))
     }
 
     /// The size of the run that each of two repairs collects. With their pages, they take three quarters of
     /// `repair_bytes`.
-    pub(crate) fn repair_run_bytes(&self) -> usize {
+    #[doc(hidden)]
+    pub fn repair_run_bytes(&self) -> usize {
         (self.repair_bytes / 6).min(MAX_INGEST_BYTES as u64 / 2) as usize
     }
 
     /// The size of the pages that a repair pulls. It holds two, and each may be twice as large.
-    pub(crate) fn repair_page_bytes(&self) -> u32 {
+    #[doc(hidden)]
+    pub fn repair_page_bytes(&self) -> u32 {
         (self.repair_bytes / 32).clamp(64 << 10, 4 << 20) as u32
     }
 
@@ -265,7 +271,8 @@ impl Config {
     }
 
     /// The number of pieces of images that are read at once.
-    pub(crate) fn image_pieces(&self) -> usize {
+    #[doc(hidden)]
+    pub fn image_pieces(&self) -> usize {
         (self.repair_bytes / 8 / u64::from(IMAGE_PIECE)).clamp(1, 64) as usize
     }
 }

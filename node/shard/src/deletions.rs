@@ -25,16 +25,18 @@ use super::{Inner, ShardGone, ShardStore, format::summary::Mark, store::slot::Sl
 
 /// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer in the map, because
 /// the deletions of such a shard may be forgotten.
-pub(crate) type DeletionSource =
+pub type DeletionSource =
     Box<dyn Fn(ShardId) -> Result<Option<ShardDeletions>, ShardGone> + Send + Sync>;
 
 /// The deletions of a database, and the place of one shard in that database.
 #[derive(Clone, Debug)]
-pub(crate) struct ShardDeletions {
-    pub(crate) set: Arc<Deletions>,
-    pub(crate) policy: PolicyId,
+pub struct ShardDeletions {
+    /// The deletions of the database.
+    pub set: Arc<Deletions>,
+    /// The policy of the shard.
+    pub policy: PolicyId,
     /// The times at which the shard may have rows. The source gives those of the group, and the store widens them.
-    pub(crate) times: Range<i64>,
+    pub times: Range<i64>,
 }
 
 impl ShardDeletions {
@@ -84,7 +86,7 @@ impl ShardDeletions {
 
 /// The deleted data that a shard still holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unpurged {
+pub struct Unpurged {
     /// The series that have no value left.
     pub(crate) series: u64,
     /// The share of the blocks that deleted values take, in bytes.
@@ -170,20 +172,20 @@ fn put(marks: &mut BTreeMap<ShardId, HeldMark>, shard: ShardId, mark: Option<Hel
 
 impl ShardStore {
     /// Tells the store where it finds the deletions of its shards. Only the first call counts.
-    pub(crate) fn apply_deletions(&self, source: DeletionSource) {
+    pub fn apply_deletions(&self, source: DeletionSource) {
         self.inner.deletion_source.get_or_init(|| source);
     }
 
     /// What a purge is going to free in a shard, or `None` if no deletion is pending. The numbers are 0 until the purge
     /// has examined the shard. It does no I/O.
-    pub(crate) fn unpurged(&self, shard: ShardId) -> Option<Unpurged> {
+    pub fn unpurged(&self, shard: ShardId) -> Option<Unpurged> {
         let slot = self.inner.slot(shard).filter(|slot| slot.stored().runs > 0)?;
         let deletions = self.inner.deletions(shard).ok()??;
         self.inner.open.marks.has_pending(shard, &deletions).then(|| slot.unpurged())
     }
 
     /// The shards that still hold deleted values because their purge has failed or cannot begin, each with the cause.
-    pub(crate) fn failed_purges(&self) -> Vec<(ShardId, String)> {
+    pub fn failed_purges(&self) -> Vec<(ShardId, String)> {
         let slots = self.inner.slots_snapshot();
         let cause = |slot: &Slot| match slot.has_damaged_blocks() {
             true => Some("it has damaged blocks, which must be repaired first".to_owned()),

@@ -38,12 +38,12 @@ tokio::task_local! {
 }
 
 /// Runs `work`, whose repairs count as healing or not. A task that it spawns needs a scope of its own.
-pub(crate) fn scope<F: Future>(heals: bool, work: F) -> impl Future<Output = F::Output> {
+pub fn scope<F: Future>(heals: bool, work: F) -> impl Future<Output = F::Output> {
     HEALS.scope(heals, work)
 }
 
 /// Whether the calling task heals.
-pub(crate) fn is_healing() -> bool {
+pub fn is_healing() -> bool {
     HEALS.try_with(|heals| *heals).unwrap_or(false)
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Share {
 }
 
 /// Says that healing needs the write lock of a shard again and again, until it is dropped.
-pub(crate) struct Claim<'a> {
+pub struct Claim<'a> {
     store: &'a Inner,
     shard: ShardId,
 }
@@ -145,7 +145,7 @@ impl Share {
 
 impl ShardStore {
     /// Claims a shard, if the calling task heals.
-    pub(crate) fn claim(&self, shard: ShardId) -> Option<Claim<'_>> {
+    pub fn claim(&self, shard: ShardId) -> Option<Claim<'_>> {
         let store = &*self.inner;
         store.share.applies().then(|| {
             *store.share.claims().entry(shard).or_default() += 1;
@@ -157,7 +157,7 @@ impl ShardStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::tests::support::*;
+    use crate::tests::support::*;
 
     const MS: i64 = 1_000_000;
 

@@ -20,7 +20,7 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-pub(crate) use self::receive::{ImageHome, Incoming};
+pub use self::receive::{ImageHome, Incoming};
 use super::{
     DigestFilter, Inner, ScanError, ShardError, ShardStore, format::directory::io_error,
     store::slot::Slot, verify::image::BlockCheck,
@@ -35,7 +35,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The file is damaged, which also starts its repair.
-    pub(crate) async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
+    pub async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
         let store = self.clone();
         let described = self.run_verification(move || store.describe_now(shard)).await;
         described.map_err(ShardError::from)?
@@ -67,7 +67,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::ImageChanged`] if the file no longer has this stamp.
-    pub(crate) async fn read_image(
+    pub async fn read_image(
         &self,
         shard: ShardId,
         stamp: ImageStamp,

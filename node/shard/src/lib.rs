@@ -1,4 +1,5 @@
-//! The shard store keeps the rows of this node's shards. It is a log-structured store on top of LMDB.
+//! The shard store keeps the rows of a Quorate node's shards. It is a log-structured store on top of LMDB. Programs use
+//! `quorate-node` instead of this crate, and only the settings and errors that it names are shown here.
 //!
 //! These words are used throughout the store, and also in settings and metrics:
 //!
@@ -23,19 +24,19 @@
 //! | `verify`, `damage` | find damage, and remove it so that repair can follow |
 //! | `healing` | the share of the node that the repair of a lost copy is guaranteed |
 //! | `image` | sends and receives the file of a finished shard |
-//! | [`retention`] | deletes dropped shards |
+//! | `retention` | deletes dropped shards |
 //!
 //! Formats: `docs/spec/shards.md`, section 17.
 //!
 //! Each read has a blocking form, and an asynchronous form with the suffixes `_begin` and `_page`:
 //!
-//! - `scan(shard, ScanFilter) -> Scan`, an iterator of [`ScanItem`];
-//! - `aggregate(shard, AggregateFilter) -> Aggregation`, an iterator of [`AggregateItem`];
+//! - `scan(shard, ScanFilter) -> Scan`, an iterator of `ScanItem`;
+//! - `aggregate(shard, AggregateFilter) -> Aggregation`, an iterator of `AggregateItem`;
 //! - `digest(shard, DigestFilter) -> Vec<BucketDigest>`;
 //! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has open.
 //!
 //! Invariants: every scan that begins after a batch was accepted sees the batch, until it is deleted or dropped.
-//! [`ShardStore::applied_through`] never passes a record that is not in a committed run (or in quarantine), so the
+//! `ShardStore::applied_through` never passes a record that is not in a committed run (or in quarantine), so the
 //! journal may forget everything below it. An acknowledgement only waits for the batch to be pushed onto a queue in
 //! memory.
 
@@ -50,9 +51,18 @@ use std::{
 };
 
 use dashmap::DashMap;
+use quorate_node_base::{
+    disk_watch::{self, Call, DiskWatch},
+    lmdb,
+    losses::{self, Losses},
+};
 use quorate_protocol::{
     batch::EncodedBatch,
     id::{Sequence, ShardId, Version},
+};
+use quorate_segment::{
+    disk,
+    executor::{self, Executor, Stopped},
 };
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -64,23 +74,29 @@ mod counters;
 mod damage;
 mod deletions;
 mod error;
+#[doc(hidden)]
 pub mod fault;
 mod format;
 #[doc(hidden)]
 pub mod fuzzing;
-pub(crate) mod healing;
+#[doc(hidden)]
+pub mod healing;
 mod image;
 mod read;
+#[doc(hidden)]
 pub mod retention;
+#[cfg(test)]
+#[path = "../../../tests/harness/small_disk.rs"]
+#[allow(unreachable_pub, reason = "it is public where it comes from")]
+mod small_disk;
+#[cfg(test)]
+#[path = "../../../protocol/tests/spec/mod.rs"]
+mod spec;
 mod store;
 mod strays;
 mod verify;
 mod write;
 
-pub(crate) use self::{
-    compact::convert::Conversion,
-    read::scan::{BUNDLES_MINOR, SeriesParts},
-};
 use self::{
     compact::scheduler,
     counters::Counters,
@@ -90,44 +106,49 @@ use self::{
     store::{pool::OpenShards, slot::Slot},
     write::{fold, fresh::Budget, memory::FoldMemory, stall::Stalls},
 };
+
+#[doc(hidden)]
 pub use self::{
-    config::Config,
+    compact::convert::Conversion,
     counters::{ShardSize, Stats},
-    error::{AdmitError, EnvError, ScanError, ShardError, ShardGone},
-    format::directory::FORMAT,
-    read::{
-        aggregate::{AggregateFilter, AggregateItem, Aggregation},
-        digest::{BucketDigest, DigestFilter, Digesting},
-        filter::{ScanFilter, TagFilter, TagTest},
-        scan::{Scan, ScanItem, SeriesRows},
-    },
-    verify::{MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport, verify_dir},
-    write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
-};
-pub(crate) use self::{
     deletions::{DeletionSource, ShardDeletions, Unpurged},
+    error::{AdmitError, ScanError, ShardGone},
+    format::directory::FORMAT,
     image::{ImageHome, Incoming},
     read::{
         access::Access,
         admission::{Class, Seat},
+        aggregate::{AggregateFilter, AggregateItem, Aggregation},
+        digest::{BucketDigest, DigestFilter, Digesting},
+        filter::{ScanFilter, TagFilter, TagTest},
         first_pages::{FirstPage, FirstPages, Wanted},
         list::Listing,
         memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
+        scan::{BUNDLES_MINOR, Scan, ScanItem, SeriesParts, SeriesRows},
         select::Selecting,
         time_range::Progress,
         time_slice::TimeSlice,
     },
-    verify::background::{Checkpoint, Pass, ShardCheck},
+    verify::{
+        MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport,
+        background::{Checkpoint, Pass, ShardCheck},
+        verify_dir,
+    },
+    write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
 };
-use crate::{
-    disk_watch::{Call, DiskWatch},
-    executor::{Executor, Stopped},
-    losses::Losses,
+pub use self::{
+    config::Config,
+    error::{EnvError, ShardError},
 };
+
+/// Unused. It stays for `quorate_node::config::TABLES`, which a release has.
+#[doc(hidden)]
+pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 
 /// The shards of a node. Clones share the same store.
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct ShardStore {
     inner: Arc<Inner>,
 }
@@ -189,7 +210,7 @@ type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
     /// The number of poisoned shards, and the error of the one with the lowest id.
-    pub(crate) fn stopped(&self) -> Option<(usize, ShardError)> {
+    pub fn stopped(&self) -> Option<(usize, ShardError)> {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<Slot>> =
             slots.iter().filter(|slot| slot.poisoned().is_some()).collect();
@@ -198,7 +219,7 @@ impl ShardStore {
     }
 
     /// The damaged or missing data that the store has found. The node turns these losses into repair marks.
-    pub(crate) fn losses(&self) -> &Losses {
+    pub fn losses(&self) -> &Losses {
         &self.inner.losses
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A group can end before rows of this node if the node was silent at the time, or if its directory is an old copy.
 //! Invariants: the removal touches no earlier row, and does not raise the purge mark. The caller must first have written the
-//! rows to their present groups ([`crate::tasks::strays`]).
+//! rows to their present groups (the node's `tasks::strays`).
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use super::{Inner, ShardDeletions, ShardError, ShardStore, compact::purge, store
 
 impl ShardStore {
     /// Whether a shard is known to have stored rows at or after `end`. It does no I/O.
-    pub(crate) fn has_strays(&self, shard: ShardId, end: i64) -> bool {
+    pub fn has_strays(&self, shard: ShardId, end: i64) -> bool {
         self.inner.slot(shard).is_some_and(|slot| slot.stored().latest >= Some(end))
     }
 
     /// Like [`Self::has_strays`], but it first folds such rows, and opens a shard whose latest time is unknown.
-    pub(crate) async fn find_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
+    pub async fn find_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(false) };
         if is_unknown(&slot) || has_fresh_strays(&slot, end) {
             let inner = Arc::clone(&self.inner);
@@ -31,7 +31,7 @@ impl ShardStore {
     }
 
     /// Rewrites a shard without its rows at or after `end`. Returns false if that must be repeated.
-    pub(crate) async fn remove_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
+    pub async fn remove_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
         let Some(strays) = everything_from(end) else { return Ok(false) };

@@ -4,6 +4,7 @@
 #[allow(unreachable_pub, reason = "it is public where it comes from")]
 mod bad_disk;
 mod budgets;
+mod busy;
 mod cardinality;
 mod crash;
 mod damage;

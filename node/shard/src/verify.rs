@@ -202,7 +202,7 @@ impl ShardStore {
     }
 
     /// Runs a verification or a step of one as the work of a repair. Only a few run at once, because each decodes blocks.
-    pub(in crate::shard) async fn run_verification<T: Send + 'static>(
+    pub(crate) async fn run_verification<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {

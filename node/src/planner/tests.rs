@@ -387,3 +387,15 @@ fn a_rebalance_that_moves_nothing_for_lack_of_room_says_so() {
     world.settle();
     assert_eq!(lines(&world), [""; 0]);
 }
+
+#[test]
+fn the_shards_of_a_restore_get_their_copies_only_when_they_are_loaded() {
+    let mut world = World::new(&[""; 3], 2, 3_400);
+    let name = Unfinished { name: "db", origin: 9 }.working_name();
+    Arc::make_mut(&mut world.map.databases[0]).name = name;
+    world.change_shards(|shard| shard.owners = vec![NodeId(3)]);
+    let wanting = |world: &World| Plan::new(&world.map, &Loads::new()).report().count as usize;
+    assert_eq!(wanting(&world), 0);
+    world.change_shards(|shard| shard.epoch = Epoch(if shard.id.0 == 0 { 1 } else { 2 }));
+    assert_eq!(wanting(&world), world.sizes.len() - 1);
+}

@@ -105,7 +105,7 @@ impl Replicas {
             Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
         };
         appended.map_err(|error| Refusal {
-            code: journal_code(&error),
+            code: error.code(),
             retry_after_ms: match error {
                 JournalError::Busy { retry_after_ms } => retry_after_ms,
                 _ => 0,
@@ -178,18 +178,6 @@ pub(crate) fn fits(place: &ShardRoute, (first, last): (i64, i64)) -> Result<(), 
 /// request may carry the index of a holder that is behind itself.
 pub(crate) fn absent(snapshot: &Snapshot, resolved: MetaIndex) -> Code {
     if snapshot.map.index >= resolved { Code::ShardGone } else { Code::StaleMeta }
-}
-
-/// The code for an error of the journal. Only after a failed sync may the batch appear all the same.
-const fn journal_code(error: &JournalError) -> Code {
-    match error {
-        JournalError::Busy { .. } => Code::Busy,
-        JournalError::DiskFull => Code::DiskFull,
-        JournalError::Poisoned(_) => Code::Poisoned,
-        JournalError::TooLarge { .. } => Code::TooLarge,
-        JournalError::Closed => Code::ShuttingDown,
-        JournalError::Io(_) => Code::Io,
-    }
 }
 
 #[cfg(test)]

@@ -22,11 +22,8 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    Core,
-    grants::{allows, limits},
-};
-use crate::{notice::notice, session::Peer};
+use super::{Core, grants::allows};
+use crate::{meta::limits, notice::notice, session::Peer};
 
 /// How long no gateway may have the turn before that is a notice, in ns. A takeover takes less.
 const UNATTENDED_NS: u64 = 15_000_000_000;

@@ -3,17 +3,16 @@
 //! Invariants: grants do not limit nodes and admins. A client with an entry gets no further than that entry in
 //! any op whose row names a grant ([`crate::session::access`]); without one, the entry of `*` counts. A request
 //! is judged by a map that is at least as new as the one it was made with. A shard that this node does not know
-//! yet belongs to nobody. A client's map contains only the databases that it may use. Called before the service
-//! does anything, and for all updates of the map.
+//! yet belongs to nobody. The service calls this module before it does anything.
 
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     change::Change,
     code::Code,
     frame::{Frame, FrameError, Message},
-    grant::{Access, ClientGrants, OTHERS},
+    grant::Access,
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
-    map::{ClusterMap, MapUpdate},
+    map::ClusterMap,
     message::{
         Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, Mark, Measure,
         Propose, Recheck, Scan, Select, Write,
@@ -23,7 +22,7 @@ use quorate_protocol::{
 use super::{Core, schemas::OTHER_TYPES};
 use crate::{
     disk_watch::Call,
-    meta::{News, SCHEMAS_MINOR, encode_whole},
+    meta::{News, SCHEMAS_MINOR, limits, visible},
     routing::Snapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
@@ -40,14 +39,6 @@ enum What {
     Policy(PolicyId),
     Database(DatabaseId),
     Everything,
-}
-
-/// The grants that limit a client. `None` means that only its certificate limits it.
-pub(super) fn limits<'m>(map: &'m ClusterMap, identity: &Identity) -> Option<&'m ClientGrants> {
-    if identity.permits(Role::Admin) {
-        return None;
-    }
-    map.limits(identity.name()).map(AsRef::as_ref)
 }
 
 /// Whether the grants allow a client this access to a database.
@@ -242,59 +233,6 @@ fn databases(snapshot: &Snapshot, what: &What) -> Result<Vec<DatabaseId>, Code> 
             Ok(found)
         }
     }
-}
-
-/// Removes the databases that a client may not see from the updates of its map.
-pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
-    let map = &news.map;
-    let name = identity.name();
-    if news.updates.is_empty() || identity.permits(Role::Admin) {
-        return news;
-    }
-    let own = map.grants_of(name).is_some();
-    let regranted = |client: &String| client == name || (client == OTHERS && !own);
-    let regranted = news.regranted.iter().any(regranted);
-    match limits(map, identity) {
-        None if !regranted => {}
-        // The client's grants have changed, so its map may have too few databases or too many.
-        limits if regranted => {
-            news.updates = vec![(news.index, whole(map, limits, news.has_schemas))]
-        }
-        Some(limits) if limits.all.is_none() => {
-            for (_, update) in &mut news.updates {
-                // The first byte is the variant. A whole map is not decoded, because that takes as long as it is large.
-                if update.first() == Some(&0) {
-                    *update = whole(map, Some(limits), news.has_schemas);
-                } else if let Ok(MapUpdate::Delta(mut delta)) = postcard::from_bytes(update) {
-                    delta
-                        .changes
-                        .retain(|change| change.database().is_none_or(|it| sees(limits, it)));
-                    *update = encode(&MapUpdate::Delta(delta));
-                }
-            }
-        }
-        _ => {}
-    }
-    news
-}
-
-fn sees(limits: &ClientGrants, database: DatabaseId) -> bool {
-    !limits.access(database).is_none()
-}
-
-/// The whole map as an update, without the databases that are not granted.
-fn whole(map: &ClusterMap, limits: Option<&ClientGrants>, has_schemas: bool) -> bytes::Bytes {
-    let mut map = map.clone();
-    if let Some(limits) = limits {
-        map.databases.retain(|database| sees(limits, database.id));
-        map.schemas.retain(|schema| sees(limits, schema.database));
-    }
-    encode_whole(&map, has_schemas)
-}
-
-fn encode(update: &MapUpdate) -> bytes::Bytes {
-    // A map is plain data: encoding fails only where memory does.
-    postcard::to_allocvec(update).map(bytes::Bytes::from).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ use quorate_protocol::{
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Core, grants::limits};
-use crate::session::Peer;
+use super::Core;
+use crate::{meta::limits, session::Peer};
 
 /// How long a revocation waits for the newest map.
 const CATCH_UP: Duration = Duration::from_secs(1);

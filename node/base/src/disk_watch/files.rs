@@ -32,7 +32,7 @@ struct WatchedFile {
 
 impl DiskWatch {
     /// The same disk, under this watch.
-    pub(crate) fn around(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
+    pub fn around(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(WatchedDisk { disk, watch: self.clone() })
     }
 }

@@ -27,7 +27,7 @@ const HUNG: u64 = 0;
 
 impl DiskWatch {
     /// Begins or ends a fault. The calls that wait for the former one go on.
-    pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
+    pub fn set_fault(&self, fault: Option<DiskFault>) {
         let mut state = self.state();
         state.fault = fault;
         state.running.retain(|(_, number), _| *number != HUNG);
@@ -35,12 +35,12 @@ impl DiskWatch {
     }
 
     /// Takes the time that the fault adds to a small sync.
-    pub(crate) async fn simulate_sync(&self) {
+    pub async fn simulate_sync(&self) {
         self.simulate(Call::Sync).await;
     }
 
     /// Takes the time that the fault adds to a call.
-    pub(crate) async fn simulate(&self, call: Call) {
+    pub async fn simulate(&self, call: Call) {
         let fault = self.state().fault;
         if let Some(fault) = fault {
             // The box keeps the futures of real nodes small.
@@ -64,7 +64,7 @@ impl DiskWatch {
     }
 
     /// Fails if the fault lets syncs fail.
-    pub(crate) fn simulate_failure(&self) -> io::Result<()> {
+    pub fn simulate_failure(&self) -> io::Result<()> {
         match self.state().fault {
             Some(DiskFault::FailedSyncs) => Err(io::Error::other("a simulated sync has failed")),
             _ => Ok(()),

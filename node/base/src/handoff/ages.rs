@@ -14,12 +14,12 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 impl Handoff {
     /// The pending hints of all queues.
-    pub(crate) fn all_pending(&self) -> u64 {
+    pub fn all_pending(&self) -> u64 {
         self.shared.all().iter().map(|queue| queue.state().accounts.pending()).sum()
     }
 
     /// Like [`Self::stats`], but without the ages if the disk does not deliver them soon.
-    pub(crate) async fn stats_soon(&self) -> BTreeMap<NodeId, QueueStats> {
+    pub async fn stats_soon(&self) -> BTreeMap<NodeId, QueueStats> {
         let with_ages = async {
             let turn = Arc::clone(&self.reading_ages).lock_owned().await;
             let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));

@@ -50,7 +50,8 @@ impl Default for DrainConfig {
 
 impl DrainConfig {
     /// Hints of one message, at most.
-    pub(crate) fn records(&self) -> usize {
+    #[doc(hidden)]
+    pub fn records(&self) -> usize {
         self.message_records.clamp(1, 1024)
     }
 }

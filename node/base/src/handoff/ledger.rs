@@ -22,7 +22,7 @@ pub(super) const SLOTS: [&str; 2] = ["accounts-0", "accounts-1"];
 const SLOT_BYTES: u64 = 256 << 10;
 
 /// Whether a file name is a slot's.
-pub(crate) fn is_slot(file: &str) -> bool {
+pub fn is_slot(file: &str) -> bool {
     SLOTS.contains(&file)
 }
 

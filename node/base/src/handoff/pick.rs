@@ -24,7 +24,7 @@ const BYTES: usize = 4 << 20;
 
 /// Where the next pick continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub enum Next {
     /// Among the hints that were handed back, from this sequence on.
     Returned(u64),
     /// Ahead of the cursor.
@@ -33,10 +33,10 @@ pub(crate) enum Next {
 
 /// Picked hints, which are now in flight.
 #[derive(Debug, Default)]
-pub(crate) struct Picked {
-    pub(crate) records: Vec<HintRecord>,
+pub struct Picked {
+    pub records: Vec<HintRecord>,
     /// Where to look for more; `None` at the end of the queue.
-    pub(crate) next: Option<Next>,
+    pub next: Option<Next>,
 }
 
 impl Handoff {
@@ -45,7 +45,7 @@ impl Handoff {
     ///
     /// # Errors
     /// I/O errors.
-    pub(crate) async fn pick(
+    pub async fn pick(
         &self,
         target: NodeId,
         kept: Arc<BTreeSet<ShardId>>,

@@ -75,7 +75,7 @@ pub(super) struct Segment {
 
 /// The next record to hand out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cursor {
+pub struct Cursor {
     pub(super) number: u64,
     pub(super) offset: u64,
     pub(super) sequence: u64,

@@ -31,7 +31,7 @@ impl LastHints {
 
 impl Handoff {
     /// The bytes of the pending hints for a target, and their shards if these are known.
-    pub(crate) fn remaining(&self, target: NodeId) -> (u64, Option<BTreeSet<ShardId>>) {
+    pub fn remaining(&self, target: NodeId) -> (u64, Option<BTreeSet<ShardId>>) {
         let Some(queue) = self.shared.queue(target) else { return (0, None) };
         let mut state = queue.state();
         let floor = state.accounts.floor();

@@ -20,14 +20,14 @@ pub(crate) type Tally = BTreeMap<(NodeId, ShardId), u64>;
 
 impl Handoff {
     /// Counts all pending hints for shard 0, without the disk.
-    pub(crate) fn rough_tally(&self) -> Tally {
+    pub fn rough_tally(&self) -> Tally {
         let all =
             self.shared.all().into_iter().map(|it| ((it.target, ShardId(0)), it.with_pending().0));
         all.filter(|(_, hints)| *hints > 0).collect()
     }
 
     /// Counts the pending hints of all queues by shard. Unreadable hints count for shard 0.
-    pub(crate) async fn tally(&self) -> Tally {
+    pub async fn tally(&self) -> Tally {
         let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
         let mut left = self.config.tally_bytes;
         let work = move || {

@@ -15,7 +15,7 @@ use crate::segment::{Found, Reader, header};
 impl Handoff {
     /// The highest version of the hints, or `known` if that is higher. Older segments are read only while they have
     /// higher versions, because `known` covered all hints when it was saved. Versions beyond `limit` do not count.
-    pub(crate) fn highest_version(&self, known: Version, limit: Version) -> Version {
+    pub fn highest_version(&self, known: Version, limit: Version) -> Version {
         let highest = self.shared.all().into_iter().map(|queue| {
             queue.highest_version(&*self.disk, (known, limit)).unwrap_or_else(|error| {
                 tracing::warn!(%error, target_node = %queue.target, "versions of hints are not known");

@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{code::Code, id::NodeId};
 
 use crate::poison::Poisoned;
 
@@ -48,6 +48,19 @@ impl JournalError {
     #[must_use]
     pub fn definite(&self) -> bool {
         !matches!(self, Self::Io(_))
+    }
+
+    /// The code that the writer gets. Only after a failed sync may the batch appear all the same.
+    #[must_use]
+    pub const fn code(&self) -> Code {
+        match self {
+            Self::Busy { .. } => Code::Busy,
+            Self::DiskFull => Code::DiskFull,
+            Self::Poisoned(_) => Code::Poisoned,
+            Self::TooLarge { .. } => Code::TooLarge,
+            Self::Closed => Code::ShuttingDown,
+            Self::Io(_) => Code::Io,
+        }
     }
 }
 

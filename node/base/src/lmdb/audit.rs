@@ -50,7 +50,7 @@ pub(crate) type Record = (Vec<u8>, Vec<u8>);
 pub(crate) type Table = (Vec<u8>, Vec<Record>);
 
 /// An audit of the commit that was the newest when the audit began.
-pub(crate) struct Audit {
+pub struct Audit {
     file: File,
     path: PathBuf,
     meta: Meta,
@@ -73,7 +73,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`], or the file cannot be opened.
-    pub(crate) fn begin(directory: &Path) -> Result<Self, EnvError> {
+    pub fn begin(directory: &Path) -> Result<Self, EnvError> {
         let path = directory.join(DATA);
         let opening =
             |error: io::Error| EnvError::Open { path: directory.to_owned(), source: error.into() };
@@ -116,7 +116,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
-    pub(crate) fn run(mut self, names: &[&str]) -> Result<Self, EnvError> {
+    pub fn run(mut self, names: &[&str]) -> Result<Self, EnvError> {
         self.tree(self.meta.main, LeafKind::Tables)?;
         let tables = std::mem::take(&mut self.tables);
         let is_missing = |name: &&&str| tables.iter().all(|(found, _)| found != name.as_bytes());
@@ -133,7 +133,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
-    pub(crate) fn read_all(mut self) -> Result<Vec<Table>, EnvError> {
+    pub fn read_all(mut self) -> Result<Vec<Table>, EnvError> {
         self.tree(self.meta.main, LeafKind::Tables)?;
         let mut all = Vec::new();
         for (name, tree) in std::mem::take(&mut self.tables) {
@@ -149,10 +149,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
-    pub(crate) fn check_large(
-        mut self,
-        may_delete: impl Fn(&[u8]) -> bool,
-    ) -> Result<(), EnvError> {
+    pub fn check_large(mut self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
         let mut large = std::mem::take(&mut self.large);
         large.retain(|large| may_delete(&large.key));
         large.sort_unstable_by_key(|large| large.page);
@@ -297,7 +294,7 @@ impl Audit {
 }
 
 /// The bytes of the two meta pages that describe the last commits. Each commit changes them.
-pub(crate) fn last_commits(file: &File) -> io::Result<Vec<u8>> {
+pub fn last_commits(file: &File) -> io::Result<Vec<u8>> {
     let mut both = vec![0; 2 * page::META_BYTES];
     let (even, odd) = both.split_at_mut(page::META_BYTES);
     file.read_exact_at(even, 0)?;

@@ -72,7 +72,8 @@ pub enum EnvError {
 
 impl EnvError {
     /// Whether the error lasts until the file is replaced or recovered, because the file is damaged or a sync failed.
-    pub(crate) const fn is_permanent(&self) -> bool {
+    #[doc(hidden)]
+    pub const fn is_permanent(&self) -> bool {
         match self {
             Self::Full { .. } | Self::ReadersFull { .. } => false,
             Self::Sync { .. } | Self::Unreadable { .. } | Self::Damaged { .. } => true,

@@ -26,7 +26,7 @@ const META_BYTES: u64 = 2 * 4096;
 
 /// Whether a `data.mdb` is shorter than LMDB's first write to it. A full disk or a crash can leave such a file, and
 /// nothing was ever committed to it.
-pub(crate) fn is_uninitialized(data: &Path) -> bool {
+pub fn is_uninitialized(data: &Path) -> bool {
     let Ok(length) = fs::metadata(data).map(|meta| meta.len()) else { return false };
     // With larger pages, that write can also end after the first meta page. This page then has no commit.
     let lacks_second_page = || {
@@ -76,13 +76,13 @@ pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
 }
 
 /// Removes the lock file of an environment that nobody has open. If that fails, the file only takes some room.
-pub(crate) fn remove_lock(path: &Path) {
+pub fn remove_lock(path: &Path) {
     let _ = fs::remove_file(path.join(LOCK));
 }
 
 /// Allocates disk space for a range of a file, also after its end, without changing its length or content. It does
 /// nothing on file systems that do not support this.
-pub(crate) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
+pub fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         done => Ok(done?),
@@ -97,7 +97,7 @@ const PIECE: usize = 1 << 20;
 ///
 /// # Errors
 /// [`EnvError::Unreadable`].
-pub(crate) fn read_through(path: &Path, at: u64, most: u64) -> Result<Option<u64>, EnvError> {
+pub fn read_through(path: &Path, at: u64, most: u64) -> Result<Option<u64>, EnvError> {
     let path = path.join(DATA);
     let failed = |at, source| EnvError::Unreadable { path: path.clone(), at, source };
     let file = File::open(&path).map_err(|source| failed(at, source))?;

@@ -16,12 +16,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::{
+    MetaConfig,
+    command::{Command, Entry, Vote},
     executor::Executor,
-    meta::{
-        MetaConfig,
-        command::{Command, Entry, Vote},
-        store::{Store, seal},
-    },
+    store::{Store, seal},
 };
 
 fn open(dir: &Path) -> Store {

@@ -29,12 +29,12 @@ const DROP_NAMES: &str = "remove those that you do not need with DROP MEASUREMEN
 
 /// The limits that are nearly full. Each has the kind of its notice, its share in percent, and its text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NearlyFull(pub(crate) Vec<(&'static str, u128, String)>);
+pub struct NearlyFull(pub Vec<(&'static str, u128, String)>);
 
 impl NearlyFull {
     /// Measures all limits of a map, in time linear in its fields. `all_speak` tests the members' minor version, on which some
     /// limits depend.
-    pub(crate) fn of(map: &ClusterMap, all_speak: impl Fn(u16) -> bool) -> Self {
+    pub fn of(map: &ClusterMap, all_speak: impl Fn(u16) -> bool) -> Self {
         let mut found = Self::default();
         found.check_deletions(map, all_speak(Deletion::SHARED_MINOR));
         let fields = match all_speak(Change::AllowManyFields.minor()) {
@@ -60,7 +60,7 @@ impl NearlyFull {
     }
 
     /// Notes a limit if it is nearly full, and fuller than the others of its kind.
-    pub(crate) fn check(
+    pub fn check(
         &mut self,
         kind: &'static str,
         used: usize,

@@ -42,7 +42,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
 
 /// The database of a policy, if a search of the policy's shards shows which fields it needs. That is not so while a restore
 /// or a lost disk may bring more values, or while policies share their list.
-pub(crate) fn may_forget(map: &ClusterMap, policy: PolicyId) -> Option<&Database> {
+pub fn may_forget(map: &ClusterMap, policy: PolicyId) -> Option<&Database> {
     let database: &Database = map.databases.iter().find(|it| it.policy(policy).is_some())?;
     let mut shards = database.policy(policy)?.groups.iter().flat_map(|group| &group.shards);
     let is_known = Unfinished::of(database).is_none()

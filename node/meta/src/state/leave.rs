@@ -20,7 +20,7 @@ use super::{
     nodes::{active, keep_a_voter, not_found},
     refuse, truncate, whole,
 };
-use crate::meta::if_gone_for_good;
+use crate::if_gone_for_good;
 
 /// Shards that a refusal names.
 const NAMED: usize = 8;

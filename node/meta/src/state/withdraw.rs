@@ -26,11 +26,11 @@ const MAX_DOUBTS: usize = 20;
 
 /// What a withdrawal has done.
 #[derive(Debug, Default)]
-pub(crate) struct Withdrawn {
+pub struct Withdrawn {
     /// The holders that have lost something.
-    pub(crate) holders: BTreeSet<Holder>,
+    pub holders: BTreeSet<Holder>,
     /// What an operator must decide, each as a sentence.
-    pub(crate) doubts: BTreeSet<String>,
+    pub doubts: BTreeSet<String>,
 }
 
 pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, Refusal> {
@@ -46,7 +46,7 @@ pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, 
 }
 
 /// Changes the map, and adds to `done` what that has come to.
-pub(crate) fn withdraw(
+pub fn withdraw(
     map: &mut ClusterMap,
     recovery: &Recovered,
     lost: &LostAccess,

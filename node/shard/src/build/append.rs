@@ -5,7 +5,7 @@
 use heed::{PutFlags, RwTxn};
 
 use super::work::Work;
-use crate::shard::{
+use crate::{
     error::ShardError,
     fault::Step,
     format::checksum::{Sum, TableId},

@@ -17,7 +17,7 @@ use super::{
     sparse::SparseSeries,
     splice::{self, Head, count, missing},
 };
-use crate::shard::{
+use crate::{
     config::Config,
     error::ShardError,
     format::{

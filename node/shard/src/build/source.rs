@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 
 use super::splice::{Head, Splice, count, is_layout};
-use crate::shard::format::block::RowGroup;
+use crate::format::block::RowGroup;
 
 /// Rows of one or more series, column by column: joined measurements of batches, a decoded block,
 /// or merged rows.

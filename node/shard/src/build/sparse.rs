@@ -11,7 +11,7 @@ use super::{
     assemble::{Limits, Sink},
     source::string_bytes,
 };
-use crate::shard::{
+use crate::{
     error::ShardError,
     format::{
         block::{MAX_ROWS, RowGroup, Span},

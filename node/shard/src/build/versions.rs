@@ -11,7 +11,7 @@ use std::{
 use quorate_protocol::id::Version;
 
 use super::work::Work;
-use crate::shard::{
+use crate::{
     error::ShardError,
     format::{
         block::{

@@ -14,21 +14,19 @@ use heed::RwTxn;
 use tokio::time::Instant;
 
 use crate::{
+    Inner,
+    compact::merge::{self, merges_are_behind},
     disk_watch::Call,
+    error::ShardError,
     executor::Executor,
+    fault::{Fault, Step},
+    format::{block::Density, state::Run},
     lmdb::EnvError,
-    shard::{
-        Inner,
-        compact::merge::{self, merges_are_behind},
-        error::ShardError,
-        fault::{Fault, Step},
-        format::{block::Density, state::Run},
-        store::{
-            handle::{OpenShard, Tables},
-            slot::Slot,
-        },
-        write::fresh::share,
+    store::{
+        handle::{OpenShard, Tables},
+        slot::Slot,
     },
+    write::fresh::share,
 };
 
 /// A pause sleeps in steps of this length, so that closing the store waits no longer than that.
@@ -246,7 +244,7 @@ impl<'a> Work<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::{Config, tests::support::*};
+    use crate::{Config, tests::support::*};
 
     #[test]
     fn others_go_first_unless_folds_or_merges_are_behind_or_the_pass_is_dense() {

@@ -17,7 +17,7 @@ use super::{
     versions::{AllVersions, PagedPlaces},
     work::Work,
 };
-use crate::shard::{
+use crate::{
     error::ShardError,
     fault::Step,
     format::{

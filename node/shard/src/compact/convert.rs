@@ -13,7 +13,7 @@ use std::{
 use quorate_protocol::{id::ShardId, rows::Rows};
 
 use super::cursor::CursorError;
-use crate::shard::{
+use crate::{
     Inner, ShardStore,
     build::work::Work,
     error::ShardError,
@@ -29,12 +29,15 @@ use crate::shard::{
 
 /// What became of a request to convert a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Conversion {
+pub enum Conversion {
     /// The file had and has so many bytes.
     Done {
+        /// The size before the conversion.
         before: u64,
+        /// The size after the conversion.
         after: u64,
     },
+    /// The shard needs no conversion.
     NotNeeded,
     /// The shard has had no dense pass, and that will convert it.
     Unfinished,
@@ -50,7 +53,7 @@ impl ShardStore {
     }
 
     /// The format that a reader of a shard's file must know. It never falls. An unreadable marker counts as the newest.
-    pub(crate) async fn format(&self, shard: ShardId) -> u32 {
+    pub async fn format(&self, shard: ShardId) -> u32 {
         let path = self.inner.open.path(shard);
         let marked = self.inner.run_read(move || directory::format(&path)).await;
         marked.ok().and_then(Result::ok).map_or(FORMAT, |format| format.unwrap_or(1))
@@ -60,7 +63,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The pass failed, and the shard has its old file.
-    pub(crate) async fn convert(&self, shard: ShardId) -> Result<Conversion, ShardError> {
+    pub async fn convert(&self, shard: ShardId) -> Result<Conversion, ShardError> {
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(Conversion::NotNeeded) };
         let work =

@@ -9,20 +9,18 @@ use std::ops::Range;
 use quorate_protocol::rows::Rows;
 
 use crate::{
-    lmdb::EnvError,
-    shard::{
-        build::{
-            assemble::{EncodedGroup, SOLO_ROWS},
-            source::{Source, Sources, make_contiguous},
-        },
-        error::ShardError,
-        format::{
-            block::{RowGroup, Span, VersionTable, View},
-            run::{self, BlockKey, StoredBlock},
-            series::SeriesId,
-        },
-        store::handle::OpenShard,
+    build::{
+        assemble::{EncodedGroup, SOLO_ROWS},
+        source::{Source, Sources, make_contiguous},
     },
+    error::ShardError,
+    format::{
+        block::{RowGroup, Span, VersionTable, View},
+        run::{self, BlockKey, StoredBlock},
+        series::SeriesId,
+    },
+    lmdb::EnvError,
+    store::handle::OpenShard,
 };
 
 /// Why a cursor cannot continue.

@@ -23,7 +23,7 @@ use super::{
     draft,
     interleave::interleave,
 };
-use crate::shard::{
+use crate::{
     Inner, ShardStore,
     build::{
         assemble::{Assembler, Limits},
@@ -50,7 +50,7 @@ const SERIES_AHEAD: usize = 16_384;
 
 impl ShardStore {
     /// Records that the time range of a shard is over, so that only late rows can arrive. The shard gets a dense pass
-    /// once it is idle; see [`Config::dense_idle_ms`](crate::shard::Config::dense_idle_ms).
+    /// once it is idle; see [`Config::dense_idle_ms`](crate::Config::dense_idle_ms).
     pub fn set_over(&self, shard: ShardId) {
         if let Some(slot) = self.inner.slot(shard) {
             slot.set_over();
@@ -85,7 +85,7 @@ impl ShardStore {
     }
 
     /// The shards whose dense pass has ended since the last call, ascending.
-    pub(crate) fn take_finished(&self) -> Vec<ShardId> {
+    pub fn take_finished(&self) -> Vec<ShardId> {
         let mut finished = self.inner.finished.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *finished).into_iter().collect()
     }

@@ -4,7 +4,7 @@
 //! environment in a subdirectory of the shard, which no reader sees. It is synced, and one rename makes it live.
 //!
 //! Invariants: after a crash at any point, the shard has either its old file or its new one. A leftover draft is removed
-//! when the shard is opened. The caller holds the shard's [`MergeGuard`](crate::shard::store::slot::MergeGuard).
+//! when the shard is opened. The caller holds the shard's [`MergeGuard`](crate::store::slot::MergeGuard).
 
 use std::{
     fs::{self, File},
@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::{cursor::CursorError, merge::mark_run_damaged};
-use crate::shard::{
+use crate::{
     Inner,
     build::work::Work,
     config::Config,

@@ -4,7 +4,7 @@
 //! only where runs have the same time, and exactly the winning values remain.
 
 use super::cursor::{Cursor, CursorError};
-use crate::shard::{
+use crate::{
     build::{
         assemble::{Assembler, Sink},
         source::Sources,

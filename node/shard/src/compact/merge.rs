@@ -14,23 +14,21 @@ use quorate_protocol::id::ShardId;
 
 use super::{cursor::CursorError, prune, ranges, scheduler::log_failure};
 use crate::{
-    executor::Executor,
-    shard::{
-        Inner,
-        build::{
-            work::Work,
-            writer::{self, FinishedRun, Writer},
-        },
-        config::Config,
-        error::ShardError,
-        fault::Step,
-        format::{
-            run::{BlockKey, StoredBlock},
-            state::{self, Run},
-        },
-        read::access::report_damage,
-        store::slot::{MergeGuard, Slot},
+    Inner,
+    build::{
+        work::Work,
+        writer::{self, FinishedRun, Writer},
     },
+    config::Config,
+    error::ShardError,
+    executor::Executor,
+    fault::Step,
+    format::{
+        run::{BlockKey, StoredBlock},
+        state::{self, Run},
+    },
+    read::access::report_damage,
+    store::slot::{MergeGuard, Slot},
 };
 
 /// The upper size of the smallest tier, in bytes. Each further tier is four times as large.

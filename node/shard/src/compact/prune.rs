@@ -15,7 +15,7 @@ use super::{
     cursor::CursorError,
     replaced::{Overlapping, overlaps},
 };
-use crate::shard::{
+use crate::{
     Inner,
     build::{
         assemble::{Assembler, Limits},

@@ -20,7 +20,7 @@ use quorate_protocol::{deletion::Deletion, point::key::escape_measurement};
 
 use self::{find_deleted::Sieve, runs::RunCopier};
 use super::{cursor::CursorError, draft};
-use crate::shard::{
+use crate::{
     Inner,
     build::work::Work,
     deletions::{HeldMark, ShardDeletions, Unpurged},
@@ -46,7 +46,7 @@ pub(super) fn rest(took: Duration, has_failed: bool) -> Duration {
 
 impl Inner {
     /// Whether a shard may hold covered values, and can be purged. A damaged shard waits for its repair.
-    pub(in crate::shard) fn needs_purge(&self, slot: &Slot) -> bool {
+    pub(crate) fn needs_purge(&self, slot: &Slot) -> bool {
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return false };
         self.open.marks.has_pending(slot.id, &deletions)
             && slot.poisoned().is_none()
@@ -56,7 +56,7 @@ impl Inner {
 
     /// Purges a shard of all deletions that the node knows, unless another compaction of the shard is running. Returns
     /// whether it has rewritten the shard.
-    pub(in crate::shard) fn purge(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(crate) fn purge(&self, slot: &Slot) -> Result<bool, ShardError> {
         let Some(_right) = slot.try_begin_merge()? else { return Ok(false) };
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return Ok(false) };
         let was_open = self.open.is_open(slot.id);
@@ -107,7 +107,7 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
 }
 
 /// Rewrites a shard without the values that `unwanted` covers, and keeps its mark. Returns false if that must be repeated.
-pub(in crate::shard) fn rewrite_without(
+pub(crate) fn rewrite_without(
     store: &Inner,
     slot: &Slot,
     unwanted: &ShardDeletions,

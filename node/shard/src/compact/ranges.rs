@@ -14,17 +14,15 @@ use super::{
     interleave::interleave,
 };
 use crate::{
-    lmdb::EnvError,
-    shard::{
-        build::{
-            assemble::{Assembler, Limits, Sink},
-            source::Sources,
-            threads,
-            work::Work,
-            writer::Writer,
-        },
-        format::{run::BlockKey, series::SeriesId, state::Run},
+    build::{
+        assemble::{Assembler, Limits, Sink},
+        source::Sources,
+        threads,
+        work::Work,
+        writer::Writer,
     },
+    format::{run::BlockKey, series::SeriesId, state::Run},
+    lmdb::EnvError,
 };
 
 /// A range has the stored bytes of this many transactions, or up to twice as many.

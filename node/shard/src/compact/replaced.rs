@@ -10,17 +10,15 @@ use std::{cell::OnceCell, ops::Range};
 use quorate_protocol::batch::{Column, Presence};
 
 use crate::{
-    lmdb::EnvError,
-    shard::{
-        error::ShardError,
-        format::{
-            block::{RowGroup, Span, VersionTable, View},
-            run::BlockKey,
-            series::SeriesId,
-            state::Run,
-        },
-        store::handle::OpenShard,
+    error::ShardError,
+    format::{
+        block::{RowGroup, Span, VersionTable, View},
+        run::BlockKey,
+        series::SeriesId,
+        state::Run,
     },
+    lmdb::EnvError,
+    store::handle::OpenShard,
 };
 
 /// The runs that share times with one run. Callers ask for rows in ascending order of series and time.

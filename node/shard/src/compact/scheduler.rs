@@ -29,9 +29,12 @@ use super::{
     watchdog::{self, Watchdog},
 };
 use crate::{
+    Inner,
+    config::Config,
     disk_watch::Call,
+    error::ShardError,
     executor::{Executor, Worker},
-    shard::{Inner, config::Config, error::ShardError, store::slot::Slot},
+    store::slot::Slot,
 };
 
 /// A shard that is still being written, but has fewer fresh bytes than this, gets a trickle. Each fold writes about that

@@ -12,7 +12,7 @@ use std::{
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::Inner;
+use crate::Inner;
 
 /// The time between two checks.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
@@ -62,12 +62,10 @@ mod tests {
 
     use super::*;
     use crate::{
+        AdmitError, Config, ShardStore,
         executor::Executor,
-        shard::{
-            AdmitError, Config, ShardStore,
-            fault::{Fault, Probe, Step},
-            tests::support::*,
-        },
+        fault::{Fault, Probe, Step},
+        tests::support::*,
     };
 
     const OTHER: ShardId = ShardId(8);

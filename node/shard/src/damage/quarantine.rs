@@ -6,7 +6,8 @@ use std::{fs, path::Path};
 
 use crate::{
     disk::{self, SystemDisk},
-    shard::{error::ShardError, format::directory},
+    error::ShardError,
+    format::directory,
 };
 
 /// The name of the subdirectory in the shard's directory.

@@ -9,22 +9,20 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_protocol::id::ShardId;
 
 use crate::{
-    losses::Owner,
-    shard::{
-        Inner, ShardStore,
-        build::work::Work,
-        error::ShardError,
-        fault::Step,
-        format::{
-            block::{VersionTable, View},
-            checksum::{Sum, TableId},
-            markers,
-            run::{self, BlockKey, KEY_LEN},
-            state::{self, Run},
-        },
-        read::access::report_damage,
-        store::slot::Slot,
+    Inner, ShardStore,
+    build::work::Work,
+    error::ShardError,
+    fault::Step,
+    format::{
+        block::{VersionTable, View},
+        checksum::{Sum, TableId},
+        markers,
+        run::{self, BlockKey, KEY_LEN},
+        state::{self, Run},
     },
+    losses::Owner,
+    read::access::report_damage,
+    store::slot::Slot,
 };
 
 /// The damaged parts of a run, and what remains without them.
@@ -37,7 +35,7 @@ struct Excision {
 
 impl ShardStore {
     /// The shards in which damaged blocks were found, and whose other data is usable.
-    pub(crate) fn with_damaged_blocks(&self) -> Vec<ShardId> {
+    pub fn with_damaged_blocks(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         let has_some = |slot: &&Arc<Slot>| slot.has_damaged_blocks() && slot.poisoned().is_none();
         slots.iter().filter(has_some).map(|slot| slot.id).collect()
@@ -47,7 +45,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard cannot be read or written. The runs that were not processed yet are unchanged.
-    pub(crate) async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
+    pub async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
         let work = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));

@@ -13,39 +13,37 @@ use quorate_protocol::id::ShardId;
 use tokio::sync::watch;
 
 use crate::{
+    Inner, ShardStore,
+    error::ShardError,
+    format::{directory, markers},
     losses::Owner,
-    shard::{
-        Inner, ShardStore,
-        error::ShardError,
-        format::{directory, markers},
-        store::slot::Slot,
-    },
+    store::slot::Slot,
 };
 
 impl ShardStore {
     /// Whether the shard has lost data that repair has not fetched again.
-    pub(crate) fn lacks(&self, shard: ShardId) -> bool {
+    pub fn lacks(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|slot| slot.is_lacking())
     }
 
     /// All shards that lack data.
-    pub(crate) fn lacking(&self) -> Vec<ShardId> {
+    pub fn lacking(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         slots.iter().filter(|slot| slot.is_lacking()).map(|slot| slot.id).collect()
     }
 
     /// Counts how often a shard has begun to lack data since the store was opened.
-    pub(crate) fn lost(&self) -> watch::Receiver<u64> {
+    pub fn lost(&self) -> watch::Receiver<u64> {
         self.inner.lost.subscribe()
     }
 
     /// Waits until damaged files or blocks were found. Only one task may wait.
-    pub(crate) async fn damage_found(&self) {
+    pub async fn damage_found(&self) {
         self.inner.damage_found.notified().await;
     }
 
     /// The shards that are stopped because their files are damaged.
-    pub(crate) fn damaged(&self) -> Vec<ShardId> {
+    pub fn damaged(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         slots.iter().filter(|slot| slot.is_damaged()).map(|slot| slot.id).collect()
     }
@@ -55,7 +53,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard is not damaged, or its directory cannot be renamed. A damaged shard then stays stopped.
-    pub(crate) async fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
+    pub async fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let inner = self.inner.clone();
         self.inner.executor.run(move || inner.reset_damaged(shard)).await?
     }
@@ -64,7 +62,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The marker could not be written. The shard still counts as lacking.
-    pub(crate) async fn mark_refilled(&self, shard: ShardId) -> Result<(), ShardError> {
+    pub async fn mark_refilled(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
         let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
             return Ok(());
@@ -74,12 +72,12 @@ impl ShardStore {
     }
 
     /// The damaged directories that were moved away, as of the last refresh.
-    pub(crate) fn moved_directories(&self) -> Vec<(ShardId, PathBuf)> {
+    pub fn moved_directories(&self) -> Vec<(ShardId, PathBuf)> {
         self.inner.moved_directories().clone()
     }
 
     /// Forgets the moved directories that the operator has deleted.
-    pub(crate) async fn refresh_moved_directories(&self) {
+    pub async fn refresh_moved_directories(&self) {
         let inner = self.inner.clone();
         let look = move || {
             let mut all = inner.moved_directories().clone();

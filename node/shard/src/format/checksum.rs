@@ -4,14 +4,14 @@
 //! Invariants: every write to a table records its change here, in the same transaction. The record names the
 //! transaction that wrote it and counts only while that is the last one. So a shard that an earlier release has
 //! written to simply has no checksum, and no format has to change. Tables get a checksum only while they are empty, or
-//! after a verification has found nothing wrong ([`crate::shard::verify`]).
+//! after a verification has found nothing wrong ([`crate::verify`]).
 
 use bytes::Buf;
 use heed::{RoTxn, RwTxn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::state;
-use crate::shard::store::handle::Tables;
+use crate::store::handle::Tables;
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"checksum";

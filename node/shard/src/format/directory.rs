@@ -14,8 +14,9 @@ use std::{
 use quorate_protocol::id::ShardId;
 
 use crate::{
+    config::Config,
     disk::{self, SystemDisk},
-    shard::{config::Config, error::ShardError},
+    error::ShardError,
 };
 
 /// The newest format this release reads and writes.

@@ -18,7 +18,7 @@ use std::{
 use quorate_protocol::id::ShardId;
 
 use super::directory::{io_error, sync};
-use crate::shard::error::ShardError;
+use crate::error::ShardError;
 
 const STORED: &str = "stored";
 const LACKING: &str = "lacking";

@@ -25,7 +25,7 @@ use super::{
     packed::{self, AllEntries, FIRST_PLAIN, Packer},
     state,
 };
-use crate::shard::store::handle::Tables;
+use crate::store::handle::Tables;
 
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;

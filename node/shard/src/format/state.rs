@@ -8,7 +8,7 @@ use heed::RoTxn;
 use quorate_protocol::id::{Sequence, Version};
 
 use super::checksum;
-use crate::shard::store::handle::Tables;
+use crate::store::handle::Tables;
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"state";

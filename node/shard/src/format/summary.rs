@@ -17,7 +17,7 @@ use bytes::Buf;
 use quorate_protocol::id::{DeletionId, Sequence, Version};
 use rustix::fs::{Mode, OFlags};
 
-use crate::shard::store::slot::StoredSize;
+use crate::store::slot::StoredSize;
 
 const NAME: &str = "summary";
 

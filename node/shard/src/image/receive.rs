@@ -28,23 +28,21 @@ use quorate_protocol::{
 
 use super::{DATA, checksum};
 use crate::{
+    Config, Inner, ShardError, ShardStore,
     disk::is_full,
     executor::Executor,
-    lmdb::{self, EnvError},
-    shard::{
-        Config, Inner, ShardError, ShardStore,
-        fault::Step,
-        format::{
-            block::View,
-            directory::{self, io_error},
-            markers,
-            run::BlockKey,
-            series,
-            state::{self, StateRecord},
-        },
-        store::handle::{OpenShard, Tables},
-        verify::image::open_received,
+    fault::Step,
+    format::{
+        block::View,
+        directory::{self, io_error},
+        markers,
+        run::BlockKey,
+        series,
+        state::{self, StateRecord},
     },
+    lmdb::{self, EnvError},
+    store::handle::{OpenShard, Tables},
+    verify::image::open_received,
 };
 
 /// The file is synced after this many bytes at the latest, so that the disk works while the next pieces travel.
@@ -54,7 +52,7 @@ const SYNC_BYTES: u64 = 8 << 20;
 static RECEIVED: AtomicU64 = AtomicU64::new(0);
 
 /// A file that is being received. Dropping it deletes the file.
-pub(crate) struct Incoming {
+pub struct Incoming {
     shard: ShardId,
     directory: PathBuf,
     bytes: u64,
@@ -65,29 +63,30 @@ pub(crate) struct Incoming {
 }
 
 /// What the rows of a shard must agree with.
-pub(crate) struct ImageHome {
-    /// The number of shards in the group, and this shard's position among them.
-    pub(crate) shards: usize,
-    pub(crate) index: usize,
+pub struct ImageHome {
+    /// The number of shards in the group.
+    pub shards: usize,
+    /// The position of this shard in the group.
+    pub index: usize,
     /// The fields of the policy.
-    pub(crate) fields: BTreeMap<FieldId, Field>,
+    pub fields: BTreeMap<FieldId, Field>,
     /// A lower id that the policy does not list may be that of a dropped field, whose values the file may still have.
-    pub(crate) unlisted_below: FieldId,
+    pub unlisted_below: FieldId,
 }
 
 /// A received file that has passed all checks.
-pub(crate) struct VerifiedImage {
+pub struct VerifiedImage {
     incoming: Arc<Incoming>,
     /// The earliest and the latest time.
-    pub(crate) times: (i64, i64),
+    pub times: (i64, i64),
     /// No row has a higher version.
-    pub(crate) highest: Version,
+    pub highest: Version,
     format: u32,
 }
 
 impl ShardStore {
     /// Whether a shard has stored rows, so that it takes no image.
-    pub(crate) fn has_runs(&self, shard: ShardId) -> bool {
+    pub fn has_runs(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|slot| slot.stored().runs > 0)
     }
 
@@ -95,7 +94,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The disk is full, or has failed.
-    pub(crate) async fn receive_image(
+    pub async fn receive_image(
         &self,
         shard: ShardId,
         bytes: u64,
@@ -108,7 +107,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The piece lies outside of the file, the upload has ended, or the disk has failed.
-    pub(crate) async fn write_image(
+    pub async fn write_image(
         &self,
         incoming: Arc<Incoming>,
         offset: u64,
@@ -122,7 +121,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::BadImage`] if the file is damaged or does not belong into its shard.
-    pub(crate) async fn verify_image(
+    pub async fn verify_image(
         &self,
         incoming: Arc<Incoming>,
         expected: u128,
@@ -140,7 +139,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::NotEmpty`], or the shard was dropped or takes no writes.
-    pub(crate) async fn install_image(&self, image: VerifiedImage) -> Result<(), ShardError> {
+    pub async fn install_image(&self, image: VerifiedImage) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.install_image(&image)).await?
     }
@@ -276,7 +275,8 @@ impl ImageHome {
 }
 
 impl Incoming {
-    pub(crate) const fn shard(&self) -> ShardId {
+    /// The shard whose file arrives.
+    pub const fn shard(&self) -> ShardId {
         self.shard
     }
 

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::{block_cache::Damaged, memory::ReadMemory, scope::Scope, time_slice::TimeSlice};
-use crate::shard::{
+use crate::{
     Inner, ShardDeletions, ShardStore,
     damage::quarantine,
     error::ShardError,
@@ -66,7 +66,7 @@ impl<'a> Pending<'a> {
 
 /// The shard of a read, as it was when the read was admitted.
 #[derive(Clone)]
-pub(crate) struct Access {
+pub struct Access {
     pub(super) store: Arc<Inner>,
     pub(super) id: ShardId,
     /// `None` if the shard has no data.
@@ -83,7 +83,7 @@ pub(crate) struct Access {
 
 impl ShardStore {
     /// Admits a read of a shard. The read fails if the shard is dropped or loses data from now on.
-    pub(crate) fn access(&self, shard: ShardId) -> Result<Access, ShardError> {
+    pub fn access(&self, shard: ShardId) -> Result<Access, ShardError> {
         Access::new(&self.inner, shard)
     }
 }

@@ -19,7 +19,7 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{memory::Lease, time_slice::TimeSlice};
-use crate::shard::{Inner, ShardStore, error::ShardError};
+use crate::{Inner, ShardStore, error::ShardError};
 
 /// The work after which a read is no longer quick, and after which it is long.
 const QUICK: Duration = Duration::from_millis(25);
@@ -33,9 +33,12 @@ const UNIT: usize = 1 << 10;
 
 /// How much work a read has taken so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Class {
+pub enum Class {
+    /// The read has hardly worked.
     Quick,
+    /// The read is no longer quick.
     Medium,
+    /// The read has worked for long.
     Long,
 }
 
@@ -80,7 +83,7 @@ impl Drop for Waiting<'_> {
      or fewer fields{}",
     need.div_ceil(1 << 20), limit >> 20, quorate_memory::advice()
 )]
-pub(crate) struct TooLarge {
+pub struct TooLarge {
     need: usize,
     limit: usize,
 }
@@ -95,7 +98,7 @@ struct Taken {
 }
 
 /// The claim of one read to a seat.
-pub(crate) struct Seat {
+pub struct Seat {
     store: Arc<Inner>,
     /// The bytes that the read was expected to need, and those that it has turned out to need besides.
     need: (usize, usize),
@@ -110,7 +113,7 @@ pub(crate) struct Seat {
 
 impl ShardStore {
     /// The claim of a read with pages of `page_bytes`, whose condition and answers take `more_bytes`. It has no seat yet.
-    pub(crate) fn seat(&self, least: Class, page_bytes: usize, more_bytes: usize) -> Seat {
+    pub fn seat(&self, least: Class, page_bytes: usize, more_bytes: usize) -> Seat {
         Seat {
             store: Arc::clone(&self.inner),
             need: (self.inner.reads().read_bytes(page_bytes).saturating_add(more_bytes), 0),
@@ -125,7 +128,7 @@ impl ShardStore {
 
 impl Seat {
     /// The class that the read has reached by its work.
-    pub(crate) fn worked(&self) -> Class {
+    pub fn worked(&self) -> Class {
         match self.work {
             work if work < QUICK || self.time_slices < QUICK_TIME_SLICES => Class::Quick,
             work if work < MEDIUM => Class::Medium,
@@ -134,16 +137,17 @@ impl Seat {
     }
 
     /// The class in which the read would wait.
-    pub(crate) fn class(&self) -> Class {
+    pub fn class(&self) -> Class {
         self.worked().max(self.least)
     }
 
-    pub(crate) const fn is_taken(&self) -> bool {
+    /// Whether the read has been admitted.
+    pub const fn is_taken(&self) -> bool {
         self.taken.is_some()
     }
 
     /// Takes a seat of the read's class or a higher one, if one is free.
-    pub(crate) fn try_take(&mut self) -> bool {
+    pub fn try_take(&mut self) -> bool {
         let (least, bytes) = (self.class(), self.need.0.saturating_add(self.need.1));
         let classes = [Class::Quick, Class::Medium, Class::Long].into_iter();
         let free = |class| {
@@ -156,7 +160,7 @@ impl Seat {
     }
 
     /// Waits for a seat. The read must hold no memory meanwhile.
-    pub(crate) async fn take(&mut self) -> Result<(), TooLarge> {
+    pub async fn take(&mut self) -> Result<(), TooLarge> {
         let (need, limit) = (self.need.0.saturating_add(self.need.1), self.store.reads().total);
         if need > limit {
             return Err(TooLarge { need, limit });
@@ -175,7 +179,7 @@ impl Seat {
     }
 
     /// Gives the seat back.
-    pub(crate) fn leave(&mut self) {
+    pub fn leave(&mut self) {
         self.taken = None;
     }
 
@@ -185,7 +189,7 @@ impl Seat {
     }
 
     /// Moves the read to the seat that it needs by now. Returns false if it must drop its state and leave instead.
-    pub(crate) fn may_stay(&mut self) -> bool {
+    pub fn may_stay(&mut self) -> bool {
         let Some(Taken { class, bytes, .. }) = self.taken.as_deref() else { return false };
         let (is_low, is_small) = (*class < self.class(), *bytes < self.need.0 + self.need.1);
         if self.idle >= PATIENCE && self.is_awaited() {
@@ -195,13 +199,13 @@ impl Seat {
     }
 
     /// Counts time in which the read has kept its seat and waited for its reader.
-    pub(crate) fn waited(&mut self, time: Duration) {
+    pub fn waited(&mut self, time: Duration) {
         (self.work, self.idle) = (self.work + time, self.idle + time);
         self.time_slices = self.time_slices.max(QUICK_TIME_SLICES);
     }
 
     /// Works for one time slice on a blocking thread. Dropping the future ends the time slice.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(TimeSlice) -> T + Send + 'static,
     ) -> Result<T, ShardError> {
@@ -251,7 +255,7 @@ mod tests {
     use futures_util::poll;
 
     use super::*;
-    use crate::shard::tests::support::*;
+    use crate::tests::support::*;
 
     /// A store with one seat in each class.
     fn small(dir: &std::path::Path) -> ShardStore {

@@ -22,7 +22,7 @@ use super::{
     select::Evaluating,
     time_slice::TimeSlice,
 };
-use crate::shard::{
+use crate::{
     ShardStore,
     error::{ScanError, ShardError},
 };
@@ -56,18 +56,18 @@ impl Aggregation {
     }
 
     /// Begins the aggregation of a query, which has a seat.
-    pub(crate) fn begin(access: Access, filter: AggregateFilter) -> Self {
+    pub fn begin(access: Access, filter: AggregateFilter) -> Self {
         let windows = filter.windows;
         Self::seated(Start::with(access, filter.into()), windows)
     }
 
     /// Reads about one page of items, or what one time slice finds. This call blocks.
-    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<AggregateItem> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> Vec<AggregateItem> {
         self.0.page_in(time_slice)
     }
 
     /// Whether the last page was returned.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.0.is_over()
     }
 

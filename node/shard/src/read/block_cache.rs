@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use quorate_protocol::rows::Values;
 
 use super::memory::{CACHE_BYTES, Lease};
-use crate::shard::format::{block::RowGroup, run::BlockKey, series::SeriesId};
+use crate::format::{block::RowGroup, run::BlockKey, series::SeriesId};
 
 /// The content of a run for the series from an entry's key up to `until`.
 #[derive(Clone)]
@@ -25,11 +25,11 @@ pub(super) enum Packed {
 
 /// A block that could not be read.
 #[derive(Debug)]
-pub(in crate::shard) struct Damaged {
-    pub(in crate::shard) key: BlockKey,
-    pub(in crate::shard) bytes: Vec<u8>,
+pub(crate) struct Damaged {
+    pub(crate) key: BlockKey,
+    pub(crate) bytes: Vec<u8>,
     /// The time of the first row of the run's next block of the same series, if there is one.
-    pub(in crate::shard) end: Option<i64>,
+    pub(crate) end: Option<i64>,
 }
 
 struct Entry {

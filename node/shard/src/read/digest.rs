@@ -22,7 +22,7 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{filter::ScanFilter, memory::Lease, scan::Scan};
-use crate::shard::{
+use crate::{
     ShardStore,
     error::{ScanError, ShardError},
 };

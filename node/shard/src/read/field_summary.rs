@@ -9,7 +9,7 @@ use quorate_protocol::{
     point::Value,
 };
 
-use crate::shard::format::block::{ColumnHead, Statistics, Sum as Total};
+use crate::format::block::{ColumnHead, Statistics, Sum as Total};
 
 /// The aggregate of one field over the rows of one block.
 pub(super) struct FieldSummary {

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, ops::Bound, sync::atomic::Ordering, time::Durat
 use quorate_protocol::id::{FieldId, Sequence, ShardId};
 
 use super::access::{Access, Snapshot};
-use crate::shard::{
+use crate::{
     ShardStore,
     error::ShardError,
     format::{block::View, run::BlockKey, state::Run},
@@ -20,29 +20,26 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 impl ShardStore {
     /// Records that an ingest or a file may have added rows to a shard.
-    pub(crate) fn note_arrival(&self, shard: ShardId) {
+    pub fn note_arrival(&self, shard: ShardId) {
         if let Some(slot) = self.inner.slot(shard) {
             slot.arrivals.fetch_add(1, Ordering::AcqRel);
         }
     }
 
     /// A value that changes whenever the shard has got rows. It is `None` for a shard that never had any here.
-    pub(crate) fn arrivals(&self, shard: ShardId) -> Option<(Sequence, u64)> {
+    pub fn arrivals(&self, shard: ShardId) -> Option<(Sequence, u64)> {
         Some((self.last_record(shard), self.inner.slot(shard)?.arrivals.load(Ordering::Acquire)))
     }
 
     /// Whether a read of the shard may miss rows that it has accepted.
-    pub(crate) fn is_impaired(&self, shard: ShardId) -> bool {
+    pub fn is_impaired(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|it| {
             it.is_unread() || it.is_lacking() || it.has_damaged_blocks() || it.poisoned().is_some()
         })
     }
 
     /// The fields of all rows that the shard had before the call. A damaged block is left out, and reported for repair.
-    pub(crate) async fn stored_fields(
-        &self,
-        shard: ShardId,
-    ) -> Result<BTreeSet<FieldId>, ShardError> {
+    pub async fn stored_fields(&self, shard: ShardId) -> Result<BTreeSet<FieldId>, ShardError> {
         let mut search = Search::default();
         let Some(slot) = self.inner.slot(shard) else { return Ok(search.fields) };
         // The fresh batches come first, because a fold moves them into the runs.

@@ -80,7 +80,7 @@ impl Default for ScanFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::read::scope::Scope;
+    use crate::read::scope::Scope;
 
     fn tag(key: &'static str, test: TagTest) -> Scope {
         let tag = TagFilter { key: key.into(), test };

@@ -11,7 +11,7 @@ use quorate_protocol::{
     point::key::escape_measurement,
 };
 
-use crate::shard::{
+use crate::{
     Inner, ShardStore,
     error::ShardError,
     store::{

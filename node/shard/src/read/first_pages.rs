@@ -27,7 +27,7 @@ use super::{
     select::Selecting,
     time_slice::TimeSlice,
 };
-use crate::shard::ShardStore;
+use crate::ShardStore;
 
 /// The steps that a shard gets for its first page.
 const STEPS: usize = 4;
@@ -37,33 +37,45 @@ const TURNS: u32 = 10;
 const FREE_BYTES: usize = 32 << 10;
 
 /// What is read from each shard.
-pub(crate) enum Wanted {
+pub enum Wanted {
+    /// The answers of a selection.
     Answers(Evaluator),
-    Names { measurement: Option<Bytes>, condition: Matcher, listed: Listed },
+    /// A list of names.
+    Names {
+        /// The only measurement to look at, if any.
+        measurement: Option<Bytes>,
+        /// The condition that a series must meet.
+        condition: Matcher,
+        /// The kind of names.
+        listed: Listed,
+    },
 }
 
 /// A request for the first pages of some shards.
-pub(crate) struct FirstPages {
-    pub(crate) wanted: Wanted,
+pub struct FirstPages {
+    /// What is read.
+    pub wanted: Wanted,
     /// Bytes that are the same only for the same condition.
-    pub(crate) encoded_condition: Bytes,
+    pub encoded_condition: Bytes,
     /// The size of each page.
-    pub(crate) page_bytes: usize,
+    pub page_bytes: usize,
     /// The most memory of the answer for one series.
-    pub(crate) answer_bytes: usize,
+    pub answer_bytes: usize,
     /// The time slices that the request has used up.
-    pub(crate) time_slices: AtomicU32,
+    pub time_slices: AtomicU32,
 }
 
 /// The first encoded answers or names of a shard.
-pub(crate) struct FirstPage {
-    pub(crate) entries: Vec<Bytes>,
-    pub(crate) is_complete: bool,
+pub struct FirstPage {
+    /// The answers or names.
+    pub entries: Vec<Bytes>,
+    /// Whether the shard has no further entries.
+    pub is_complete: bool,
 }
 
 impl ShardStore {
     /// The first page of each shard, where that is quickly had, and the memory for the pages and a copy of them.
-    pub(crate) async fn first_pages(
+    pub async fn first_pages(
         &self,
         shards: &[ShardId],
         request: &Arc<FirstPages>,

@@ -19,14 +19,12 @@ use tokio::time::sleep;
 
 use super::{access::Access, scanner::Start, scope::Scope};
 use crate::{
+    Inner, ShardError, ShardStore,
+    compact::scheduler::log_failure,
     disk_watch::Call,
     executor::Executor,
-    shard::{
-        Inner, ShardError, ShardStore,
-        compact::scheduler::log_failure,
-        store::slot::Slot,
-        write::fresh::{Entry, is_worth_a_fold},
-    },
+    store::slot::Slot,
+    write::fresh::{Entry, is_worth_a_fold},
 };
 
 /// How long a repair pauses while merges are behind, and how many times. The total stays well below the minute that
@@ -36,7 +34,7 @@ const PAUSES: u32 = 1_000;
 
 impl ShardStore {
     /// Begins a scan on the thread of a repair.
-    pub(in crate::shard) async fn begin_folded(
+    pub(crate) async fn begin_folded(
         &self,
         shard: ShardId,
         scope: Scope,
@@ -144,7 +142,7 @@ mod tests {
     use tokio::time::{Instant, timeout};
 
     use super::*;
-    use crate::shard::{
+    use crate::{
         Config, Scan, ScanFilter, SeriesRows,
         fault::NoProbe,
         read::{list::Listing, time_slice::TimeSlice},

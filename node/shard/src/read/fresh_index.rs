@@ -25,7 +25,7 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{access::Access, fresh_pieces::Pieces, scope::Scope};
-use crate::shard::write::fresh::Entry;
+use crate::write::fresh::Entry;
 
 /// The approximate memory of a series in the index, without its key.
 const SERIES_BYTES: usize = 360;

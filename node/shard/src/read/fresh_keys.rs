@@ -16,7 +16,7 @@ use super::{
     fresh_rows::{LISTS, entries},
     scope::Scope,
 };
-use crate::shard::{error::ShardError, write::fresh::Entry};
+use crate::{error::ShardError, write::fresh::Entry};
 
 /// A pass over the fresh keys.
 pub(super) struct FreshKeys {

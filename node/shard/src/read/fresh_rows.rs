@@ -33,7 +33,7 @@ use super::{
     memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
-use crate::shard::{ShardDeletions, error::ShardError, store::slot::Slot, write::fresh::Entry};
+use crate::{ShardDeletions, error::ShardError, store::slot::Slot, write::fresh::Entry};
 
 /// The memory of a series that a read has taken from the index.
 const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();

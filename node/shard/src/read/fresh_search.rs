@@ -15,7 +15,7 @@ use quorate_protocol::{
 };
 
 use super::{access::Access, scope::Scope};
-use crate::shard::write::fresh::Entry;
+use crate::write::fresh::Entry;
 
 /// With more series in a batch, a read is likely to have many pages, and those share their work through the index.
 const FEW: usize = 32;

@@ -27,18 +27,18 @@ use super::{
     time_slice::TimeSlice,
     walk::{Position, Visit, Walk},
 };
-use crate::shard::{error::ShardError, format::index::browse::Browser};
+use crate::{error::ShardError, format::index::browse::Browser};
 
 /// A round collects this many times the bytes of a page, because a name takes more in memory than in a page.
 const ROUND_PAGES: usize = 4;
 
 /// A list in progress.
-pub(crate) struct Listing(Paged<Lister>);
+pub struct Listing(Paged<Lister>);
 
 impl Listing {
     /// Begins to list names after `after`, from the series of an unescaped measurement that may meet a condition.
     /// `encoded_condition` must be the same only for the same condition.
-    pub(crate) fn begin(
+    pub fn begin(
         access: Access,
         (measurement, condition, encoded_condition): (Option<Bytes>, Matcher, Option<Bytes>),
         mut listed: Listed,
@@ -70,7 +70,7 @@ impl Listing {
     }
 
     /// Reads about one page of names, or what one time slice finds. This call blocks.
-    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
         self.0.page_in(time_slice)
     }
 
@@ -80,7 +80,7 @@ impl Listing {
     }
 
     /// Whether the last page was returned.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.0.is_over()
     }
 }

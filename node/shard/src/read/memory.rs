@@ -13,7 +13,7 @@ use quorate_memory::{Counter, Purpose, Share, can_allocate};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
 use super::{admission::Seats, selections::Selections};
-use crate::shard::{Config, Inner, ShardStore};
+use crate::{Config, Inner, ShardStore};
 
 /// The memory of a store that is used without a node.
 const DEFAULT_BYTES: usize = 1 << 30;
@@ -25,12 +25,12 @@ pub(super) const WINDOW_BYTES: usize = 768 << 10;
 pub(super) const CACHE_BYTES: usize = 256 << 10;
 
 /// The memory of all reads.
-pub(in crate::shard) struct ReadMemory {
+pub(crate) struct ReadMemory {
     pub(super) total: usize,
     /// The most bytes of results that one step of a read makes.
     pub(super) step_bytes: usize,
     /// The memory for the indexes of fresh batches.
-    pub(in crate::shard) indexed: Counter,
+    pub(crate) indexed: Counter,
     pub(super) seats: Seats,
     pub(super) selections: Selections,
     spare: Counter,
@@ -62,31 +62,31 @@ impl ReadMemory {
 }
 
 impl Inner {
-    pub(in crate::shard) fn reads(&self) -> &ReadMemory {
+    pub(crate) fn reads(&self) -> &ReadMemory {
         self.reads.get_or_init(|| ReadMemory::new(DEFAULT_BYTES, &self.config))
     }
 }
 
 impl ShardStore {
     /// Sets the memory of all reads together. It has no effect after the first read.
-    pub(crate) fn limit_reads(&self, bytes: usize) {
+    pub fn limit_reads(&self, bytes: usize) {
         self.inner.reads.get_or_init(|| ReadMemory::new(bytes, &self.inner.config));
     }
 
     /// A lease of spare memory that is still empty.
-    pub(crate) fn lease(&self) -> Lease {
+    pub fn lease(&self) -> Lease {
         self.inner.reads().lease()
     }
 
     /// The bytes after which the answer for a series is cut, if the reader has asked for this many.
-    pub(crate) fn cut(&self, asked: Option<u32>) -> usize {
+    pub fn cut(&self, asked: Option<u32>) -> usize {
         let most = ANSWER_BYTES.min(self.inner.reads().total / 64);
         asked.map_or(most, |asked| most.min(asked as usize))
     }
 }
 
 /// The estimated memory of a condition, compiled and in use.
-pub(crate) fn condition_bytes(condition: &Condition) -> usize {
+pub fn condition_bytes(condition: &Condition) -> usize {
     const TERM: usize = 256;
     TERM + match condition {
         Condition::All(parts) | Condition::Any(parts) => parts.iter().map(condition_bytes).sum(),
@@ -105,14 +105,14 @@ pub(crate) fn condition_bytes(condition: &Condition) -> usize {
 
 /// Some spare memory, which is given back when the lease is dropped.
 #[derive(Debug)]
-pub(crate) struct Lease {
+pub struct Lease {
     share: Share,
     is_overdrawn: bool,
 }
 
 impl Lease {
     /// Changes the size of the lease, unless there is no room for it to grow. Returns whether it has this size now.
-    pub(crate) fn cover(&mut self, bytes: usize) -> bool {
+    pub fn cover(&mut self, bytes: usize) -> bool {
         let (spare, held) = (self.share.counter(), self.share.bytes());
         if bytes > held {
             return can_allocate(Purpose::Query, (bytes - held) as u64)

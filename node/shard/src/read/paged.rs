@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use super::{access::Access, memory::Lease, stored::EXPANSION, time_slice::TimeSlice};
-use crate::shard::error::{ScanError, ShardError};
+use crate::error::{ScanError, ShardError};
 
 /// The steps after which the time slice of a query ends, even without results and under a paused clock.
 const STEPS: usize = 32;

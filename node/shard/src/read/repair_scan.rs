@@ -1,22 +1,22 @@
 //! Runs the reads of a repair on a thread of low priority, so that they do not delay live writes.
 //!
 //! Invariant: digests, pulls and ingests run at full speed while a processor is free, and get about the same share as
-//! folds while none is, unless they heal ([`crate::shard::healing`]).
+//! folds while none is, unless they heal ([`crate::healing`]).
 //! If the shard has many fresh rows, they are folded before they are read ([`super::fold_first`]).
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
+use crate::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
 
 /// A scan on a thread of low priority.
-pub(crate) struct RepairScan {
+pub struct RepairScan {
     scan: Scan,
     store: ShardStore,
 }
 
 impl ShardStore {
     /// Like [`Self::scan_begin`], for a repair.
-    pub(crate) async fn repair_scan(
+    pub async fn repair_scan(
         &self,
         shard: ShardId,
         filter: ScanFilter,
@@ -28,7 +28,7 @@ impl ShardStore {
 
 impl RepairScan {
     /// Reads about one page of items, and converts each on the thread of the scan. The page is empty at the end.
-    pub(crate) async fn page<T: Send + 'static>(
+    pub async fn page<T: Send + 'static>(
         self,
         convert: fn(ScanItem) -> T,
     ) -> Result<(Self, Vec<T>), ShardError> {

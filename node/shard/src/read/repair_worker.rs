@@ -1,19 +1,19 @@
 //! The threads of repairs.
 //!
-//! A low priority keeps repairs out of the way of acknowledgements. [`crate::shard::healing`] decides when a job gets
+//! A low priority keeps repairs out of the way of acknowledgements. [`crate::healing`] decides when a job gets
 //! normal priority instead.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::{
+    ShardStore,
     disk_watch::Call,
     executor::{Executor, Stopped, Worker},
-    shard::ShardStore,
 };
 
 /// The threads of repairs.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct RepairThreads {
+pub(crate) struct RepairThreads {
     /// The threads without a job, each with its priority. They are used again, because each new thread would touch new
     /// memory. A thread cannot raise its priority, so another priority takes another thread.
     idle: Mutex<Vec<(u8, Worker)>>,
@@ -31,7 +31,7 @@ impl RepairThreads {
     }
 
     /// Ends the threads that have no job, and waits for them.
-    pub(in crate::shard) async fn end_idle(&self) {
+    pub(crate) async fn end_idle(&self) {
         let idle = std::mem::take(&mut *self.idle());
         for (_, thread) in idle {
             thread.end().await;
@@ -51,7 +51,7 @@ impl ShardStore {
     }
 
     /// Runs the blocking work of a repair. Once started, it runs to its end even if the caller goes away.
-    pub(crate) async fn run_repair<T: Send + 'static>(
+    pub async fn run_repair<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {

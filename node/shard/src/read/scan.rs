@@ -16,14 +16,14 @@ use super::{
     scope::Scope,
     time_slice::TimeSlice,
 };
-use crate::shard::{
+use crate::{
     ShardStore,
     error::{ScanError, ShardError},
     format::run::cuts,
 };
 
 /// The minor version from which peers take sparse rows as bundles.
-pub(crate) const BUNDLES_MINOR: u16 = 6;
+pub const BUNDLES_MINOR: u16 = 6;
 
 /// Some rows of a series. A large series comes in several of these, in the order of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,9 +46,22 @@ impl SeriesRows {
 pub type ScanItem = Result<SeriesRows, ScanError>;
 
 /// All rows of a series within some times: in one part, or as bundles.
-pub(crate) struct SeriesParts {
-    pub(crate) key: Bytes,
-    pub(crate) parts: Vec<Rows>,
+pub struct SeriesParts {
+    /// The key of the series.
+    pub key: Bytes,
+    /// Its rows.
+    pub parts: Vec<Rows>,
+}
+
+impl SeriesParts {
+    /// Keeps the rows with `from <= time < to`.
+    pub fn narrow(&mut self, from: i64, to: i64) {
+        let is_beyond = |(first, last)| first < from || last >= to;
+        for part in self.parts.iter_mut().filter(|part| part.time_range().is_some_and(is_beyond)) {
+            *part = part.slice(from, to);
+        }
+        self.parts.retain(|part| !part.is_empty());
+    }
 }
 
 /// A scan of one shard; see [`ShardStore::scan`]. Iterating blocks, so asynchronous callers use
@@ -85,28 +98,28 @@ impl Scan {
     }
 
     /// Begins the scan of a query, which has a seat. `encoded_tags` are the same only for the same tests of tags.
-    pub(crate) fn begin(access: Access, filter: ScanFilter, encoded_tags: Bytes) -> Self {
+    pub fn begin(access: Access, filter: ScanFilter, encoded_tags: Bytes) -> Self {
         let scope = Scope { encoded_condition: Some(encoded_tags), ..filter.into() };
         Self::seated(Start::with(access, scope))
     }
 
     /// Reads about one page of items, or what one time slice finds. This call blocks.
-    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Vec<Result<SeriesParts, ScanError>> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> Vec<Result<SeriesParts, ScanError>> {
         self.0.page_in(time_slice)
     }
 
     /// Whether the last page was returned.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.0.is_over()
     }
 
     /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read stops with an error.
-    pub(in crate::shard) fn awaited(&mut self) -> Arc<()> {
+    pub(crate) fn awaited(&mut self) -> Arc<()> {
         self.0.awaited()
     }
 
     /// Reads about one page of items. The page is empty at the end.
-    pub(in crate::shard) fn next_page(&mut self) -> Vec<ScanItem> {
+    pub(crate) fn next_page(&mut self) -> Vec<ScanItem> {
         items(self.0.next_page(usize::MAX))
     }
 }

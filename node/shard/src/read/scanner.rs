@@ -27,7 +27,7 @@ use super::{
     stored::{Decoded, EXPANSION, Part, Reader, Window},
     walk::{Position, Visit, Walk},
 };
-use crate::shard::{
+use crate::{
     Config, Inner,
     error::{ScanError, ShardError},
     fault::Step,
@@ -89,7 +89,7 @@ pub(super) trait Consumer {
 }
 
 /// A read before it has looked at stored rows.
-pub(in crate::shard) struct Start {
+pub(crate) struct Start {
     access: Access,
     pub(super) scope: Scope,
     /// The last journal record that the read must see. It ignores later ones, so that writes cannot prolong it.

@@ -13,11 +13,11 @@ use quorate_protocol::{
 };
 
 use super::filter::{ScanFilter, TagFilter};
-use crate::shard::format::block::{End, WantedRows};
+use crate::format::block::{End, WantedRows};
 
 /// What a read wants from a shard.
 #[derive(Clone, Debug)]
-pub(in crate::shard) struct Scope {
+pub(crate) struct Scope {
     /// The escaped name of one measurement, or `None` for all.
     pub(super) measurement: Option<Vec<u8>>,
     /// The keys of the wanted series, ascending; empty for all.

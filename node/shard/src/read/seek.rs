@@ -4,7 +4,7 @@
 
 use heed::{MdbError, RoTxn};
 
-use crate::shard::{
+use crate::{
     format::{block::View, run::BlockKey, series::SeriesId},
     store::handle::Tables,
 };

@@ -30,12 +30,12 @@ const PAGE_BYTES: usize = 64 << 10;
 const CELL_BYTES: usize = 136;
 
 /// A selection in progress.
-pub(crate) struct Selecting(Paged<Scanner<Encoding>>);
+pub struct Selecting(Paged<Scanner<Encoding>>);
 
 impl Selecting {
     /// Begins to evaluate a selection over the rows that a scan would return now, for the series after the key `after`.
     /// `encoded_condition` must be the same only for the same condition.
-    pub(crate) fn begin(
+    pub fn begin(
         access: Access,
         (evaluator, encoded_condition): (Evaluator, Option<Bytes>),
         after: Option<Bytes>,
@@ -49,17 +49,17 @@ impl Selecting {
     }
 
     /// The size of the pages of a selection whose reader wants this many bytes.
-    pub(crate) fn page_bytes(wanted: usize) -> usize {
+    pub fn page_bytes(wanted: usize) -> usize {
         wanted.min(PAGE_BYTES)
     }
 
     /// Whether the reader's cut applies. Tables have their size in the selection, so that it is the same for all owners.
-    pub(crate) const fn heeds_cut(selection: &Selection) -> bool {
+    pub const fn heeds_cut(selection: &Selection) -> bool {
         selection.grouping.is_none()
     }
 
     /// The most memory that the answer for one series, or one table, takes, collected and encoded, if it is cut after `cut` bytes.
-    pub(crate) fn answer_bytes(selection: &Selection, cut: usize) -> usize {
+    pub fn answer_bytes(selection: &Selection, cut: usize) -> usize {
         let Selection { from, to, fields, output, grouping, .. } = selection;
         // A selection of all fields may meet many.
         let fields = if fields.is_empty() { 256 } else { fields.len() };
@@ -91,7 +91,7 @@ impl Selecting {
     }
 
     /// Reads about one page of encoded answers, or what one time slice finds. This call blocks.
-    pub(crate) fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
         self.0.page_in(time_slice)
     }
 
@@ -101,7 +101,7 @@ impl Selecting {
     }
 
     /// Whether the last page was returned.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.0.is_over()
     }
 }

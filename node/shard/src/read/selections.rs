@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::id::ShardId;
 
 use super::{access::Snapshot, memory::Lease, scope::Scope};
-use crate::shard::format::{index::set::IdSet, series::SeriesId, state::Run};
+use crate::format::{index::set::IdSet, series::SeriesId, state::Run};
 
 /// The most selections that are remembered, which bounds the time of a lookup.
 const ENTRIES: usize = 256;

@@ -7,7 +7,7 @@
 use heed::RoTxn;
 use quorate_protocol::hash::Slice;
 
-use crate::shard::{
+use crate::{
     format::{index::set::IdSet, series},
     store::handle::Tables,
 };

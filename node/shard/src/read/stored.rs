@@ -20,7 +20,7 @@ use super::{
     scope::Scope,
     seek::{LocatedBlock, confirm_start, follows, seek},
 };
-use crate::shard::{
+use crate::{
     format::{
         block::{ColumnHead, LastTimes, RowGroup, Shared, View, WantedRows},
         run::{BlockKey, RunEntries},

@@ -11,22 +11,22 @@ use quorate_protocol::{
     message::Spanned,
 };
 
-use crate::shard::{Inner, ShardStore, error::ShardError, store::outline};
+use crate::{Inner, ShardStore, error::ShardError, store::outline};
 
 /// The position of a shard in the journal, and its size.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// The last record that is folded.
-    pub(crate) folded: Sequence,
+    pub folded: Sequence,
     /// The last record, folded or fresh.
-    pub(crate) last: Sequence,
+    pub last: Sequence,
     /// The bytes of its runs.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 impl ShardStore {
     /// The progress of a shard, from memory.
-    pub(crate) fn progress(&self, shard: ShardId) -> Progress {
+    pub fn progress(&self, shard: ShardId) -> Progress {
         let Some(slot) = self.inner.slot(shard) else { return Progress::default() };
         let bytes = slot.stored().bytes;
         let fresh = slot.fresh();
@@ -44,7 +44,7 @@ impl ShardStore {
     }
 
     /// The time range of the shard, and its approximate number of rows. It fails like [`Self::latest`].
-    pub(crate) async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
+    pub async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.run_read(move || inner.span(shard)).await?
     }

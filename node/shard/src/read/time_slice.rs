@@ -22,7 +22,7 @@ const LEAST_STEP: Duration = Duration::from_micros(250);
 
 /// A time slice. Clones share it, and the default one never ends.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TimeSlice(Arc<State>);
+pub struct TimeSlice(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {

@@ -26,14 +26,14 @@ use super::{
     scope::Scope,
     walk::{Position, Visit, Walk},
 };
-use crate::shard::{ShardStore, Unpurged, error::ShardError, write::fresh::Entry};
+use crate::{ShardStore, Unpurged, error::ShardError, write::fresh::Entry};
 
 /// The most that the tally grows in one step.
 const STEP_BYTES: usize = 4 << 20;
 
 impl ShardStore {
     /// The footprint of a shard. Dropping the future ends the work.
-    pub(crate) async fn footprint(&self, shard: ShardId) -> Result<Footprint, ShardError> {
+    pub async fn footprint(&self, shard: ShardId) -> Result<Footprint, ShardError> {
         let access = Access::new(&self.inner, shard)?;
         let mut measuring = Box::new(Measuring::new(access, self.unpurged(shard)));
         loop {

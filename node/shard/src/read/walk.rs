@@ -17,7 +17,7 @@ use super::{
     selections::{KEY_BYTES, Question, Selected, Series},
     slicing::Slicing,
 };
-use crate::shard::format::{
+use crate::format::{
     index::{select::Selection, set::IdSet},
     series::{self, Confirmer, InOrder, Lookup, SeriesId},
 };

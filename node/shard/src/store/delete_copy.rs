@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use quorate_protocol::id::{Sequence, ShardId};
 
-use crate::shard::{Inner, ShardError, ShardStore};
+use crate::{Inner, ShardError, ShardStore};
 
 impl ShardStore {
     /// The last journal record that a shard has taken.
-    pub(crate) fn last_record(&self, shard: ShardId) -> Sequence {
+    pub fn last_record(&self, shard: ShardId) -> Sequence {
         self.inner.slot(shard).map_or(Sequence(0), |slot| slot.fresh().last())
     }
 
@@ -21,7 +21,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The files could not be removed.
-    pub(crate) async fn forget(
+    pub async fn forget(
         &self,
         shard: ShardId,
         last: Sequence,

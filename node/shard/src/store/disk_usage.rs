@@ -6,14 +6,14 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use super::slot::Slot;
-use crate::shard::{Inner, ShardSize, ShardStore};
+use crate::{Inner, ShardSize, ShardStore};
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
 impl ShardStore {
     /// Like [`Self::sizes`], with the bytes of all files of each shard. While the disk hangs, these are the bytes of its runs.
-    pub(crate) async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
+    pub async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
         let (sizes, inner) = (self.sizes(), Arc::clone(&self.inner));
         let with_files = move |size: ShardSize| {
             (size, inner.slot(size.shard).map_or(0, |slot| inner.disk_bytes(&slot)))
@@ -30,7 +30,7 @@ impl ShardStore {
 
 impl Inner {
     /// The bytes of a shard's directory. This call blocks.
-    pub(in crate::shard) fn disk_bytes(&self, slot: &Slot) -> u64 {
+    pub(crate) fn disk_bytes(&self, slot: &Slot) -> u64 {
         let is_resting = || !self.open.is_open(slot.id) && !slot.is_merging();
         let state = is_resting().then(|| slot.stored());
         if let Some((_, bytes)) = slot.on_disk().filter(|(known, _)| Some(*known) == state) {

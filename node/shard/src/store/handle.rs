@@ -16,21 +16,19 @@ use heed::{RoTxn, RwTxn};
 
 use super::{outline::Outline, slot::StoredSize, versions::VersionCache};
 use crate::{
-    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
-    shard::{
-        compact::draft,
-        config::Config,
-        error::ShardError,
-        format::{
-            block::{RowGroup, Shared, VersionTable},
-            checksum, directory,
-            run::{self, BlockKey, RunEntries},
-            series,
-            state::{self, Run, StateRecord},
-            summary::{self, FileStamp, Mark, Summary},
-        },
-        write::series_cache::{Caches, SeriesCache},
+    compact::draft,
+    config::Config,
+    error::ShardError,
+    format::{
+        block::{RowGroup, Shared, VersionTable},
+        checksum, directory,
+        run::{self, BlockKey, RunEntries},
+        series,
+        state::{self, Run, StateRecord},
+        summary::{self, FileStamp, Mark, Summary},
     },
+    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
+    write::series_cache::{Caches, SeriesCache},
 };
 
 /// The tables of a shard, in the order of [`Tables`].
@@ -108,7 +106,7 @@ fn limits(config: &Config) -> EnvLimits {
 }
 
 impl OpenShard {
-    /// Opens the environment of a directory that has passed [`crate::shard::verify::check_closed`]. With `is_stored`,
+    /// Opens the environment of a directory that has passed [`crate::verify::check_closed`]. With `is_stored`,
     /// the shard is known to have rows, so a missing file is an error. `outline` is the one that it was closed with.
     pub(crate) fn open(
         path: PathBuf,

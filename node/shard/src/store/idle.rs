@@ -9,11 +9,7 @@ use quorate_protocol::id::ShardId;
 use tokio::time::sleep;
 
 use super::{registry::Unused, slot::Slot};
-use crate::{
-    executor::Stopped,
-    lmdb,
-    shard::{Inner, ShardStore},
-};
+use crate::{Inner, ShardStore, executor::Stopped, lmdb};
 
 /// The time between two sweeps.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -22,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const UNUSED_SWEEPS: u32 = 9;
 
 /// Sweeps the pool until the store is closed.
-pub(in crate::shard) async fn close_unused(store: Arc<Inner>) {
+pub(crate) async fn close_unused(store: Arc<Inner>) {
     while store.cancel.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
         store.repair_threads.end_idle().await;
         let inner = Arc::clone(&store);
@@ -34,7 +30,7 @@ pub(in crate::shard) async fn close_unused(store: Arc<Inner>) {
 
 impl ShardStore {
     /// Closes a shard after one-time work on it; see [`Inner::close_unwritten`].
-    pub(crate) async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
+    pub async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(()) };
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.close_unwritten(&slot)).await
@@ -44,7 +40,7 @@ impl ShardStore {
 impl Inner {
     /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for writing takes up to 2 MiB, so
     /// work that passes through many shards cannot leave them to the next sweep.
-    pub(in crate::shard) fn close_unwritten(&self, slot: &Slot) {
+    pub(crate) fn close_unwritten(&self, slot: &Slot) {
         if slot.fresh().first().is_none() {
             self.open.close_idle(slot.id);
         }

@@ -12,7 +12,7 @@ use quorate_protocol::{message::Spanned, point::key::measurement_of};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::handle::Tables;
-use crate::shard::format::{
+use crate::format::{
     series::{Confirmer, InOrder},
     state::Run,
 };

@@ -21,7 +21,7 @@ use super::{
     registry::{Registry, Unused, Vacancy},
     versions::VersionCache,
 };
-use crate::shard::{
+use crate::{
     config::Config,
     deletions::PurgeMarks,
     error::ShardError,
@@ -48,7 +48,7 @@ pub(crate) struct OpenShards {
     caches: Caches,
     versions: Arc<VersionCache>,
     /// How far each shard's file is purged.
-    pub(in crate::shard) marks: PurgeMarks,
+    pub(crate) marks: PurgeMarks,
     registry: Mutex<Registry>,
     /// Signals the end of a pin or a claim.
     released: Condvar,

@@ -3,7 +3,7 @@
 //! The store trusts a valid summary, and opens only the shards without one. There are three kinds of trouble:
 //!
 //! - A shard whose directory is missing or empty although its marker says that it has rows is reset.
-//! - A damaged shard is poisoned, and may be reset later ([`crate::shard::damage::reset`]).
+//! - A damaged shard is poisoned, and may be reset later ([`crate::damage::reset`]).
 //! - A shard that cannot be opened for a transient reason (descriptors, memory, space, permissions) is *unread*. Each
 //!   scan tries to open it. Each fold does too, at least once per tick, and finishes the recovery.
 //!
@@ -35,26 +35,24 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{handle::OpenShard, pool::OpenShards, slot::Slot};
 use crate::{
+    Config, Inner, ShardError, ShardStore, SlotEntry, Slots,
+    build::work::Work,
+    counters::Counters,
+    deletions::HeldMark,
     disk_watch::DiskWatch,
     executor::Executor,
+    fault::{NoProbe, Probe, Step},
+    format::{
+        directory,
+        markers::{self, Markers},
+        state,
+        summary::{self, Summary},
+    },
+    healing::Share,
     lmdb,
     losses::{Losses, Owner},
-    shard::{
-        Config, Inner, ShardError, ShardStore, SlotEntry, Slots,
-        build::work::Work,
-        counters::Counters,
-        deletions::HeldMark,
-        fault::{NoProbe, Probe, Step},
-        format::{
-            directory,
-            markers::{self, Markers},
-            state,
-            summary::{self, Summary},
-        },
-        healing::Share,
-        read::repair_worker::RepairThreads,
-        write::{fresh::Budget, memory::FoldMemory, stall::Stalls},
-    },
+    read::repair_worker::RepairThreads,
+    write::{fresh::Budget, memory::FoldMemory, stall::Stalls},
 };
 
 impl ShardStore {
@@ -93,7 +91,7 @@ impl ShardStore {
     /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`. With `after_crash`, the last
     /// process ended in a way that an unreadable file may explain, so the files that were open then are read through
     /// before LMDB maps them.
-    pub(crate) fn open_named(
+    pub fn open_named(
         config: Config,
         [dir, names]: [&Path; 2],
         executor: Executor,

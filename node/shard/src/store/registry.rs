@@ -12,7 +12,7 @@ use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{handle::OpenShard, outline::Outline};
-use crate::shard::error::ShardError;
+use crate::error::ShardError;
 
 /// This many shards may stay open for writing, even if that is more than their share of the pool.
 const MIN_WRITABLE: usize = 64;

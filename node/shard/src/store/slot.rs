@@ -13,7 +13,7 @@ use std::sync::{
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{
+use crate::{
     deletions::Unpurged,
     error::ShardError,
     verify::remaining_copy::Proof,
@@ -423,7 +423,7 @@ impl Slot {
         stored.latest.unwrap_or(unknown).max(self.latest_begun.load(Ordering::SeqCst))
     }
 
-    pub(in crate::shard) fn proof(&self) -> MutexGuard<'_, Option<Proof>> {
+    pub(crate) fn proof(&self) -> MutexGuard<'_, Option<Proof>> {
         self.proof.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::shard::format::block::VersionTable;
+use crate::format::block::VersionTable;
 
 /// The cached tables. Each takes up to 512 KiB.
 pub(crate) struct VersionCache {

@@ -12,11 +12,9 @@ use super::{
     support::*,
 };
 use crate::{
+    Config, ShardStore,
     executor::Executor,
-    shard::{
-        Config, ShardStore,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
 };
 
 /// Folds have their least memory, 1 MiB.

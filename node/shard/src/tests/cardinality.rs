@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use quorate_protocol::id::Sequence;
 
 use super::support::*;
-use crate::shard::Config;
+use crate::Config;
 
 #[derive(Clone, Debug)]
 enum Deed {

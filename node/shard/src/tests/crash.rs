@@ -6,11 +6,9 @@ use quorate_protocol::id::Sequence;
 
 use super::support::*;
 use crate::{
+    ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        ShardError, ShardStore,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
 };
 
 fn some_batches() -> Vec<quorate_protocol::batch::EncodedBatch> {

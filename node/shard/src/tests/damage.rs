@@ -8,8 +8,8 @@ use std::{
 
 use super::support::*;
 use crate::{
+    Config, EnvError, ScanError, ScanFilter, ShardStore,
     lmdb::{EnvLimits, Environment},
-    shard::{Config, EnvError, ScanError, ScanFilter, ShardStore},
 };
 
 /// A stored entry, and the offsets of its value in the file. Freed pages may have copies of the value.

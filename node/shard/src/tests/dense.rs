@@ -13,11 +13,9 @@ use regex::bytes::Regex;
 
 use super::support::*;
 use crate::{
+    Config, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
     executor::Executor,
-    shard::{
-        Config, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
 };
 
 /// Writes the series with the first keys last, so that ids do not follow the order of keys.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use quorate_protocol::id::{Sequence, ShardId};
 
 use super::support::*;
-use crate::shard::{Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore};
+use crate::{Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore};
 
 fn rows(number: i64) -> Vec<Cell> {
     (0..60).map(|at| cell(at % 20, i64::from(at % 7), (at % 5) as u8, number)).collect()

@@ -10,12 +10,10 @@ use quorate_protocol::{
 
 use super::support::*;
 use crate::{
+    AdmitError, ScanError, ScanFilter, ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        AdmitError, ScanError, ScanFilter, ShardError, ShardStore,
-        fault::{Fault, Step},
-        format::directory,
-    },
+    fault::{Fault, Step},
+    format::directory,
 };
 
 fn row(value: i64) -> Vec<Cell> {

@@ -6,7 +6,7 @@ use super::{
     rules::{Map, Rule, purge},
     support::*,
 };
-use crate::shard::{ScanFilter, ShardStore};
+use crate::{ScanFilter, ShardStore};
 
 fn write(store: &ShardStore, journal: &mut Journal, time: i64) {
     let cells: Vec<Cell> = (0..20).map(|series| cell(series, time, 0, time)).collect();

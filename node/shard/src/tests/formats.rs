@@ -15,13 +15,11 @@ use super::{
     support::*,
 };
 use crate::{
+    Config, Conversion, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        Config, Conversion, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
-        fault::Fault,
-        format::{block::version_page, run::BlockKey},
-        store::handle::Tables,
-    },
+    fault::Fault,
+    format::{block::version_page, run::BlockKey},
+    store::handle::Tables,
 };
 
 fn noise(seed: i64, below: u64) -> i64 {

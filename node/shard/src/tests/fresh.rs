@@ -12,7 +12,7 @@ use super::{
     select::{answers, end, expected, model_of, of_cpu, write},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
-use crate::shard::{Config, ShardStore};
+use crate::{Config, ShardStore};
 
 const ROWS: Output = Output::Rows { newest_first: false, limit: 0 };
 

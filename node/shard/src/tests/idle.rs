@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::shard::{Config, DigestFilter, ShardStore};
+use crate::{Config, DigestFilter, ShardStore};
 
 const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
 

@@ -14,7 +14,7 @@ use std::{
 use quorate_protocol::id::Sequence;
 
 use super::support::*;
-use crate::shard::fault::Step;
+use crate::fault::Step;
 
 const PAGE: usize = 4096;
 

@@ -12,12 +12,10 @@ use quorate_protocol::{
 
 use super::support::*;
 use crate::{
+    BucketDigest, Config, DigestFilter, MAX_INGEST_BYTES, ScanFilter, SeriesRows, ShardError,
+    ShardStore,
     executor::Executor,
-    shard::{
-        BucketDigest, Config, DigestFilter, MAX_INGEST_BYTES, ScanFilter, SeriesRows, ShardError,
-        ShardStore,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
 };
 
 /// The rows of some batches, as an owner that has them would send them.

@@ -10,14 +10,12 @@ use quorate_protocol::{
 
 use super::support::*;
 use crate::{
+    Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
+    TimeSlice,
+    format::{checksum, run::BlockKey},
     lmdb::{EnvLimits, Environment},
-    shard::{
-        Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter,
-        TagTest, TimeSlice,
-        format::{checksum, run::BlockKey},
-        store::handle::{NAMES, Tables},
-        verify_dir,
-    },
+    store::handle::{NAMES, Tables},
+    verify_dir,
 };
 
 const PAGE: usize = 4096;

@@ -6,12 +6,10 @@ use quorate_protocol::id::{Sequence, ShardId};
 
 use super::support::*;
 use crate::{
+    AdmitError, Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore,
     executor::Executor,
-    shard::{
-        AdmitError, Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore,
-        fault::Step,
-        retention::{LiveShards, sweep},
-    },
+    fault::Step,
+    retention::{LiveShards, sweep},
 };
 
 #[test]
@@ -97,7 +95,7 @@ fn the_latest_time_counts_what_is_fresh_and_what_is_stored() {
 fn fresh_bytes_are_bounded_and_come_back_with_the_fold() {
     let dir = scratch();
     let one = batch(SHARD, 1, &[cell(1, 1, 0, 1)]);
-    let bytes = one.bytes().len() as u64 + crate::shard::write::fresh::ENTRY_BYTES;
+    let bytes = one.bytes().len() as u64 + crate::write::fresh::ENTRY_BYTES;
     let config = Config { fresh_bytes: 2 * bytes + 10, busy_retry_ms: 33, ..Config::default() };
     let store = open(config, dir.path());
     let mut journal = Journal::default();

@@ -16,7 +16,7 @@ use super::{
     select::config,
     support::{Journal, SHARD, fold, now, open, scratch},
 };
-use crate::shard::{Config, Listing, ShardStore, TimeSlice};
+use crate::{Config, Listing, ShardStore, TimeSlice};
 
 /// The names of a list, and the number of its pages.
 pub(super) fn list(

@@ -24,7 +24,7 @@ use super::{
     rules::{Map, Rule, purge, rule},
     support::*,
 };
-use crate::shard::{
+use crate::{
     BucketDigest, Config, DigestFilter, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
 };
 

@@ -16,21 +16,18 @@ use quorate_protocol::{
 };
 
 use super::rules::{Map, Rule, host, purge, rule};
-use crate::{
-    executor::Executor,
-    shard::{Config, ShardStore},
-};
+use crate::{Config, ShardStore, executor::Executor};
 
-pub(in crate::shard) const SHARD: ShardId = ShardId(7);
+pub(crate) const SHARD: ShardId = ShardId(7);
 
 /// The number of cases of a property test: `count`, or 10,000 with `QUORATE_SOAK` set.
-pub(in crate::shard) fn cases(count: u32) -> ProptestConfig {
+pub(crate) fn cases(count: u32) -> ProptestConfig {
     let soak = std::env::var_os("QUORATE_SOAK").is_some();
     ProptestConfig::with_cases(if soak { 10_000 } else { count })
 }
 
 /// Settings in which a handful of rows crosses every limit.
-pub(in crate::shard) fn tiny() -> Config {
+pub(crate) fn tiny() -> Config {
     Config {
         max_open_shards: 2,
         map_bytes: 128 << 10,
@@ -46,17 +43,17 @@ pub(in crate::shard) fn tiny() -> Config {
 }
 
 /// Like [`tiny`], with blocks so small that hardly any series shares one.
-pub(in crate::shard) fn small_blocks() -> Config {
+pub(crate) fn small_blocks() -> Config {
     Config { block_bytes: 60, ..tiny() }
 }
 
 /// One value of one field of one row.
 #[derive(Clone, Debug)]
-pub(in crate::shard) struct Cell {
-    pub(in crate::shard) series: u16,
-    pub(in crate::shard) time: i64,
-    pub(in crate::shard) field: u8,
-    pub(in crate::shard) value: i64,
+pub(crate) struct Cell {
+    pub(crate) series: u16,
+    pub(crate) time: i64,
+    pub(crate) field: u8,
+    pub(crate) value: i64,
 }
 
 impl Cell {
@@ -81,13 +78,13 @@ impl Cell {
     }
 }
 
-pub(in crate::shard) fn cells() -> impl Strategy<Value = Vec<Cell>> {
+pub(crate) fn cells() -> impl Strategy<Value = Vec<Cell>> {
     let cell = (0_u16..12, -9_i64..9, 0_u8..6, -3_i64..3);
     let cell = cell.prop_map(|(series, time, field, value)| Cell { series, time, field, value });
     prop::collection::vec(cell, 1..24)
 }
 
-pub(in crate::shard) fn batch(version: u64, cells: &[Cell]) -> EncodedBatch {
+pub(crate) fn batch(version: u64, cells: &[Cell]) -> EncodedBatch {
     let mut batch = Batch::new();
     for cell in cells {
         batch.push(&cell.point());
@@ -101,19 +98,19 @@ pub(in crate::shard) fn batch(version: u64, cells: &[Cell]) -> EncodedBatch {
 }
 
 /// The winning values, by series key, field and time.
-pub(in crate::shard) type Winners = BTreeMap<(Bytes, u32, i64), (u64, Value)>;
+pub(crate) type Winners = BTreeMap<(Bytes, u32, i64), (u64, Value)>;
 
 /// A write: a version and its cells, each (series, time, field) once.
-pub(in crate::shard) type Write = (u64, Vec<Cell>);
+pub(crate) type Write = (u64, Vec<Cell>);
 
 /// Keeps only the last of several cells with the same series, time and field, as a batch does.
-pub(in crate::shard) fn once(cells: Vec<Cell>) -> Vec<Cell> {
+pub(crate) fn once(cells: Vec<Cell>) -> Vec<Cell> {
     let place = |cell: &Cell| (cell.series, cell.time, cell.field);
     let by_place: BTreeMap<_, Cell> = cells.into_iter().map(|cell| (place(&cell), cell)).collect();
     by_place.into_values().collect()
 }
 
-pub(in crate::shard) fn winners(writes: &[Write]) -> Winners {
+pub(crate) fn winners(writes: &[Write]) -> Winners {
     let mut winners = Winners::new();
     for (version, cells) in writes {
         for cell in cells {
@@ -131,12 +128,12 @@ pub(in crate::shard) fn winners(writes: &[Write]) -> Winners {
 }
 
 /// Deletions, each with the number of the write that it follows. Half of the cases have none.
-pub(in crate::shard) fn deletions() -> impl Strategy<Value = Vec<(usize, Rule)>> {
+pub(crate) fn deletions() -> impl Strategy<Value = Vec<(usize, Rule)>> {
     prop_oneof![Just(Vec::new()), prop::collection::vec((any::<usize>(), rule(12, 9, 5)), 1..4)]
 }
 
 /// The writes without the cells that a deletion covers, whenever they arrive.
-pub(in crate::shard) fn surviving(writes: &[Write], deletions: &[(usize, Rule)]) -> Vec<Write> {
+pub(crate) fn surviving(writes: &[Write], deletions: &[(usize, Rule)]) -> Vec<Write> {
     let mut writes = writes.to_vec();
     for (version, cells) in &mut writes {
         cells.retain(|cell| {
@@ -152,7 +149,7 @@ pub(in crate::shard) fn surviving(writes: &[Write], deletions: &[(usize, Rule)])
 
 /// What happens to a store between two writes.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::shard) enum Event {
+pub(crate) enum Event {
     Nothing,
     Fold,
     Merge,
@@ -162,7 +159,7 @@ pub(in crate::shard) enum Event {
     Reopen,
 }
 
-pub(in crate::shard) fn event() -> impl Strategy<Value = Event> {
+pub(crate) fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => Just(Event::Nothing),
         3 => Just(Event::Fold),
@@ -178,17 +175,12 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Makes a store that has accepted the writes, with an event after each.
-pub(in crate::shard) fn store(
-    config: Config,
-    dir: &Path,
-    writes: &[Write],
-    events: &[Event],
-) -> ShardStore {
+pub(crate) fn store(config: Config, dir: &Path, writes: &[Write], events: &[Event]) -> ShardStore {
     deleting_store(config, dir, writes, events, &[])
 }
 
 /// Like [`store`], with deletions between the writes and their events.
-pub(in crate::shard) fn deleting_store(
+pub(crate) fn deleting_store(
     config: Config,
     dir: &Path,
     writes: &[Write],

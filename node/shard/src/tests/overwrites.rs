@@ -9,12 +9,10 @@ use proptest::prelude::*;
 
 use super::support::*;
 use crate::{
+    Config, ShardStore,
+    compact::prune,
     executor::Executor,
-    shard::{
-        Config, ShardStore,
-        compact::prune,
-        fault::{Fault, Probe},
-    },
+    fault::{Fault, Probe},
 };
 
 const PARTS: i64 = 8;

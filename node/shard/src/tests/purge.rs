@@ -24,11 +24,9 @@ use super::{
     support::*,
 };
 use crate::{
+    AggregateFilter, Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        AggregateFilter, Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
 };
 
 /// Writes three rows of each of twelve series.

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::shard::{ScanFilter, fault::Step};
+use crate::{ScanFilter, fault::Step};
 
 fn numbered(number: i64) -> Vec<Cell> {
     (0..30).map(|at| cell(at % 10, i64::from(at % 7), (at % 3) as u8, number)).collect()

@@ -14,8 +14,7 @@ use quorate_protocol::id::{ShardId, Version};
 
 use super::support::*;
 use crate::{
-    lmdb::Table,
-    shard::{Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, fault::Step},
+    Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, fault::Step, lmdb::Table,
 };
 
 fn rewritten(round: i64) -> Vec<Cell> {

@@ -5,10 +5,7 @@ use std::{fs, path::Path, sync::Arc};
 use quorate_protocol::id::{Sequence, ShardId};
 
 use super::support::*;
-use crate::{
-    executor::Executor,
-    shard::{AdmitError, ShardStore, fault::Step},
-};
+use crate::{AdmitError, ShardStore, executor::Executor, fault::Step};
 
 const OTHER: ShardId = ShardId(8);
 

@@ -9,10 +9,7 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId, Version};
 
 use super::support::*;
-use crate::{
-    shard::{Config, EnvError, ScanFilter, ShardError, ShardStore},
-    small_disk::SmallDisk,
-};
+use crate::{Config, EnvError, ScanFilter, ShardError, ShardStore, small_disk::SmallDisk};
 
 const OTHER: ShardId = ShardId(8);
 
@@ -49,7 +46,7 @@ fn a_map_grows_under_scans_that_see_everything_all_the_time() {
     // One scan stays open while the map grows from its first size to its last.
     let mut held = store.scan(SHARD, ScanFilter::default()).unwrap();
     let mut found = Content::new();
-    let mut take = |item: Option<crate::shard::ScanItem>| {
+    let mut take = |item: Option<crate::ScanItem>| {
         item.map(|item| item.unwrap()).is_some_and(|item| {
             add_rows(&mut found, &item.key, &item.rows);
             true

@@ -16,10 +16,10 @@ use quorate_protocol::{
     select::Condition,
 };
 
-use crate::shard::{ShardDeletions, ShardError, ShardStore};
+use crate::{ShardDeletions, ShardError, ShardStore};
 
 /// The value of the tag `host` in a series of the tests.
-pub(in crate::shard) fn host(series: u16) -> String {
+pub(crate) fn host(series: u16) -> String {
     // Some long keys, which are cut in the table of keys; some with escapes.
     match series % 5 {
         0 => format!("{series:0>600}"),
@@ -30,24 +30,24 @@ pub(in crate::shard) fn host(series: u16) -> String {
 
 /// A deletion of test data. An empty list or `None` stands for all.
 #[derive(Clone, Debug)]
-pub(in crate::shard) struct Rule {
-    pub(in crate::shard) measurement: Option<&'static str>,
-    pub(in crate::shard) series: Vec<u16>,
-    pub(in crate::shard) field: Option<u8>,
-    pub(in crate::shard) times: Range<i64>,
-    pub(in crate::shard) version: u64,
+pub(crate) struct Rule {
+    pub(crate) measurement: Option<&'static str>,
+    pub(crate) series: Vec<u16>,
+    pub(crate) field: Option<u8>,
+    pub(crate) times: Range<i64>,
+    pub(crate) version: u64,
     /// Whether the id of the field is retired.
-    pub(in crate::shard) drops: bool,
+    pub(crate) drops: bool,
 }
 
 impl Rule {
     /// Deletes all values up to a version.
-    pub(in crate::shard) const fn up_to(version: u64) -> Self {
+    pub(crate) const fn up_to(version: u64) -> Self {
         let times = i64::MIN..i64::MAX;
         Self { measurement: None, series: Vec::new(), field: None, times, version, drops: false }
     }
 
-    pub(in crate::shard) fn covers(&self, key: &[u8], field: u8, time: i64, version: u64) -> bool {
+    pub(crate) fn covers(&self, key: &[u8], field: u8, time: i64, version: u64) -> bool {
         let SeriesName { measurement, tags } = SeriesName::parse(key);
         let is_host =
             |series: &u16| tags.iter().any(|(_, value)| *value == host(*series).as_bytes());
@@ -89,11 +89,7 @@ impl Rule {
 }
 
 /// Deletions and drops of data with up to this many series, this distance of times from 0, and these versions.
-pub(in crate::shard) fn rule(
-    series: u16,
-    times: i64,
-    versions: u64,
-) -> impl Strategy<Value = Rule> {
+pub(crate) fn rule(series: u16, times: i64, versions: u64) -> impl Strategy<Value = Rule> {
     let name = || prop::sample::select(vec!["cpu", "cpu load"]);
     let range = (-times..times, 1..2 * times).prop_map(|(from, length)| from..from + length);
     let range = prop_oneof![Just(i64::MIN..i64::MAX), range];
@@ -120,11 +116,11 @@ pub(in crate::shard) fn rule(
 
 /// Stands in for the map of a node. Clones share the same deletions.
 #[derive(Clone, Default)]
-pub(in crate::shard) struct Map(Arc<Mutex<Arc<Deletions>>>);
+pub(crate) struct Map(Arc<Mutex<Arc<Deletions>>>);
 
 impl Map {
     /// Makes a store ask this map.
-    pub(in crate::shard) fn serve(&self, store: ShardStore) -> ShardStore {
+    pub(crate) fn serve(&self, store: ShardStore) -> ShardStore {
         let map = self.clone();
         store.apply_deletions(Box::new(move |_| {
             let set = Arc::clone(&map.0.lock().unwrap());
@@ -134,7 +130,7 @@ impl Map {
         store
     }
 
-    pub(in crate::shard) fn delete(&self, rule: &Rule) {
+    pub(crate) fn delete(&self, rule: &Rule) {
         let mut set = self.0.lock().unwrap();
         let record = rule.record(set.newest().0 + 1);
         Arc::make_mut(&mut set).insert(record).unwrap();
@@ -142,7 +138,7 @@ impl Map {
 }
 
 /// Purges a shard as the scheduler would. Returns whether it was rewritten.
-pub(in crate::shard) fn purge(store: &ShardStore, shard: ShardId) -> Result<bool, ShardError> {
+pub(crate) fn purge(store: &ShardStore, shard: ShardId) -> Result<bool, ShardError> {
     let slot = store.inner.slot(shard).filter(|slot| store.inner.needs_purge(slot));
     slot.map_or(Ok(false), |slot| store.inner.purge(&slot))
 }

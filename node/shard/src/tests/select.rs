@@ -19,7 +19,7 @@ use super::{
     naive::{self, cells, event, once, small_blocks},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
-use crate::shard::{Config, ScanError, Selecting, ShardStore, TimeSlice};
+use crate::{Config, ScanError, Selecting, ShardStore, TimeSlice};
 
 type Model = BTreeMap<Bytes, Rows>;
 

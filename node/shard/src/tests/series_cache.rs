@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use super::support::*;
-use crate::{
-    executor::Executor,
-    shard::{Config, ShardError, ShardStore, fault::Fault},
-};
+use crate::{Config, ShardError, ShardStore, executor::Executor, fault::Fault};
 use quorate_protocol::id::ShardId;
 
 /// A report of some series.

@@ -13,7 +13,7 @@ use super::{
     naive::{self, cells, event, once},
     support::*,
 };
-use crate::shard::{
+use crate::{
     BucketDigest, Config, DigestFilter, ScanError, ScanFilter, ShardStore, format::run::BlockKey,
 };
 

@@ -9,13 +9,11 @@ use quorate_protocol::id::ShardId;
 
 use super::support::*;
 use crate::{
+    Config, ShardError, ShardStore,
+    build::work::Work,
+    compact::{draft, merge},
     executor::Executor,
-    shard::{
-        Config, ShardError, ShardStore,
-        build::work::Work,
-        compact::{draft, merge},
-        fault::Step,
-    },
+    fault::Step,
 };
 
 const OTHER: ShardId = ShardId(SHARD.0 + 1);

@@ -23,17 +23,15 @@ use tempfile::TempDir;
 
 use super::rules::host;
 use crate::{
+    Config, ScanFilter, ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        Config, ScanFilter, ShardError, ShardStore,
-        fault::{Fault, Probe, Step},
-    },
+    fault::{Fault, Probe, Step},
 };
 
-pub(in crate::shard) const SHARD: ShardId = ShardId(7);
+pub(crate) const SHARD: ShardId = ShardId(7);
 
 /// Settings in which a handful of rows crosses every limit.
-pub(in crate::shard) fn tiny() -> Config {
+pub(crate) fn tiny() -> Config {
     Config {
         max_open_shards: 2,
         map_bytes: 128 << 10,
@@ -49,14 +47,14 @@ pub(in crate::shard) fn tiny() -> Config {
 
 /// One value of one field of one row.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::shard) struct Cell {
+pub(crate) struct Cell {
     pub(super) series: u16,
     pub(super) time: i64,
     pub(super) field: u8,
     pub(super) value: i64,
 }
 
-pub(in crate::shard) fn cell(series: u16, time: i64, field: u8, value: i64) -> Cell {
+pub(crate) fn cell(series: u16, time: i64, field: u8, value: i64) -> Cell {
     Cell { series, time, field, value }
 }
 
@@ -100,7 +98,7 @@ fn point(cells: &[Cell]) -> Point {
     cells.iter().fold(builder, add).at(time).unwrap()
 }
 
-pub(in crate::shard) fn batch(shard: ShardId, version: u64, cells: &[Cell]) -> EncodedBatch {
+pub(crate) fn batch(shard: ShardId, version: u64, cells: &[Cell]) -> EncodedBatch {
     let mut batch = Batch::new();
     let one_row =
         |a: &Cell, b: &Cell| (a.series, a.time) == (b.series, b.time) && a.field < b.field;
@@ -117,9 +115,9 @@ pub(in crate::shard) fn batch(shard: ShardId, version: u64, cells: &[Cell]) -> E
 }
 
 /// The content of a shard, value by value.
-pub(in crate::shard) type Content = BTreeMap<(Bytes, i64, FieldId), (Version, Value)>;
+pub(crate) type Content = BTreeMap<(Bytes, i64, FieldId), (Version, Value)>;
 
-pub(in crate::shard) fn add_rows(content: &mut Content, key: &Bytes, rows: &Rows) {
+pub(crate) fn add_rows(content: &mut Content, key: &Bytes, rows: &Rows) {
     for column in &rows.columns {
         for row in 0..rows.len() {
             let Some(value) = column.get(row) else {
@@ -136,14 +134,14 @@ pub(in crate::shard) fn add_rows(content: &mut Content, key: &Bytes, rows: &Rows
 }
 
 /// Adds a batch to the model, which keeps the winning value for each series, time and field.
-pub(in crate::shard) fn add_batch(content: &mut Content, batch: &EncodedBatch) {
+pub(crate) fn add_batch(content: &mut Content, batch: &EncodedBatch) {
     for (key, _, rows) in batch.decode().unwrap().into_rows() {
         add_rows(content, &key, &rows);
     }
 }
 
 /// Compares without printing thousands of cells.
-pub(in crate::shard) fn assert_content(found: &Content, model: &Content) {
+pub(crate) fn assert_content(found: &Content, model: &Content) {
     if found == model {
         return;
     }
@@ -167,7 +165,7 @@ pub(in crate::shard) fn assert_content(found: &Content, model: &Content) {
 }
 
 /// Tells other threads to end when it is dropped, also in a panic, because a thread scope waits for all of them.
-pub(in crate::shard) struct AtEnd<'a>(pub(in crate::shard) &'a AtomicBool);
+pub(crate) struct AtEnd<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for AtEnd<'_> {
     fn drop(&mut self) {
@@ -176,12 +174,12 @@ impl Drop for AtEnd<'_> {
 }
 
 /// Whether this is a soak run, which repeats tests many times.
-pub(in crate::shard) fn soak() -> bool {
+pub(crate) fn soak() -> bool {
     std::env::var_os("QUORATE_SOAK").is_some()
 }
 
 /// Returns all values of a scan, and checks their order and uniqueness.
-pub(in crate::shard) fn scan_with(
+pub(crate) fn scan_with(
     store: &ShardStore,
     shard: ShardId,
     filter: ScanFilter,
@@ -206,59 +204,54 @@ pub(in crate::shard) fn scan_with(
     Ok(content)
 }
 
-pub(in crate::shard) fn scan(store: &ShardStore, shard: ShardId) -> Content {
+pub(crate) fn scan(store: &ShardStore, shard: ShardId) -> Content {
     scan_with(store, shard, ScanFilter::default()).unwrap()
 }
 
 /// Returns the result of a future of a store with the inline executor, which is always ready at once.
-pub(in crate::shard) fn now<T>(future: impl Future<Output = T>) -> T {
+pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
         Poll::Pending => panic!("the work is not done inline"),
     }
 }
 
-pub(in crate::shard) fn fold(store: &ShardStore, shard: ShardId) -> Result<(), ShardError> {
+pub(crate) fn fold(store: &ShardStore, shard: ShardId) -> Result<(), ShardError> {
     now(store.flush(shard))
 }
 
 /// Merges as long as there is something to merge.
-pub(in crate::shard) fn settle(store: &ShardStore, shard: ShardId) -> Result<(), ShardError> {
+pub(crate) fn settle(store: &ShardStore, shard: ShardId) -> Result<(), ShardError> {
     now(store.settle(shard))
 }
 
 /// Asserts that the stored data passes a verification.
 #[track_caller]
-pub(in crate::shard) fn assert_whole(store: &ShardStore) {
+pub(crate) fn assert_whole(store: &ShardStore) {
     let report = store.verify(SHARD).unwrap();
     assert!(report.is_good(), "{:#?}", report.problems);
 }
 
-pub(in crate::shard) fn runs(store: &ShardStore, shard: ShardId) -> usize {
+pub(crate) fn runs(store: &ShardStore, shard: ShardId) -> usize {
     let pin = store.inner.open.pin(shard).unwrap();
     pin.map_or(0, |open| open.state().unwrap().runs.len())
 }
 
 /// All records ever journaled; a real journal would have released some.
 #[derive(Default)]
-pub(in crate::shard) struct Journal {
+pub(crate) struct Journal {
     pub(super) records: Vec<(ShardId, EncodedBatch)>,
 }
 
 impl Journal {
     /// Journals a batch and hands it on, as the sink does.
-    pub(in crate::shard) fn append(
-        &mut self,
-        store: &ShardStore,
-        shard: ShardId,
-        batch: EncodedBatch,
-    ) {
+    pub(crate) fn append(&mut self, store: &ShardStore, shard: ShardId, batch: EncodedBatch) {
         self.records.push((shard, batch.clone()));
         store.accept(shard, Sequence(self.records.len() as u64), batch).unwrap();
     }
 
     /// Replays the records after `released`.
-    pub(in crate::shard) fn replay(&self, store: &ShardStore, released: Sequence) {
+    pub(crate) fn replay(&self, store: &ShardStore, released: Sequence) {
         for (sequence, (shard, batch)) in (1..).zip(&self.records) {
             if Sequence(sequence) > released {
                 store.accept(*shard, Sequence(sequence), batch.clone()).unwrap();
@@ -267,7 +260,7 @@ impl Journal {
     }
 
     /// The content that all records of a shard add up to.
-    pub(in crate::shard) fn content(&self, shard: ShardId) -> Content {
+    pub(crate) fn content(&self, shard: ShardId) -> Content {
         let mut content = Content::new();
         for (_, batch) in self.records.iter().filter(|(of, _)| *of == shard) {
             add_batch(&mut content, batch);
@@ -277,11 +270,11 @@ impl Journal {
 }
 
 /// A temporary directory, in memory if possible. These tests never cut the power, so syncs would only cost time.
-pub(in crate::shard) fn scratch() -> TempDir {
+pub(crate) fn scratch() -> TempDir {
     TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
-pub(in crate::shard) fn open(config: Config, dir: &Path) -> ShardStore {
+pub(crate) fn open(config: Config, dir: &Path) -> ShardStore {
     let store = ShardStore::open(config, dir, Executor::Inline).unwrap();
     store.allow_format(2);
     store
@@ -289,7 +282,7 @@ pub(in crate::shard) fn open(config: Config, dir: &Path) -> ShardStore {
 
 /// Injects a fault at one step, counted from 0.
 #[derive(Default)]
-pub(in crate::shard) struct Trap {
+pub(crate) struct Trap {
     pub(super) at: usize,
     pub(super) only: Option<Step>,
     pub(super) fault: Option<Fault>,
@@ -315,7 +308,7 @@ type Visit = Box<dyn Fn(&ShardStore, Step) + Send + Sync>;
 
 /// Calls a function with the store at every step, except for the steps that this function causes.
 #[derive(Default)]
-pub(in crate::shard) struct Visitor {
+pub(crate) struct Visitor {
     store: OnceLock<Mutex<Option<ShardStore>>>,
     visit: OnceLock<Visit>,
     visiting: Mutex<()>,
@@ -323,7 +316,7 @@ pub(in crate::shard) struct Visitor {
 }
 
 impl Visitor {
-    pub(in crate::shard) fn open(
+    pub(crate) fn open(
         config: Config,
         dir: &Path,
         visit: impl Fn(&ShardStore, Step) + Send + Sync + 'static,
@@ -338,7 +331,7 @@ impl Visitor {
     }
 
     /// Lets go of the store, which would otherwise keep itself alive.
-    pub(in crate::shard) fn detach(&self) {
+    pub(crate) fn detach(&self) {
         self.store.get().unwrap().lock().unwrap().take();
     }
 }

@@ -14,11 +14,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::support::*;
 use crate::{
+    DigestFilter, EnvError, ImageHome, ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        DigestFilter, EnvError, ImageHome, ShardError, ShardStore,
-        fault::{Fault, Step},
-    },
+    fault::{Fault, Step},
     small_disk::SmallDisk,
 };
 

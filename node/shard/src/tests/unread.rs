@@ -9,7 +9,7 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId, Version};
 
 use super::support::*;
-use crate::shard::{AdmitError, EnvError, ScanFilter, ShardError, ShardStore};
+use crate::{AdmitError, EnvError, ScanFilter, ShardError, ShardStore};
 
 const OTHER: ShardId = ShardId(8);
 

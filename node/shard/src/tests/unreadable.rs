@@ -7,8 +7,7 @@ use quorate_protocol::id::ShardId;
 
 use super::{bad_disk::BadDisk, support::*};
 use crate::{
-    executor::Executor,
-    shard::{AdmitError, EnvError, ScanFilter, ShardError, ShardStore, verify_dir},
+    AdmitError, EnvError, ScanFilter, ShardError, ShardStore, executor::Executor, verify_dir,
 };
 
 const OTHER: ShardId = ShardId(8);

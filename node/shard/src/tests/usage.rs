@@ -5,7 +5,7 @@ use std::process::Command;
 use quorate_protocol::usage::Footprint;
 
 use super::support::*;
-use crate::shard::{Config, ShardStore};
+use crate::{Config, ShardStore};
 
 /// The name, series, values and values of the tag `host` of each measurement. All figures must be exact.
 fn counts(footprint: &Footprint) -> Vec<(&str, u64, u64, u64)> {

@@ -5,7 +5,7 @@ use std::fs;
 use quorate_protocol::id::{Sequence, Version};
 
 use crate::{
-    shard::format::{
+    format::{
         directory,
         packed::Page,
         run::BlockKey,

@@ -12,11 +12,9 @@ use std::{
 
 use super::support::*;
 use crate::{
+    ShardError, ShardStore,
     executor::Executor,
-    shard::{
-        ShardError, ShardStore,
-        fault::{Fault, Probe, Step},
-    },
+    fault::{Fault, Probe, Step},
 };
 
 /// Blocks the first thread that reaches a step, until the test releases it.

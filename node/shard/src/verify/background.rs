@@ -11,15 +11,16 @@ use bytes::Buf;
 use quorate_protocol::id::ShardId;
 
 use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
-use crate::shard::{ShardStore, error::ShardError, format::run::BlockKey};
+use crate::{ShardStore, error::ShardError, format::run::BlockKey};
 
 /// The name of the progress file, in the directory of the markers.
 const FILE: &str = "verification";
 
 /// The position from which the verification of one shard continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
-    pub(crate) shard: ShardId,
+pub struct Checkpoint {
+    /// The shard that is being verified.
+    pub shard: ShardId,
     /// The number of bytes of the file that were read.
     offset: u64,
     /// The last block that was found intact.
@@ -27,20 +28,21 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    pub(crate) const fn start_of(shard: ShardId) -> Self {
+    /// The position before the first byte of a shard.
+    pub const fn start_of(shard: ShardId) -> Self {
         Self { shard, offset: 0, block: BlockKey::versions(0) }
     }
 }
 
 /// The progress of background verification over all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pass {
+pub struct Pass {
     /// When the last pass began, in ns since the Unix epoch.
-    pub(crate) began_ns: u64,
+    pub began_ns: u64,
     /// When the last complete pass ended; 0 if there was none.
-    pub(crate) ended_ns: u64,
+    pub ended_ns: u64,
     /// The position of the running pass, or `None` between two passes.
-    pub(crate) checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<Checkpoint>,
 }
 
 impl Pass {
@@ -64,9 +66,10 @@ impl Pass {
 }
 
 /// The background verification of one shard.
-pub(crate) struct ShardCheck {
+pub struct ShardCheck {
     verification: Verification,
-    pub(crate) checkpoint: Checkpoint,
+    /// How far the check has come.
+    pub checkpoint: Checkpoint,
     /// The length of the shard's file when the check began.
     file_bytes: u64,
     was_open: bool,
@@ -76,7 +79,7 @@ pub(crate) struct ShardCheck {
 
 impl ShardStore {
     /// The saved state of the pass; `None` if there is no file. A damaged file makes a pass due.
-    pub(crate) async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
+    pub async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
         let path = self.inner.open.marker_directory().join(FILE);
         let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
         let due = Pass { began_ns: 0, ended_ns: 0, checkpoint: None };
@@ -84,7 +87,7 @@ impl ShardStore {
     }
 
     /// Saves the state in place and without a sync: if it is lost, some data is only verified twice.
-    pub(crate) async fn save_pass(&self, pass: Pass) {
+    pub async fn save_pass(&self, pass: Pass) {
         let path = self.inner.open.marker_directory().join(FILE);
         let save = move || {
             let file = fs::File::options().write(true).create(true).truncate(false).open(path);
@@ -97,10 +100,7 @@ impl ShardStore {
     }
 
     /// Begins or continues the verification of a shard.
-    pub(crate) async fn check_begin(
-        &self,
-        checkpoint: Checkpoint,
-    ) -> Result<ShardCheck, ShardError> {
+    pub async fn check_begin(&self, checkpoint: Checkpoint) -> Result<ShardCheck, ShardError> {
         let (inner, shard) = (Arc::clone(&self.inner), checkpoint.shard);
         let look = move || {
             let file = fs::metadata(inner.open.path(shard).join("data.mdb"));
@@ -116,7 +116,7 @@ impl ShardStore {
 
     /// Verifies one more page, as [`Self::verify_page`] does. Also returns the approximate number of bytes that it has
     /// read.
-    pub(crate) async fn check_page(
+    pub async fn check_page(
         &self,
         check: &mut ShardCheck,
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
@@ -138,7 +138,7 @@ impl ShardStore {
     }
 
     /// Closes the shard again, unless it was open before or is being written.
-    pub(crate) async fn check_end(&self, check: ShardCheck) -> Result<(), ShardError> {
+    pub async fn check_end(&self, check: ShardCheck) -> Result<(), ShardError> {
         if !check.was_open {
             self.close_unwritten(check.checkpoint.shard).await?;
         }
@@ -173,10 +173,7 @@ impl ShardCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        losses::Owner,
-        shard::{Config, tests::support::*},
-    };
+    use crate::{Config, losses::Owner, tests::support::*};
 
     /// Makes a closed shard with one run of about four pages.
     fn fill(dir: &std::path::Path) {

@@ -12,22 +12,22 @@ use super::{
     runs::RunsCheck,
     tables::IdsCheck,
 };
-use crate::shard::{
+use crate::{
     error::ShardError,
     format::state::{self, StateRecord},
     store::handle::OpenShard,
 };
 
 /// Checks the blocks of all live runs, one page at a time.
-pub(in crate::shard) struct BlockCheck(Progress);
+pub(crate) struct BlockCheck(Progress);
 
 impl BlockCheck {
-    pub(in crate::shard) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Progress { phase: Phase::Runs(RunsCheck::without_values()), ..Progress::default() })
     }
 
     /// Checks one more page. Returns the report after the last page.
-    pub(in crate::shard) fn step(&mut self, env: &Env) -> Result<Option<VerifyReport>, ShardError> {
+    pub(crate) fn step(&mut self, env: &Env) -> Result<Option<VerifyReport>, ShardError> {
         self.0.step(env, &|_| false)?;
         let is_done = !matches!(self.0.phase, Phase::Runs(_));
         Ok(is_done.then(|| std::mem::take(&mut self.0.report)))
@@ -36,14 +36,14 @@ impl BlockCheck {
 
 impl OpenShard {
     /// Checks the pages and the tables of a file that is about to be sent.
-    pub(in crate::shard) fn check_for_image(&self) -> Result<(), ShardError> {
+    pub(crate) fn check_for_image(&self) -> Result<(), ShardError> {
         self.env.audit(|_| true)?;
         check_tables(&self.env, &self.path, Phase::Ids(IdsCheck::default()))
     }
 }
 
 /// Checks the file in a directory that no shard uses, and opens it for reading.
-pub(in crate::shard) fn open_received(
+pub(crate) fn open_received(
     path: &Path,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(Env, StateRecord), ShardError> {

@@ -11,20 +11,18 @@ use heed::RoTxn;
 
 use super::{Env, Phase, Progress, tables::IdsCheck};
 use crate::{
+    build::work::Work,
+    compact::merge::may_merge,
+    error::ShardError,
+    format::{
+        checksum, directory,
+        run::BlockKey,
+        state::{self, StateRecord},
+    },
     lmdb::{Audit, EnvError, ReadOnly, is_uninitialized},
-    shard::{
-        build::work::Work,
-        compact::merge::may_merge,
-        error::ShardError,
-        format::{
-            checksum, directory,
-            run::BlockKey,
-            state::{self, StateRecord},
-        },
-        store::{
-            handle::{GONE, NAMES, OpenShard, Tables},
-            slot::Slot,
-        },
+    store::{
+        handle::{GONE, NAMES, OpenShard, Tables},
+        slot::Slot,
     },
 };
 
@@ -58,7 +56,7 @@ pub(super) fn open_closed(
 
 /// Checks the directory of a shard before the node opens it, and changes nothing. Runs of more than `merge_limit`
 /// bytes are never merged.
-pub(in crate::shard) fn check_closed(
+pub(crate) fn check_closed(
     path: &Path,
     is_stored: bool,
     merge_limit: u64,
@@ -90,12 +88,12 @@ impl OpenShard {
     /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit hides from its lookups.
     /// Only the checksum shows that. A shard of some hundred series is checked before every scan. A larger shard is
     /// checked less often, in proportion to its size, so the average cost of a scan stays the same.
-    pub(in crate::shard) fn check_for_scan(&self, slot: &Slot) -> Result<(), ShardError> {
+    pub(crate) fn check_for_scan(&self, slot: &Slot) -> Result<(), ShardError> {
         self.check_if(|entries| slot.pay_for_check(ENTRIES_PER_SCAN, entries))
     }
 
     /// Compares the tables with their checksum if every scan would do so.
-    pub(in crate::shard) fn check_if_small(&self) -> Result<(), ShardError> {
+    pub(crate) fn check_if_small(&self) -> Result<(), ShardError> {
         self.check_if(|entries| entries <= ENTRIES_PER_SCAN)
     }
 
@@ -109,7 +107,7 @@ impl OpenShard {
     }
 
     /// Whether the tables of series agree with each other, whatever their checksum says.
-    pub(in crate::shard) fn tables_agree(&self, work: Work<'_>) -> Result<bool, ShardError> {
+    pub(crate) fn tables_agree(&self, work: Work<'_>) -> Result<bool, ShardError> {
         tables_agree(&self.env, &self.path, Phase::Ids(IdsCheck::default()), &|| {
             work.yield_cpu();
             work.check_cancelled()
@@ -117,7 +115,7 @@ impl OpenShard {
     }
 
     /// Checks the tables again before they are rewritten, because the rewrite would give their damage a checksum.
-    pub(in crate::shard) fn check_again(&self) -> Result<(), ShardError> {
+    pub(crate) fn check_again(&self) -> Result<(), ShardError> {
         self.env.audit(|_| false)?;
         check_tables(&self.env, &self.path, Phase::default())
     }

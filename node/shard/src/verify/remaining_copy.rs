@@ -10,13 +10,13 @@ use quorate_protocol::id::ShardId;
 use tokio::time::Instant;
 
 use super::{ProblemKind, VerifyReport};
-use crate::shard::{ShardStore, error::ShardError, format::summary::FileStamp};
+use crate::{ShardStore, error::ShardError, format::summary::FileStamp};
 
 const VALID_FOR: Duration = Duration::from_secs(30);
 
 /// A good report, the file that it speaks of, and when the verification ended.
 #[derive(Debug)]
-pub(in crate::shard) struct Proof {
+pub(crate) struct Proof {
     report: VerifyReport,
     stamp: FileStamp,
     ended: Instant,
@@ -27,7 +27,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard has stopped, or cannot be read.
-    pub(crate) async fn prove(&self, shard: ShardId) -> Result<VerifyReport, ShardError> {
+    pub async fn prove(&self, shard: ShardId) -> Result<VerifyReport, ShardError> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(VerifyReport::default()) };
         slot.poisoned().map_or(Ok(()), Err)?;
         if slot.has_damaged_blocks() {

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, ops::Bound};
 use heed::RoTxn;
 
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
-use crate::shard::{
+use crate::{
     format::{
         block::{BlockError, RowGroup, Shared, Statistics, VersionTable, View},
         run::{self, BlockKey, RunEntries},

@@ -11,7 +11,7 @@ use quorate_protocol::hash::series_hash;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
-use crate::shard::{
+use crate::{
     format::{
         index::{self, set::IdSet},
         packed::AllEntries,

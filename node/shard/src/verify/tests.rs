@@ -6,13 +6,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    Config, ScanFilter,
+    format::{run::BlockKey, state::StateRecord},
     lmdb::{self, Table},
-    shard::{
-        Config, ScanFilter,
-        format::{run::BlockKey, state::StateRecord},
-        store::handle::Tables,
-        tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
-    },
+    store::handle::Tables,
+    tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
 };
 
 /// All files of a shard's directory with their bytes.

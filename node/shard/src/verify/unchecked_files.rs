@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{
+use crate::{
     ShardStore, build::work::Work, error::ShardError, fault::Step, format::checksum,
     store::slot::Slot,
 };
 
 impl ShardStore {
     /// The shards that need [`Self::unchecked_files`]. Those with known damage wait for their repair.
-    pub(crate) fn unverified(&self, migrate: bool) -> Vec<ShardId> {
+    pub fn unverified(&self, migrate: bool) -> Vec<ShardId> {
         let is_unverified = |slot: &&Arc<Slot>| {
             let stored = slot.stored();
             let is_old = migrate && stored.runs > 0 && !stored.has_checksum;
@@ -27,7 +27,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard cannot be read or written.
-    pub(crate) async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
+    pub async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
         let store = self.clone();
         self.run_verification(move || store.certify_now(shard, migrate)).await?
     }

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use heed::RwTxn;
 
-use crate::shard::{
+use crate::{
     build::work::Work,
     error::ShardError,
     format::{

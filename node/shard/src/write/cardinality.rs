@@ -16,7 +16,7 @@ use quorate_protocol::{
 };
 
 use super::assign_ids::LOOKUPS;
-use crate::shard::{
+use crate::{
     Inner, ShardStore,
     error::ShardError,
     format::series::{self, Lookup},
@@ -69,7 +69,7 @@ impl ShardStore {
     }
 
     /// Says for each series of the batch, in the order of its encoding, whether its shard lacks it.
-    pub(crate) async fn new_series(&self, batch: EncodedBatch) -> Result<Vec<bool>, LookupError> {
+    pub async fn new_series(&self, batch: EncodedBatch) -> Result<Vec<bool>, LookupError> {
         let inner = Arc::clone(&self.inner);
         let looked = self.inner.executor.run(move || inner.new_series(&batch)).await;
         looked.map_err(ShardError::from)?

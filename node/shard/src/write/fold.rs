@@ -21,16 +21,14 @@ use super::{
     sort_by_series::{self, Gathered, NamedRows},
 };
 use crate::{
+    Inner,
+    build::{threads, work::Work},
+    damage::quarantine,
+    error::ShardError,
+    fault::Step,
+    format::state::StateRecord,
     losses::Owner,
-    shard::{
-        Inner,
-        build::{threads, work::Work},
-        damage::quarantine,
-        error::ShardError,
-        fault::Step,
-        format::state::StateRecord,
-        store::{handle::OpenShard, slot::Slot},
-    },
+    store::{handle::OpenShard, slot::Slot},
 };
 
 /// Folds the oldest fresh batches of the shard. Returns whether there was anything to fold.

@@ -20,7 +20,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::throttle::Throttle;
-use crate::shard::{Config, read::fresh_index::FreshIndex};
+use crate::{Config, read::fresh_index::FreshIndex};
 
 /// The memory of an entry besides the bytes of its batch.
 pub(crate) const ENTRY_BYTES: u64 = 192;

@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 
 use super::series_cache::{Fingerprint, SeriesCache};
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// Values from here on are temporary numbers, not ids.
 const FIRST_TEMPORARY: u64 = 1 << 63;

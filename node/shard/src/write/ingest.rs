@@ -14,9 +14,7 @@ use super::{
     publish::{begin, make_live},
     sort_by_series::Gathered,
 };
-use crate::shard::{
-    Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step,
-};
+use crate::{Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step};
 
 /// The maximum size of one ingest, as [`SeriesRows::ingest_bytes`] counts it. With less, runs would be small and merged
 /// more often. With more, an ingest would take more memory than a fold with the default settings, and would delay the

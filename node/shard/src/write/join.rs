@@ -20,7 +20,7 @@ use quorate_protocol::{
 };
 
 use super::identify::{Names, NumberMap, id_of};
-use crate::shard::{build::source::Source, format::series::SeriesId};
+use crate::{build::source::Source, format::series::SeriesId};
 
 /// The rows of one column that take about 100 µs.
 pub(super) const STEP_ROWS: usize = 16 << 10;
@@ -315,7 +315,7 @@ fn ascending(series: Spans, times: &[i64]) -> Spans {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::shard::{Config, tests::support::*};
+    use crate::{Config, tests::support::*};
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]

@@ -5,7 +5,7 @@
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::shard::Config;
+use crate::Config;
 
 /// The memory that a fold may count for each of [`Config::fold_cells`].
 pub(super) const CELL_BYTES: u64 = 16;

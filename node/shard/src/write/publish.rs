@@ -11,7 +11,7 @@ use quorate_protocol::id::{Sequence, Version};
 use super::{
     assign_ids, identify::UnknownSeries, series_cache::SeriesCache, sort_by_series::Gathered,
 };
-use crate::shard::{
+use crate::{
     build::{
         assemble::{Assembler, Limits},
         threads,

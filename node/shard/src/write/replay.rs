@@ -1,18 +1,18 @@
 //! Folds during the replay of the journal, which may hold more than fits into memory if the budget was lowered.
 //!
 //! Invariant: these folds know no deletions, so they take the purge marks of their shards back; see
-//! [`crate::shard::deletions`]. The records of a shard that cannot be folded stay in memory, as they do in a running node.
+//! [`crate::deletions`]. The records of a shard that cannot be folded stay in memory, as they do in a running node.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{ShardStore, compact::scheduler::log_failure, store::slot::Slot};
+use crate::{ShardStore, compact::scheduler::log_failure, store::slot::Slot};
 
 impl ShardStore {
     /// Folds the largest shards if fresh batches exceed their budget. The call blocks. `failed` collects the shards that
     /// are not tried again.
-    pub(crate) fn fold_replayed(&self, failed: &mut BTreeSet<ShardId>) {
+    pub fn fold_replayed(&self, failed: &mut BTreeSet<ShardId>) {
         let store = &self.inner;
         while store.budget.used() > store.budget.limit() {
             let slots = store.slots_snapshot();

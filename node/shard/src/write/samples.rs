@@ -20,7 +20,7 @@ use super::{
     identify::{Names, NumberMap, id_of},
     join::{STEP_ROWS, Spans},
 };
-use crate::shard::{build::source::Source, format::series::SeriesId};
+use crate::{build::source::Source, format::series::SeriesId};
 
 /// The most rows of a measurement of a batch that become samples.
 pub(super) const MOST_ROWS: usize = 32;
@@ -121,7 +121,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::MOST_ROWS;
-    use crate::shard::{Config, tests::support::*};
+    use crate::{Config, tests::support::*};
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]

@@ -18,7 +18,7 @@ use quorate_memory::{Counter, Share};
 use quorate_protocol::{batch::SeriesTags, point::key};
 use siphasher::sip128::SipHasher13;
 
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// The number of hash tables in a cache. Each grows on its own, so that growing takes little extra memory.
 const TABLES: usize = 64;

@@ -19,7 +19,7 @@ use super::{
     join::{Part, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join, split_by_field},
     samples::{self, SAMPLE_BYTES, SampleList, SampleLists},
 };
-use crate::shard::{
+use crate::{
     build::{
         assemble::{Assembler, Sink},
         source::{Source, Sources},

@@ -15,18 +15,16 @@ use quorate_protocol::id::ShardId;
 
 use super::fresh::share;
 use crate::{
+    Inner, ShardStore,
     disk::is_full,
-    shard::{
-        Inner, ShardStore,
-        error::{AdmitError, EnvError, ShardError},
-    },
+    error::{AdmitError, EnvError, ShardError},
 };
 
 /// Why a shard cannot be folded.
 #[derive(Clone, Debug)]
-pub(crate) struct Stall {
-    pub(crate) shard: ShardId,
-    pub(crate) cause: Arc<str>,
+pub struct Stall {
+    pub shard: ShardId,
+    pub cause: Arc<str>,
     /// The disk is full, or the shard has reached `max_map_bytes`.
     is_full: bool,
     /// The watchdog has reported the stall, and will end it.
@@ -143,12 +141,12 @@ impl Inner {
 
 impl ShardStore {
     /// Whether a write of this size is refused because its shard is stalled.
-    pub(crate) fn refuses(&self, shard: ShardId, bytes: u64) -> bool {
+    pub fn refuses(&self, shard: ShardId, bytes: u64) -> bool {
         self.inner.check_stall(shard, bytes).is_err()
     }
 
     /// The stalled shards, ascending.
-    pub(crate) fn stalled(&self) -> Vec<Stall> {
+    pub fn stalled(&self) -> Vec<Stall> {
         self.inner.stalled().into_iter().map(|(stall, _)| stall).collect()
     }
 }
@@ -158,7 +156,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::shard::{Config, tests::support::*};
+    use crate::{Config, tests::support::*};
 
     const OTHER: ShardId = ShardId(8);
 

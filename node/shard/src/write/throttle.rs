@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::fresh::{Admission, Budget, share};
-use crate::shard::{ShardStore, error::AdmitError};
+use crate::{ShardStore, error::AdmitError};
 
 /// The time constant of the moving average of the fold rate. It spans several folds, because each frees all of its
 /// bytes at its end.
@@ -153,10 +153,10 @@ impl Schedule {
 
 impl ShardStore {
     /// Like [`Self::admit`] for a live write, which waits in a queue while folds fall behind; see
-    /// [`slow_fresh_percent`](crate::shard::Config::slow_fresh_percent).
+    /// [`slow_fresh_percent`](crate::Config::slow_fresh_percent).
     ///
     /// # Errors
-    /// No memory became free within [`fresh_wait_ms`](crate::shard::Config::fresh_wait_ms), or the shard takes no
+    /// No memory became free within [`fresh_wait_ms`](crate::Config::fresh_wait_ms), or the shard takes no
     /// writes.
     pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         let inner = &self.inner;

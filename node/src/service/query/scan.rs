@@ -18,17 +18,6 @@ use crate::{
     shard::{self, BUNDLES_MINOR, ScanError, ScanFilter, SeriesParts, TimeSlice},
 };
 
-impl SeriesParts {
-    /// Keeps the rows with `from <= time < to`.
-    fn narrow(&mut self, from: i64, to: i64) {
-        let is_beyond = |(first, last)| first < from || last >= to;
-        for part in self.parts.iter_mut().filter(|part| part.time_range().is_some_and(is_beyond)) {
-            *part = part.slice(from, to);
-        }
-        self.parts.retain(|part| !part.is_empty());
-    }
-}
-
 impl PageEntry for SeriesParts {
     type Answer = Rows;
 

@@ -14,7 +14,7 @@ use quorate_protocol::{
     token::{MAX_TOKENS, Token},
 };
 
-use crate::meta::state::{Refusal, check_name, grants, refuse};
+use crate::state::{Refusal, check_name, grants, refuse};
 
 /// The rights in the restored databases.
 fn rights<'a>(

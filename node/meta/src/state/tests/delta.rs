@@ -12,10 +12,7 @@ use super::{
     replace::{lose, replace, whole},
     *,
 };
-use crate::{
-    executor::Executor,
-    meta::{MetaConfig, rows, store::Store},
-};
+use crate::{MetaConfig, executor::Executor, rows, store::Store};
 
 /// Commands about a few names and ids, so that they meet.
 pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {

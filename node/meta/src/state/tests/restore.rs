@@ -3,13 +3,12 @@
 use quorate_protocol::{
     grant::{Access, ClientGrants},
     id::{FieldId, ShardId},
-    map::Field,
-    restore::{RestoreStep, RestoredGroup, is_loaded, is_new},
+    map::{Field, ShardPlace},
+    restore::{RestoreStep, RestoredGroup, Unfinished, is_loaded, is_new},
     token::Token,
 };
 
 use super::*;
-use crate::planner::{Loads, Plan};
 
 const WORKING: &str = "copy@restoring-0000000000000009";
 
@@ -136,7 +135,15 @@ fn groups_neither_expire_nor_get_copies_before_their_time() {
     assert_eq!(cluster.map.databases[1].policies[0].groups[0], first, "it does not end early");
     cluster.at_ns = 9 * DAY;
     cluster.apply(Change::ExpireGroups { grace_ns: 0 });
-    let wanting = |map: &ClusterMap| Plan::new(map, &Loads::new()).report().count;
+    // The planner's tests show that it copies exactly these shards.
+    let wanting = |map: &ClusterMap| {
+        let wants = |place: &ShardPlace<'_>| {
+            let copies = map.copies_wanted(place.policy, place.group.id).unwrap_or(0);
+            copies as usize > place.shard.owners.len()
+                && (is_loaded(place.shard) || Unfinished::of(place.database).is_none())
+        };
+        map.shards().filter(wants).count()
+    };
     let mut shards: Vec<ShardId> = cluster.map.shards().map(|place| place.shard.id).collect();
     assert_eq!((shards.len(), wanting(&cluster.map)), (10_000, 0));
     let last = shards.split_off(9_999);

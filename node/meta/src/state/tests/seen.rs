@@ -8,7 +8,7 @@ use super::{
     delta::{commands, history},
     *,
 };
-use crate::{meta::map_history::MapHistory, service::grants::visible};
+use crate::{map_history::MapHistory, visible};
 
 /// What somebody shall have of a map.
 fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {

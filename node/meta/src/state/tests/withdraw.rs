@@ -6,7 +6,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::meta::Former;
+use crate::Former;
 
 impl Cluster {
     fn copy(&self) -> Self {

@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::shard::{
+use crate::{
     format::block::{self, Density, Options, Scratch, View},
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{

@@ -6,7 +6,7 @@
 use quorate_protocol::hash::series_hash;
 
 use super::sort::{Entry, Sorter};
-use crate::shard::{
+use crate::{
     build::{append::Appender, work::Work},
     error::ShardError,
     format::{

@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
 };
 
-use crate::shard::{error::ShardError, format::directory::io_error};
+use crate::{error::ShardError, format::directory::io_error};
 
 /// A key and a value, of less than 64 KiB each.
 pub(super) type Entry = (Vec<u8>, Vec<u8>);

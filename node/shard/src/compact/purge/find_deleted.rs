@@ -8,21 +8,19 @@ use std::ops::Bound;
 use quorate_protocol::{batch::Column, deletion::Reach, id::Version, rows::Rows};
 
 use crate::{
-    lmdb::EnvError,
-    shard::{
-        build::work::Work,
-        compact::cursor::CursorError,
-        deletions::{ShardDeletions, Unpurged},
-        error::ShardError,
-        format::{
-            block::{RowGroup, VersionTable, View},
-            index::set::IdSet,
-            run::{BlockKey, StoredBlock},
-            series::{self, SeriesId},
-            state::Run,
-        },
-        store::handle::OpenShard,
+    build::work::Work,
+    compact::cursor::CursorError,
+    deletions::{ShardDeletions, Unpurged},
+    error::ShardError,
+    format::{
+        block::{RowGroup, VersionTable, View},
+        index::set::IdSet,
+        run::{BlockKey, StoredBlock},
+        series::{self, SeriesId},
+        state::Run,
     },
+    lmdb::EnvError,
+    store::handle::OpenShard,
 };
 
 /// The number of series keys that one read transaction tests. This takes some milliseconds.

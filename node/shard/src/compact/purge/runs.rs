@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, io};
 
 use super::find_deleted::{Caught, Sieve, block_keys, damaged, note_alive, parse, read_block};
-use crate::shard::{
+use crate::{
     build::{
         assemble::{Assembler, EncodedGroup, Limits, Sink},
         source::{Source, Sources},

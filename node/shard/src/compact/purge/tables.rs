@@ -9,19 +9,17 @@ use std::ops::Bound;
 use heed::{MdbError, RoTxn};
 
 use crate::{
-    lmdb::Table,
-    shard::{
-        build::{append::Appender, work::Work},
-        error::ShardError,
-        fault::Step,
-        format::{
-            checksum::TableId,
-            index::{self, set::IdSet},
-            packed::{Packer, Page, is_page},
-            series::{self, KeyPacker, SeriesId},
-        },
-        store::handle::OpenShard,
+    build::{append::Appender, work::Work},
+    error::ShardError,
+    fault::Step,
+    format::{
+        checksum::TableId,
+        index::{self, set::IdSet},
+        packed::{Packer, Page, is_page},
+        series::{self, KeyPacker, SeriesId},
     },
+    lmdb::Table,
+    store::handle::OpenShard,
 };
 
 /// Some entries for the draft. Those of one table ascend.

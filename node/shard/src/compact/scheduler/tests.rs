@@ -1,7 +1,7 @@
 //! The order in which the pool takes its jobs.
 
 use super::*;
-use crate::shard::{ShardStore, fault::Step, healing, tests::support::*};
+use crate::{ShardStore, fault::Step, healing, tests::support::*};
 
 fn pool(store: &ShardStore, idle: u32) -> Pool {
     Pool {

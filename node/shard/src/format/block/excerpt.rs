@@ -8,7 +8,7 @@ use std::{ops::Range, sync::Arc};
 use quorate_protocol::batch::Presence;
 
 use super::Span;
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// Every encoding of numbers can stop after a multiple of this many.
 const STEP: usize = 256;

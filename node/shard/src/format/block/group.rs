@@ -11,7 +11,7 @@ use quorate_protocol::{
     rows::{Rows, RowsRef},
 };
 
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// The rows of one series within a row group.
 #[derive(Clone, Debug, PartialEq, Eq)]

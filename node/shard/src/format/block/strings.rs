@@ -15,7 +15,7 @@ use quorate_protocol::{
 };
 
 use super::{BlockError, Options, integers};
-use crate::shard::format::compressed;
+use crate::format::compressed;
 
 /// The lengths of all strings, then their bytes.
 const PLAIN: u8 = 0;

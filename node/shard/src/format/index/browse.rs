@@ -10,40 +10,38 @@ use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 
 use super::{CUT, Name, chunk, put_name, take_name};
 use crate::{
-    lmdb::Table,
-    shard::{
-        format::{
-            packed::AllEntries,
-            series::{self, SeriesId},
-        },
-        store::handle::Tables,
+    format::{
+        packed::AllEntries,
+        series::{self, SeriesId},
     },
+    lmdb::Table,
+    store::handle::Tables,
 };
 
 /// The number of chunks that one read transaction visits. This takes some milliseconds.
 const VISITS: usize = 16_384;
 
 /// A chunk of a posting list.
-pub(in crate::shard) struct Chunk<'a> {
+pub(crate) struct Chunk<'a> {
     /// The measurement, escaped.
-    pub(in crate::shard) measurement: Name<'a>,
+    pub(crate) measurement: Name<'a>,
     /// The tag, unescaped. It is empty in the list of all series of the measurement.
-    pub(in crate::shard) tag: Name<'a>,
+    pub(crate) tag: Name<'a>,
     /// The tag's value, unescaped.
-    pub(in crate::shard) value: Name<'a>,
+    pub(crate) value: Name<'a>,
     first: SeriesId,
     rest: &'a [u8],
 }
 
 impl Chunk<'_> {
     /// The series in the chunk.
-    pub(in crate::shard) fn ids(&self) -> heed::Result<Vec<SeriesId>> {
+    pub(crate) fn ids(&self) -> heed::Result<Vec<SeriesId>> {
         Ok(chunk::decode(self.first, self.rest).ok_or(MdbError::Corrupted)?)
     }
 
     /// Confirms the names of the chunk: fails unless the key of its first series has them. Returns false if the chunk has
     /// only ids that an unfinished fold has reserved.
-    pub(in crate::shard) fn confirm(&self, txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
+    pub(crate) fn confirm(&self, txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
         // The first series nearly always exists, and then the others need not be decoded.
         if series::key_of(txn, tables, self.first)?.is_some_and(|key| self.describes(&key)) {
             return Ok(true);
@@ -70,7 +68,7 @@ impl Chunk<'_> {
 }
 
 /// Where to continue after a chunk. A name that is skipped must not be truncated.
-pub(in crate::shard) enum Next {
+pub(crate) enum Next {
     Chunk,
     /// At the first value of the same tag that does not sort before these bytes. They must sort after the current value,
     /// have no zero, and be too few to be truncated.
@@ -82,7 +80,7 @@ pub(in crate::shard) enum Next {
 }
 
 /// A pass over the index.
-pub(in crate::shard) struct Browser {
+pub(crate) struct Browser {
     /// The prefix of all keys to visit.
     within: Vec<u8>,
     /// The first key that was not visited yet.
@@ -92,7 +90,7 @@ pub(in crate::shard) struct Browser {
 impl Browser {
     /// A pass over one escaped measurement, or over all. It skips those that sort before `least`, which must have no zero,
     /// and be too short to be truncated.
-    pub(in crate::shard) fn new(measurement: Option<&[u8]>, least: &[u8]) -> Self {
+    pub(crate) fn new(measurement: Option<&[u8]>, least: &[u8]) -> Self {
         let mut within = Vec::new();
         measurement.into_iter().for_each(|name| put_name(&mut within, name));
         // LMDB does not accept an empty key.
@@ -100,7 +98,7 @@ impl Browser {
     }
 
     /// Visits some more chunks, or fewer if `should_pause` says so, and returns whether the pass is over.
-    pub(in crate::shard) fn advance(
+    pub(crate) fn advance(
         &mut self,
         txn: &RoTxn<'_>,
         index: &Table,

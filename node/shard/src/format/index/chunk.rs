@@ -5,7 +5,7 @@
 
 use quorate_protocol::batch::codec::{Reader, packed};
 
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// The maximum size of a value. With its key it takes less than half a page, so LMDB needs no overflow page.
 pub(super) const MAX_BYTES: usize = 1280;

@@ -17,14 +17,12 @@ use quorate_protocol::point::key::unescaped_tag;
 
 use super::{chunk, chunk_key, chunks, tag_prefix, value_prefix};
 use crate::{
-    lmdb::Table,
-    shard::{
-        format::{
-            checksum::{Sum, TableId},
-            series::SeriesId,
-        },
-        store::handle::Tables,
+    format::{
+        checksum::{Sum, TableId},
+        series::SeriesId,
     },
+    lmdb::Table,
+    store::handle::Tables,
 };
 
 /// The approximate bytes that a posting list adds to a transaction, in addition to its prefix.
@@ -159,7 +157,7 @@ impl<'a> Tag<'a> {
 
 impl Postings {
     /// Collects the postings of new series, which must ascend by id.
-    pub(in crate::shard) fn of<'a>(series: impl Iterator<Item = (SeriesId, &'a [u8])>) -> Self {
+    pub(crate) fn of<'a>(series: impl Iterator<Item = (SeriesId, &'a [u8])>) -> Self {
         let mut all = Collector::default();
         series.for_each(|(id, key)| all.add(id, key));
         let (mut lists, mut ids) = (Vec::new(), Vec::new());
@@ -181,22 +179,22 @@ impl Postings {
     }
 
     /// The keys and values of all chunks, ascending, for an index that has none of these series' ids.
-    pub(in crate::shard) fn entries(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         self.lists.iter().flat_map(|list| chunks(&list.prefix, &self.ids[list.ids.clone()]))
     }
 
     /// The number of lists.
-    pub(in crate::shard) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.lists.len()
     }
 
     /// The approximate bytes that all lists add to a transaction.
-    pub(in crate::shard) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.lists.iter().map(List::bytes).sum()
     }
 
     /// The end of the range of lists that starts at `from` and fits into a transaction of about `max` bytes.
-    pub(in crate::shard) fn fitting(&self, from: usize, max: usize) -> usize {
+    pub(crate) fn fitting(&self, from: usize, max: usize) -> usize {
         let (mut end, mut bytes) = (from, 0);
         for list in self.lists.get(from..).unwrap_or_default() {
             bytes += list.bytes();
@@ -209,7 +207,7 @@ impl Postings {
     }
 
     /// Writes the lists of a range to a shard's index.
-    pub(in crate::shard) fn enter(
+    pub(crate) fn enter(
         &self,
         txn: &mut RwTxn<'_>,
         tables @ [.., index, _]: &Tables,

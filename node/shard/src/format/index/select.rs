@@ -11,8 +11,8 @@ use quorate_protocol::select::Matcher;
 
 use super::{chunk, is_exact, set::IdSet, tag_prefix, take_name, value_prefix};
 use crate::{
+    format::{packed::AllEntries, series::SeriesId},
     lmdb::Table,
-    shard::format::{packed::AllEntries, series::SeriesId},
 };
 
 /// The number of chunks that one call visits. A costly pattern can take a millisecond for each.
@@ -23,7 +23,7 @@ const TURN: usize = 16;
 const RIVALS: usize = 8;
 
 /// A selection in progress.
-pub(in crate::shard) struct Selection {
+pub(crate) struct Selection {
     root: Node,
     /// The key prefix of the list of all series of the measurement.
     all: Vec<u8>,
@@ -32,13 +32,13 @@ pub(in crate::shard) struct Selection {
 impl Selection {
     /// Returns `None` if the index cannot help with the condition. The caller must then check all keys of the escaped
     /// `measurement`.
-    pub(in crate::shard) fn new(measurement: &[u8], condition: &Matcher) -> Option<Self> {
+    pub(crate) fn new(measurement: &[u8], condition: &Matcher) -> Option<Self> {
         let all = value_prefix(&tag_prefix(measurement, b""), b"");
         Some(Self { root: Node::new(measurement, condition, true)?, all })
     }
 
     /// Visits some more chunks. Returns the selected ids when it is done.
-    pub(in crate::shard) fn advance(
+    pub(crate) fn advance(
         &mut self,
         txn: &RoTxn<'_>,
         index: &Table,

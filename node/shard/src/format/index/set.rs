@@ -3,11 +3,11 @@
 //! Invariant: the set takes one bit for each id up to its largest, which is 125 kB per million series, however many ids
 //! it has.
 
-use crate::shard::format::series::SeriesId;
+use crate::format::series::SeriesId;
 
 /// A set of series ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::shard) struct IdSet {
+pub(crate) struct IdSet {
     words: Vec<u64>,
 }
 
@@ -15,7 +15,7 @@ pub(in crate::shard) struct IdSet {
 const MAX_ID: SeriesId = 1 << 32;
 
 impl IdSet {
-    pub(in crate::shard) fn insert(&mut self, id: SeriesId) {
+    pub(crate) fn insert(&mut self, id: SeriesId) {
         if id >= MAX_ID {
             return;
         }
@@ -26,38 +26,38 @@ impl IdSet {
         self.words[word] |= 1 << (id % 64);
     }
 
-    pub(in crate::shard) fn contains(&self, id: SeriesId) -> bool {
+    pub(crate) fn contains(&self, id: SeriesId) -> bool {
         let word = usize::try_from(id / 64).ok().and_then(|word| self.words.get(word));
         word.is_some_and(|word| word >> (id % 64) & 1 == 1)
     }
 
-    pub(in crate::shard) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.words.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    pub(in crate::shard) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.words.iter().all(|word| *word == 0)
     }
 
     /// Keeps only the ids that `other` has too.
-    pub(in crate::shard) fn intersect(&mut self, other: &Self) {
+    pub(crate) fn intersect(&mut self, other: &Self) {
         self.words.truncate(other.words.len());
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= other);
     }
 
     /// Adds the ids that `other` has.
-    pub(in crate::shard) fn unite(&mut self, other: &Self) {
+    pub(crate) fn unite(&mut self, other: &Self) {
         self.words.resize(self.words.len().max(other.words.len()), 0);
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word |= other);
     }
 
     /// Removes the ids that `other` has.
-    pub(in crate::shard) fn subtract(&mut self, other: &Self) {
+    pub(crate) fn subtract(&mut self, other: &Self) {
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= !other);
     }
 
     /// The ids, ascending.
-    pub(in crate::shard) fn iter(&self) -> impl Iterator<Item = SeriesId> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = SeriesId> {
         self.words.iter().zip(0..).flat_map(|(word, at)| {
             let mut left = *word;
             std::iter::from_fn(move || {

@@ -13,14 +13,12 @@ use heed::{MdbError, RoRange, RoTxn, RwTxn, types};
 
 use super::{SeriesId, id_in};
 use crate::{
-    lmdb::Table,
-    shard::{
-        format::{
-            checksum::{Sum, TableId},
-            packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
-        },
-        store::handle::Tables,
+    format::{
+        checksum::{Sum, TableId},
+        packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
     },
+    lmdb::Table,
+    store::handle::Tables,
 };
 
 /// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's limit of 511 bytes.

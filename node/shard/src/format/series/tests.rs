@@ -6,8 +6,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::*;
 use crate::{
     lmdb::{EnvError, EnvLimits, Environment, Table},
-    shard::store::handle::NAMES,
     spec::{unhex, vectors},
+    store::handle::NAMES,
 };
 
 fn key() -> impl Strategy<Value = Vec<u8>> {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use quorate_protocol::{aggregate::Partial, id::FieldId};
 
 use super::*;
-use crate::shard::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
+use crate::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
 
 /// The model, which adds one value at a time.
 fn expected(winners: &Winners, filter: &AggregateFilter) -> Vec<FieldWindows> {

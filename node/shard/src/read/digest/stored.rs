@@ -19,7 +19,7 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::DigestFilter;
-use crate::shard::{
+use crate::{
     Inner,
     build::assemble::{EncodedGroup, Sink},
     error::ShardError,
@@ -32,13 +32,13 @@ use crate::shard::{
 };
 
 /// The key of the record in the `state` table.
-pub(in crate::shard) const KEY: &[u8] = b"digests";
+pub(crate) const KEY: &[u8] = b"digests";
 /// The number of buckets. After a late row, a comparison has to read the bucket of that row.
 const BUCKETS: usize = 64;
 
 /// The digests of a run, by bucket of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::shard) struct Buckets {
+pub(crate) struct Buckets {
     /// No row has a higher version.
     highest: Version,
     /// The first time of the first bucket, in ns.
@@ -50,7 +50,7 @@ pub(in crate::shard) struct Buckets {
 
 impl Buckets {
     /// Empty buckets that cover the times of all runs.
-    pub(in crate::shard) fn over(state: &StateRecord) -> Self {
+    pub(crate) fn over(state: &StateRecord) -> Self {
         let origin = state.runs.iter().map(|run| run.min_time).min().unwrap_or(0);
         let last = state.runs.iter().map(|run| run.max_time).max().unwrap_or(0);
         let bits = u64::BITS - last.abs_diff(origin).leading_zeros();
@@ -86,7 +86,7 @@ impl Buckets {
     }
 
     /// Replaces some rows of the series with this key by others.
-    pub(in crate::shard) fn replace(&mut self, key: &[u8], old: &Rows, new: &Rows) -> Option<()> {
+    pub(crate) fn replace(&mut self, key: &[u8], old: &Rows, new: &Rows) -> Option<()> {
         let (series, mut hasher) = (xxh3_128(key), Hasher::default());
         let mut change = |Rows { times, versions, columns }: &Rows,
                           combine: fn(Sum, Sum) -> Sum| {
@@ -98,7 +98,7 @@ impl Buckets {
     }
 
     /// The stored digests of a run, if it has any.
-    pub(in crate::shard) fn read(shard: &OpenShard, run: &Run) -> Result<Option<Self>, ShardError> {
+    pub(crate) fn read(shard: &OpenShard, run: &Run) -> Result<Option<Self>, ShardError> {
         shard.env.read(|txn, [.., states]| {
             let record = states.get(txn, KEY).map_err(|error| shard.env.wrap(error))?;
             Ok(record.filter(|_| run.dense).and_then(|record| Self::decode(record, run)))
@@ -106,7 +106,7 @@ impl Buckets {
     }
 
     /// The record for the run that these digests describe.
-    pub(in crate::shard) fn encode(&self, run: &Run) -> Vec<u8> {
+    pub(crate) fn encode(&self, run: &Run) -> Vec<u8> {
         let mut out = vec![0; 4];
         out.extend(identity(run));
         out.extend(self.highest.0.to_le_bytes());
@@ -232,10 +232,10 @@ impl Inner {
 }
 
 /// Digests the row groups of a dense pass on their way to the writer.
-pub(in crate::shard) struct Digester<S> {
-    pub(in crate::shard) sink: S,
+pub(crate) struct Digester<S> {
+    pub(crate) sink: S,
     /// `None` if no digests are wanted, or if rows have passed that could not be digested.
-    pub(in crate::shard) buckets: Option<Buckets>,
+    pub(crate) buckets: Option<Buckets>,
     /// The series whose rows may still come, with the hashes of their keys.
     series: VecDeque<(SeriesId, u128)>,
     hasher: Hasher,
@@ -243,13 +243,13 @@ pub(in crate::shard) struct Digester<S> {
 
 impl<S> Digester<S> {
     /// `of` is the state of the shard that is being rewritten. Without it, no digests are computed.
-    pub(in crate::shard) fn new(sink: S, of: Option<&StateRecord>) -> Self {
+    pub(crate) fn new(sink: S, of: Option<&StateRecord>) -> Self {
         let buckets = of.map(Buckets::over);
         Self { sink, buckets, series: VecDeque::new(), hasher: Hasher::default() }
     }
 
     /// Announces the next series, before its rows arrive.
-    pub(in crate::shard) fn begin(&mut self, id: SeriesId, key: &[u8]) {
+    pub(crate) fn begin(&mut self, id: SeriesId, key: &[u8]) {
         if self.buckets.is_some() {
             self.series.push_back((id, xxh3_128(key)));
         }

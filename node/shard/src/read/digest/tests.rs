@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::shard::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
+use crate::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
 
 /// Computes digests exactly as the specification says, without the store's code.
 fn expected(winners: &Winners, filter: &DigestFilter) -> Vec<BucketDigest> {
@@ -81,7 +81,7 @@ proptest! {
 
 #[test]
 fn any_difference_shows() {
-    use crate::shard::tests::naive::Cell;
+    use crate::tests::naive::Cell;
     let digest = |version: u64, cells: &[Cell]| {
         let dir = tempfile::tempdir().unwrap();
         let store = naive::store(tiny(), dir.path(), &[(version, cells.to_vec())], &[]);
@@ -105,7 +105,7 @@ fn any_difference_shows() {
 fn too_many_buckets_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let cells = (0..20).map(|time| naive::Cell { series: 1, time, field: 0, value: 1 }).collect();
-    let config = crate::shard::Config { digest_buckets: 10, ..tiny() };
+    let config = crate::Config { digest_buckets: 10, ..tiny() };
     let store = naive::store(config, dir.path(), &[(1, cells)], &[]);
     let filter = |every| DigestFilter { buckets: Windows::new(every), ..DigestFilter::default() };
     let error = store.digest(SHARD, filter(1)).unwrap_err();

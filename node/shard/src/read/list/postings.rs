@@ -8,7 +8,7 @@
 use quorate_protocol::{point::key::escape_tag, select::Listed};
 
 use super::names::Names;
-use crate::shard::{
+use crate::{
     format::{
         index::browse::{Browser, Chunk, Next},
         series,

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_protocol::id::Sequence;
 
-use crate::shard::read::{
+use crate::read::{
     access::Access,
     paged::Ready,
     scanner::{Consumer, Piece, Scanner},

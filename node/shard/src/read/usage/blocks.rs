@@ -14,7 +14,7 @@ use heed::MdbError;
 use quorate_protocol::{batch::Presence, id::Sequence, point::key::measurement_of, usage::scale};
 
 use super::tally::Tally;
-use crate::shard::{
+use crate::{
     format::{
         block::View,
         run::BlockKey,

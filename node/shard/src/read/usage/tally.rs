@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 
 use super::sets::{SetId, Sets};
-use crate::shard::Unpurged;
+use crate::Unpurged;
 
 /// The most tag keys of one measurement, so that accidental keys leave room for the tags of other measurements.
 const MAX_TAGS: usize = 256;

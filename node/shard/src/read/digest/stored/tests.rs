@@ -11,13 +11,11 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
+    Config, ShardStore,
     executor::Executor,
+    fault::{Fault, Probe, Step},
     losses::Owner,
-    shard::{
-        Config, ShardStore,
-        fault::{Fault, Probe, Step},
-        tests::{naive, support::*},
-    },
+    tests::{naive, support::*},
 };
 
 /// A store with a dense shard of the times 0 to 639, which counts the pages that scans read.

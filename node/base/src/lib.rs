@@ -1,0 +1,48 @@
+//! The queues of a Quorate node, and the base of its other stores. Programs use `quorate-node` instead of this crate.
+//!
+//! | module | job |
+//! |---|---|
+//! | `journal` | makes each write durable before it is acknowledged |
+//! | `handoff` | keeps hints for other nodes |
+//! | `marks` | keeps notes of what has to be repaired |
+//! | `lmdb` | opens, grows and audits the files of shards and metadata |
+//! | `disk_watch` | times the calls to the disk |
+//! | `handoff_error`, `losses`, `poison` | report failures to the node |
+//!
+//! Invariant: the modules depend on each other in one direction, and `layers.rs` has the order. They are hidden, because they
+//! are public only for the other crates of the node.
+
+#[doc(hidden)]
+pub mod disk_watch;
+#[doc(hidden)]
+pub mod handoff;
+mod handoff_error;
+#[doc(hidden)]
+pub mod journal;
+#[cfg(test)]
+mod layers;
+#[doc(hidden)]
+pub mod lmdb;
+#[doc(hidden)]
+pub mod losses;
+#[doc(hidden)]
+pub mod marks;
+#[doc(hidden)]
+pub mod poison;
+#[cfg(test)]
+#[path = "../../../tests/harness/small_disk.rs"]
+#[allow(unreachable_pub, reason = "it is public where it comes from")]
+mod small_disk;
+#[cfg(test)]
+#[path = "../../../protocol/tests/spec/mod.rs"]
+mod spec;
+
+use quorate_segment::{self as segment, disk, executor};
+
+// These are unused. They stay for `quorate_node::config::TABLES`, which a release has.
+#[doc(hidden)]
+pub const JOURNAL_SOURCE: &str = include_str!("journal/config.rs");
+#[doc(hidden)]
+pub const HANDOFF_SOURCE: &str = include_str!("handoff/config.rs");
+#[doc(hidden)]
+pub const DRAIN_SOURCE: &str = include_str!("handoff/drain.rs");
