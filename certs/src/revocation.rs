@@ -40,7 +40,7 @@ impl Serial {
         Some(Self::new(parse_der(certificate).ok()?.raw_serial()))
     }
 
-    /// Reads what [`fmt::Display`] prints; colons may be left out.
+    /// Reads what [`fmt::Display`] prints. Colons, leading zeros and the case of letters make no difference.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let digits: Vec<u32> =
@@ -68,7 +68,8 @@ impl Serial {
 
 impl fmt::Display for Serial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, byte) in self.0.iter().enumerate() {
+        let bytes = if self.0.is_empty() { &[0][..] } else { self.bytes() };
+        for (at, byte) in bytes.iter().enumerate() {
             write!(f, "{}{byte:02x}", if at == 0 { "" } else { ":" })?;
         }
         Ok(())

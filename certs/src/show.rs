@@ -17,7 +17,7 @@ use x509_parser::extensions::GeneralName;
 use crate::files::{CA_CERT, LEAF_CERT};
 use crate::identity::{Identity, IdentityError, Kind, cluster_of, parse_der, shorten};
 use crate::load::{LoadError, read_certificates};
-use crate::revocation::{CRL, Revocations};
+use crate::revocation::{CRL, Revocations, Serial};
 use crate::validity::{Standing, Validity};
 
 /// One certificate, in the words of `certs show`.
@@ -41,7 +41,7 @@ pub struct CertificateInfo {
     pub subject: String,
     /// The issuer, as a distinguished name.
     pub issuer: String,
-    /// The serial number in hex.
+    /// The serial number in hex, as [`Serial`] prints it.
     pub serial: String,
     /// The first moment of validity, RFC 3339.
     pub not_before: String,
@@ -70,7 +70,7 @@ pub fn describe(der: &CertificateDer<'_>, now: UnixTime) -> Result<CertificateIn
         sans: sans(&certificate),
         subject: shorten(&certificate.subject().to_string()),
         issuer: shorten(&certificate.issuer().to_string()),
-        serial: certificate.raw_serial_as_string(),
+        serial: Serial::new(certificate.raw_serial()).to_string(),
         not_before: validity.not_before.to_string(),
         not_after: validity.not_after.to_string(),
         status: match validity.at(now) {

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_certs::{Credentials, Serial};
-use quorate_client::{Client, admin::Access};
+use quorate_certs::{Credentials, Identity, Roles, Serial, UnixTime, describe, forge::Forgery};
+use quorate_client::{Client, ClientConfig, admin::Access};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
@@ -13,7 +13,7 @@ use quorate_protocol::{
     message::{Join, Propose},
 };
 use quorate_tests::harness::{
-    cluster::{Cluster, host},
+    cluster::{Cluster, NAME, host},
     limit::{real, simulated},
     observe::{TIME_LIMIT, leader},
     process::Processes,
@@ -195,5 +195,43 @@ fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() 
 
         assert_eq!(cluster.quorate(&words[..4]).await.code, Some(0));
         assert!(!is_accepted().await);
+    });
+}
+
+#[test]
+fn a_serial_with_a_leading_zero_locks_its_holder_out() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6490).await;
+        let (admin, now) = (cluster.client().await, UnixTime::now());
+        let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+        let holder = Identity::client(NAME, "app", Roles::default()).unwrap();
+        let forgery = Forgery {
+            signer: Some(cluster.authority()),
+            uris: vec![holder.to_string()],
+            names: Vec::new(),
+            usages: (false, true),
+            dates: (at(now.as_secs() - 3600), at(now.as_secs() + 3600)),
+            holder,
+            trusts: cluster.authority(),
+        };
+        // These serials are 20 bytes of the key's hash. One in 256 begins with a zero that DER has to keep.
+        let (app, serial) = loop {
+            let made = forgery.clone().make().unwrap();
+            let serial = Serial::of(&made.chain()[0]).unwrap();
+            if serial.bytes().len() < 20 && serial.bytes()[0] >= 0x80 {
+                break (made, serial);
+            }
+        };
+        let shown = describe(&app.chain()[0], now).unwrap().serial;
+        assert_eq!(shown, serial.to_string());
+        cluster.client_as(app.clone(), ClientConfig::default()).await.unwrap().close().await;
+
+        // Versions up to 0.1.5 showed the zero.
+        let typed = Serial::parse(&format!("00:{shown}")).unwrap();
+        admin.admin().define(revocation_of(&typed)).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let refusal = cluster.client_as(app, ClientConfig::default()).await.unwrap_err();
+        assert!(refusal.to_string().contains("revoked"), "{refusal}");
+        cluster.finish().await;
     });
 }

@@ -222,3 +222,34 @@ fn after_a_rollover_the_key_tells_which_root_signs_and_all_are_passed_on() {
     Credentials::load(&path, now()).unwrap();
     assert_eq!(fs::read(path.join("ca.crt")).unwrap(), fs::read(file).unwrap());
 }
+
+#[test]
+fn a_serial_with_a_leading_zero_is_shown_in_one_way_and_revoked_in_any() {
+    // DER drops leading zeros, but puts one before a byte of 0x80 or more. Versions up to 0.1.5 showed that one too.
+    let cases = [
+        (&[0x83, 1][..], "83:01", "00:83:01"),
+        (&[0, 0x83, 2][..], "83:02", "8302"),
+        (&[0, 0x0a, 3][..], "0a:03", "0A03"),
+    ];
+    for (bytes, shown, typed) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let ca = create(dir, "prod").unwrap();
+        let node = ca.issue_node(dir, "n1", &[], now(), Existing::Refuse).unwrap();
+        let wanted = ca.client("app", Roles::default()).unwrap();
+        let params = leaf_params(wanted, ca.validity, SerialNumber::from_slice(bytes)).unwrap();
+        let key = crate::key::generate().unwrap();
+        let certificate = params.signed_by(&key, &ca.issuer).unwrap();
+        let chain = [certificate.der().clone()];
+        assert_eq!(crate::describe(&chain[0], now()).unwrap().serial, shown);
+        let verify = || Credentials::load(&node, now()).unwrap().verify_peer(&chain);
+        verify().unwrap();
+
+        for text in [typed, shown] {
+            let serial = crate::Serial::parse(text).unwrap();
+            assert_eq!(ca.revoke(dir, &[serial], now()).unwrap(), 1, "{text}");
+            let refusal = verify().unwrap_err().to_string();
+            assert!(refusal.ends_with(&format!("revoked (serial number {shown})")), "{refusal}");
+        }
+    }
+}

@@ -44,6 +44,7 @@ impl Fixture {
 fn serial_numbers_are_one_however_they_are_written() {
     let serial = Serial::new(&[0, 0, 0x0a, 0xff]);
     assert_eq!(serial.to_string(), "0a:ff");
+    assert_eq!(Serial::new(&[0]).to_string(), "00");
     for text in ["0a:ff", "0A:FF", "aff", "00:00:0a:ff"] {
         assert_eq!(Serial::parse(text).as_ref(), Some(&serial), "{text}");
     }
