@@ -6,7 +6,12 @@
 mod port;
 mod reset;
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use quinn::crypto::rustls::QuicServerConfig;
 use quorate_certs::Credentials;
@@ -123,11 +128,25 @@ pub fn server_config(
     let (handshakes, buffer) = (config.max_handshakes.max(1), u64::from(config.handshake_buffer));
     server
         .transport_config(config.quic_for_strangers())
+        .time_source(Arc::new(TokenClock(Instant::now())))
         .migration(config.migration)
         .max_incoming(handshakes as usize)
         .incoming_buffer_size(buffer)
         .incoming_buffer_size_total(buffer * u64::from(handshakes));
     Ok(server)
+}
+
+/// Dates the tokens with which peers prove their address, by the age of their configuration. No other date is needed,
+/// because each configuration has its own key for them.
+///
+/// With the system's clock, quinn refuses a token of an earlier second than the first one that it saw. The handshake then
+/// has other packets, so a simulation would depend on the speed of the machine.
+struct TokenClock(Instant);
+
+impl quinn::TimeSource for TokenClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.0.elapsed()
+    }
 }
 
 #[cfg(test)]

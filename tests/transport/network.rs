@@ -3,12 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::connection::{Lost, RequestError};
+use quorate_certs::SERVER_NAME;
+use quorate_client::{
+    config::TransportConfig,
+    connection::{Lost, RequestError, client_config},
+};
+use quorate_node::endpoint;
 use quorate_protocol::{id::NodeId, message::Ping};
 use quorate_tests::harness::net::{Link, SimNet};
 use tokio::time::Instant;
 
-use super::world::{connect, host, later, shard, sim_dialer, sim_node, simulate, write_to};
+use super::world::{
+    client_credentials, connect, host, later, node_credentials, on, shard, sim_dialer, sim_node,
+    simulate, write_to,
+};
 
 #[test]
 fn a_mute_node_is_given_up_in_time_and_others_are_not() {
@@ -142,4 +150,35 @@ fn the_same_seed_gives_the_same_trace() {
     let first = noisy(60);
     assert_eq!(first, noisy(60));
     assert_ne!(first.0, noisy(61).0);
+}
+
+#[test]
+fn address_tokens_age_with_the_simulation_and_not_with_the_machine() {
+    simulate(62, async |net| {
+        let (credentials, config) = (node_credentials("n1"), TransportConfig::default());
+        let (node, _) = endpoint::bind(&net.env(host(1)), on(1), &credentials, &config).unwrap();
+        // A client keeps its tokens in its configuration.
+        let clients = [200, 201].map(|n| {
+            let endpoint = net.env(host(n)).client_endpoint(&config).unwrap();
+            (endpoint, client_config(&client_credentials(), &config).unwrap())
+        });
+        let proves_address = async |client: usize| {
+            let (endpoint, quic) = &clients[client];
+            let dial = endpoint.connect_with(quic.clone(), on(1), SERVER_NAME).unwrap();
+            let incoming = node.accept().await.unwrap();
+            let is_proven = incoming.remote_address_validated();
+            let (dialled, accepted) = tokio::join!(dial, incoming.accept().unwrap());
+            let _open = (dialled.unwrap(), accepted.unwrap());
+            // The new tokens arrive meanwhile.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            is_proven
+        };
+        assert!(!proves_address(0).await);
+        std::thread::sleep(Duration::from_secs(1));
+        assert!(!proves_address(1).await);
+        assert!(proves_address(1).await);
+        assert!(proves_address(0).await, "the older token is refused");
+        tokio::time::sleep(Duration::from_secs(15 * 24 * 3600)).await;
+        assert!(!proves_address(0).await, "a token lasts for two weeks");
+    });
 }
