@@ -83,6 +83,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
             sleep(shared.options.patience.max(MIN_LAG_TIMEOUT) / 4).await;
         };
         tokio::select! {
+            biased;
             true = async { maps.wait_for(is_changed).await.is_ok() } => {}
             Ok(()) = peers.changed() => {}
             Ok(()) = reloads.changed() => {}

@@ -86,6 +86,7 @@ impl Call<'_> {
             return None;
         }
         tokio::select! {
+            biased;
             // The next attempt then fails at once.
             () = self.core.cancel.cancelled() => {}
             () = sleep_until(next) => {}

@@ -128,6 +128,7 @@ async fn write(slot: &mut Slot, points: Points) {
         let rows = pushes.len() as u64;
         Counters::add(&shared.counters.retries, "quorate_client_writer_retried_points_total", rows);
         tokio::select! {
+            biased;
             // The next attempt then fails at once.
             () = core.cancel.cancelled() => {}
             () = sleep_until(next) => {}

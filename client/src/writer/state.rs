@@ -8,7 +8,11 @@
 //! No batch is sent before the nodes have reported their highest versions; the waiting batches then rise above them,
 //! in the same order. The writer's lock protects this state.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    hash::{BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+};
 
 use quorate_protocol::{
     id::ShardId,
@@ -27,6 +31,9 @@ use super::{
 /// A batch that is ready to be sent.
 pub(super) type Job = (Slot, Points);
 
+/// A map with a fixed hasher, so that batches leave in the same order in every run of a simulation.
+type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
+
 /// Pushes the last points of a feed, just before the writer closes.
 type CloseHook = Box<dyn FnOnce(&Writer) + Send>;
 
@@ -43,9 +50,9 @@ pub(super) enum Opened {
 
 #[derive(Default)]
 pub(super) struct ShardQueues {
-    shard_queues: HashMap<Key, ShardQueue<Points>>,
+    shard_queues: Map<Key, ShardQueue<Points>>,
     /// One token per unfinished batch, cancelled when the batch finishes.
-    ends: HashMap<(Key, u64), CancellationToken>,
+    ends: Map<(Key, u64), CancellationToken>,
     /// The policy by which points are currently grouped.
     policy: Option<Arc<Policy>>,
     pub(super) opened: Opened,
@@ -201,7 +208,7 @@ impl ShardQueues {
 
     /// Closes the writer and takes all waiting batches. The caller must release the lock before it drops them.
     #[must_use]
-    pub(super) fn give_up(&mut self) -> HashMap<Key, ShardQueue<Points>> {
+    pub(super) fn give_up(&mut self) -> Map<Key, ShardQueue<Points>> {
         self.closed = true;
         std::mem::take(&mut self.ends).into_values().for_each(|end| end.cancel());
         std::mem::take(&mut self.shard_queues)

@@ -122,6 +122,7 @@ pub(crate) async fn find(core: &Core) {
             }
         };
         tokio::select! {
+            biased;
             changed = changes.changed() => if changed.is_err() { return },
             () = over => {}
         }
