@@ -95,6 +95,22 @@ pub struct Counters {
     pub unreachable: u64,
 }
 
+/// The network remembers only this many datagrams, because long simulations send millions.
+const REMEMBERED: usize = 20_000;
+
+/// A datagram that was given to the network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sent {
+    /// Microseconds since the network was made.
+    pub at_us: u64,
+    /// Its sender.
+    pub from: SocketAddr,
+    /// Its destination.
+    pub to: SocketAddr,
+    /// Its length.
+    pub bytes: usize,
+}
+
 /// A network; clones are the same one.
 #[derive(Clone, Debug)]
 pub struct SimNet(Arc<Net>);
@@ -119,6 +135,7 @@ struct State {
     names: BTreeMap<String, IpAddr>,
     counters: Counters,
     trace: u64,
+    first: Vec<Sent>,
     /// Microseconds since the start that `alike` is about.
     instant: u64,
     /// Until when the link from one host to another is busy.
@@ -157,6 +174,7 @@ impl SimNet {
                 names: BTreeMap::new(),
                 counters: Counters::default(),
                 trace: 0,
+                first: Vec::new(),
                 instant: 0,
                 busy: BTreeMap::new(),
                 alike: BTreeMap::new(),
@@ -237,6 +255,14 @@ impl SimNet {
         self.with(|state| state.trace)
     }
 
+    /// The first datagrams, sorted, so that the order within an instant does not count. They show where two traces part.
+    #[must_use]
+    pub fn first_datagrams(&self) -> Vec<Sent> {
+        let mut first = self.with(|state| state.first.clone());
+        first.sort_unstable();
+        first
+    }
+
     /// Takes a datagram, or several of equal size in one.
     fn send(&self, from: SocketAddr, transmit: &Transmit<'_>) {
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
@@ -260,6 +286,9 @@ impl SimNet {
         if at != state.instant {
             state.instant = at;
             state.alike.clear();
+        }
+        if state.first.len() < REMEMBERED {
+            state.first.push(Sent { at_us: at, from, to, bytes: datagram.len() });
         }
         let which = state.alike.entry((from, to, datagram.len())).or_default();
         *which += 1;

@@ -10,7 +10,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{Writer, sample, write},
-    net::{Counters, Link},
+    net::{Counters, Link, Sent},
     observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy},
 };
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ struct History {
 }
 
 /// Writes through loss, duplication, reordering, a partition, a crash and restarts.
-fn run(seed: u64) -> History {
+fn run(seed: u64) -> (History, Vec<Sent>) {
     simulated(async {
         let begun = Instant::now();
         let mut cluster = Cluster::simulated(3, seed).await;
@@ -70,26 +70,38 @@ fn run(seed: u64) -> History {
             acked: ledger.acked(),
             replicas,
         };
+        let datagrams = cluster.net().first_datagrams();
         cluster.finish().await;
-        history
+        (history, datagrams)
     })
+}
+
+/// The datagrams of two runs around the first one that differs.
+fn first_difference(runs: [&[Sent]; 2]) -> String {
+    let same = runs[0].iter().zip(runs[1]).take_while(|(a, b)| a == b).count();
+    let [first, second] = runs.map(|run| {
+        let around = run.iter().enumerate().skip(same.saturating_sub(5)).take(15);
+        Vec::from_iter(around.map(|(number, sent)| format!("{number}: {sent:?}"))).join("\n")
+    });
+    format!("the first {same} datagrams are the same\n{first}\nand\n{second}")
 }
 
 #[test]
 fn the_same_seed_gives_the_same_history_and_another_seed_another() {
-    let first = run(71);
+    let (first, first_sent) = run(71);
     let counters = first.counters;
     assert!(counters.lost > 0 && counters.duplicated > 0 && counters.blocked > 0, "{counters:?}");
-    let second = run(71);
+    let (second, second_sent) = run(71);
     assert!(
         first == second,
-        "two runs of one seed differ: {:?} {:?} {} and {:?} {:?} {}",
+        "two runs of one seed differ: {:?} {:?} {} and {:?} {:?} {}; {}",
         first.counters,
         first.took,
         first.acked,
         second.counters,
         second.took,
-        second.acked
+        second.acked,
+        first_difference([&first_sent[..], &second_sent[..]])
     );
-    assert_ne!(first.trace, run(72).trace);
+    assert_ne!(first.trace, run(72).0.trace);
 }
