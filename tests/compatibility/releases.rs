@@ -7,6 +7,7 @@
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
 //! Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a field with another type in each policy.
+//! That of 5bd61798 has the same contents, with all its shards in format 2.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -197,6 +198,11 @@ fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_conv
         check_conversion(&cluster).await;
         check_with_definitions(cluster).await;
     });
+}
+
+#[test]
+fn the_data_of_5bd61798_opens_whole_with_its_users_queries_and_types() {
+    real(async { check_with_definitions(reopen("5bd61798").await).await });
 }
 
 #[test]

@@ -351,6 +351,12 @@ class Trial:
         print("the old program says:", (self.cluster.work / f"{name}.log").read_text().splitlines()[-1])
         assert self.cluster.start_node(name, self.new), f"{name} did not start again"
 
+    def check_way_back(self) -> None:
+        """An old program that has the same formats still opens a node's directory."""
+        name = NODES[-1]
+        self.cluster.stop(name)
+        assert self.cluster.start_node(name, self.old), f"{name} did not start with the old program"
+
     def follow(self) -> None:
         """The whole trial."""
         self.found()
@@ -373,7 +379,10 @@ class Trial:
             self.check_metadata()
         self.check_replicas()
         self.check_query()
-        self.check_no_way_back()
+        if self.minor < SHARD_FORMAT:
+            self.check_no_way_back()
+        else:
+            self.check_way_back()
         self.check_replicas()
         print(f"passed: all {len(self.acknowledged)} writes of the load were acknowledged, and are on every node")
 
