@@ -71,6 +71,8 @@ def prometheus(settings: str) -> Iterator[int]:
         file.write_text(settings)
         port = free_port()
         words = ["prometheus", f"--config.file={file}", f"--storage.tsdb.path={directory}/data"]
+        # By default, Prometheus learns its targets only after five seconds.
+        words.append("--scrape.discovery-reload-interval=100ms")
         process = subprocess.Popen([*words, f"--web.listen-address=127.0.0.1:{port}"], stdout=sys.stderr)
         try:
             yield port
