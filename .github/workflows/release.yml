@@ -23,7 +23,7 @@ jobs:
         run: |
           docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
             apt-get update
-            apt-get install -y --no-install-recommends lintian man-db zstd iproute2 gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+            apt-get install -y --no-install-recommends jq lintian man-db zstd iproute2 gcc-aarch64-linux-gnu libc6-dev-arm64-cross
             cargo install --locked cargo-semver-checks
             git config --global safe.directory /source
             .ci/release'

@@ -29,6 +29,13 @@ jobs:
       - run: cargo install --locked cargo-deny
       - run: cargo deny --locked check advisories
 
+  packages:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install the command from the packaged crates, and run an application against it
+        run: cargo fetch --locked && .ci/packages --install
+
   least-rust:
     runs-on: ubuntu-24.04
     steps:
