@@ -17,6 +17,8 @@ pub mod aggregate;
 pub mod batch;
 pub mod change;
 pub mod code;
+#[doc(hidden)]
+pub mod cold;
 pub mod consistency;
 pub mod definition;
 pub mod deletion;
