@@ -46,6 +46,7 @@ mod usage;
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use quorate_protocol::{boxed, code::Code, message::Request};
 #[doc(inline)]
 pub use quorate_protocol::{
     change::{Change, Outcome, PolicyChange, PolicySpec},
@@ -57,7 +58,6 @@ pub use quorate_protocol::{
     restore::Metadata,
     token::{Token, TokenHash},
 };
-use quorate_protocol::{code::Code, message::Request};
 use quorate_transport::connection::{Reply, RequestError};
 #[doc(inline)]
 pub use quorate_transport::usage::{ConnectionUsage, NodeTraffic};
@@ -107,6 +107,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// [`Error::Refused`] with the code of the refusal, or with the code of the last failure if there was no leader
     /// within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    #[boxed]
     pub async fn change_metadata(self, change: Change) -> Result<Outcome, Error> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         self.core.reached(deadline).await?;

@@ -17,7 +17,7 @@ use std::{
 
 use quorate_certs::Credentials;
 use quorate_protocol::{
-    aggregate::Windows, batch::Batch, consistency::Level, id::ShardId, map::ClusterMap,
+    aggregate::Windows, batch::Batch, boxed, consistency::Level, id::ShardId, map::ClusterMap,
 };
 use quorate_transport::env::Env;
 use tokio::{sync::watch, time::Instant};
@@ -77,6 +77,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Setup`] if a variable is missing or wrong; otherwise as [`ClientBuilder::connect`].
+    #[boxed]
     pub async fn from_env() -> Result<Self, Error> {
         ClientBuilder::from_env()?.connect().await
     }
@@ -85,6 +86,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Unreachable`] after `timeout`, with the seeds and a reason.
+    #[boxed]
     pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
         self.core.reached(deadline_in(timeout)).await
     }
@@ -108,6 +110,7 @@ impl Client {
     /// Returns true only if nothing was given up: every copy was stored, hinted or marked for repair, no point of a
     /// writer failed during this call, and none failed earlier after its [`Pending`](crate::writer::Pending) was
     /// dropped. Points in a spool are not given up: the next writer that opens its directory sends them.
+    #[boxed]
     pub async fn close(&self) -> bool {
         let deadline = deadline_in(self.core.config.close_timeout);
         let writers = self.writers.close();
@@ -148,6 +151,7 @@ impl Client {
     /// # Errors
     /// [`WriteError`] names the rows that did not reach the level, and says whether they can still be stored.
     /// [`Self::resend`] sends them again. Rows beyond retention are not an error: the receipt reports them.
+    #[boxed]
     pub async fn write(
         &self,
         database: &str,
@@ -161,6 +165,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::write`]. Rows for which there is no room fail with [`Code::Busy`](crate::error::Code::Busy).
+    #[boxed]
     pub async fn try_write(
         &self,
         database: &str,
@@ -184,7 +189,7 @@ impl Client {
         text: impl AsRef<[u8]>,
         options: &LineOptions,
     ) -> Result<LinesReceipt, LinesError> {
-        lines::write_lines(&self.core, database, text, options).await
+        lines::write_lines(&self.core, database, text.as_ref(), options).await
     }
 
     /// Starts a write, and returns as soon as the rows are encoded and on their way. The batch can then be filled again
@@ -194,6 +199,7 @@ impl Client {
     /// Rows whose shard has just been replaced fail with a code that allows another attempt. So do all rows of a part of
     /// which a deletion covers some; [`Self::resend`] then names the covered rows. A series beyond the limit or a time too
     /// far in the future fails its whole part too, and [`Self::resend`] then stores the other rows.
+    #[boxed]
     pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
         write::send(&self.core, database, batch, options).await
     }
@@ -204,6 +210,7 @@ impl Client {
     /// # Errors
     /// As [`Self::write`]. Rows that were refused permanently are refused again.
     /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
+    #[boxed]
     pub async fn resend(
         &self,
         database: &str,
@@ -223,6 +230,7 @@ impl Client {
     /// [`NotConverged`] at once if a copy will not arrive by itself: its hint was quarantined, was discarded or has
     /// expired, or the copy was only marked for repair, refused or given up. Otherwise after `timeout`, with the last
     /// known state. [`Lacking::pending`](crate::error::Lacking::pending) tells the two cases apart.
+    #[boxed]
     pub async fn converged(
         &self,
         receipt: &Receipt,
@@ -232,6 +240,7 @@ impl Client {
     }
 
     /// Waits until the background work of earlier writes has ended. Returns false if that takes longer than `timeout`.
+    #[boxed]
     pub async fn settle(&self, timeout: Duration) -> bool {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
         let everything = async {
@@ -273,6 +282,7 @@ impl Client {
 
     /// Asks a node for the floor of versions. Without an answer, the last reading stays in use.
     #[doc(hidden)]
+    #[boxed]
     pub async fn read_version_floor(&self) {
         self.core.read_clock().await;
     }
@@ -327,6 +337,7 @@ impl Client {
     /// # Errors
     /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
     /// node does not exist. Failures to read come through the stream.
+    #[boxed]
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
         read::query(&self.core, &query, self.read_bytes, &self.keys).await
     }
@@ -336,6 +347,7 @@ impl Client {
     /// # Errors
     /// As [`Self::query`]. The query may select only by measurement, tags, fields and times.
     #[doc(hidden)]
+    #[boxed]
     pub async fn query_versions(&self, query: Query) -> Result<RowStream, Error> {
         read::query_versions(&self.core, &query).await
     }
@@ -345,8 +357,11 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
-    pub async fn query_as<T: FromRow>(&self, query: Query) -> Result<TypedStream<T>, Error> {
-        read::query_as(&self.core, query, self.read_bytes, &self.keys).await
+    pub async fn query_as<T: FromRow>(&self, mut query: Query) -> Result<TypedStream<T>, Error> {
+        let measurement = T::MEASUREMENT.map(|name| bytes::Bytes::from_static(name.as_bytes()));
+        query.measurement = query.measurement.or(measurement);
+        let newest_first = query.newest_first;
+        Ok(TypedStream::new(self.query(query).await?, newest_first))
     }
 
     /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
@@ -354,6 +369,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    #[boxed]
     pub async fn aggregate_every(
         &self,
         query: Query,
@@ -366,6 +382,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    #[boxed]
     pub async fn aggregate(&self, query: Query, every: u64) -> Result<WindowStream, Error> {
         self.aggregate_by(query, Windows::new(every).into()).await
     }
@@ -377,6 +394,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
+    #[boxed]
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
         read::aggregate(&self.core, &query, grid, self.read_bytes, &self.keys).await
     }
@@ -390,6 +408,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
+    #[boxed]
     pub async fn reduce(&self, query: Query, grouping: Grouping) -> Result<ReducedStream, Error> {
         read::reduce(&self.core, query, grouping, self.read_bytes).await
     }
@@ -398,6 +417,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::list`].
+    #[boxed]
     pub async fn series(&self, query: Query) -> Result<NameStream, Error> {
         self.list(query, Listed::Series).await
     }
@@ -409,6 +429,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    #[boxed]
     pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
         read::list(&self.core, &query, &listed, self.read_bytes, &self.keys).await
     }
@@ -453,6 +474,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Code::Invalid`](crate::error::Code::Invalid) if the query tests a field or has no times.
+    #[boxed]
     pub async fn preview_delete(&self, query: &DeleteQuery) -> Result<Vec<Affected>, Error> {
         read::preview_delete(&self.core, query).await
     }
@@ -463,6 +485,7 @@ impl Client {
     /// # Errors
     /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have
     /// too many followers (`Busy`), or if no owner of a shard is up (`Unavailable`).
+    #[boxed]
     pub async fn subscribe(
         &self,
         database: &str,
@@ -475,6 +498,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::subscribe`].
+    #[boxed]
     pub async fn subscribe_with(
         &self,
         database: &str,
@@ -526,6 +550,7 @@ impl Client {
     /// # Errors
     /// [`Code::Unavailable`](crate::error::Code::Unavailable) if no majority of the voting nodes confirms a map within
     /// about `timeout`.
+    #[boxed]
     pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
         cluster::current::current_map(&self.core, timeout).await
     }

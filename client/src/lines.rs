@@ -7,6 +7,7 @@ use std::{sync::Arc, time::SystemTime};
 
 use quorate_protocol::{
     batch::Batch,
+    boxed,
     line::{self, LineError, Precision},
     point::time::unix_ns,
 };
@@ -66,10 +67,11 @@ pub struct LinesReceipt {
 }
 
 /// Parses a text, and writes its valid lines as one batch.
+#[boxed]
 pub(crate) async fn write_lines(
     core: &Arc<Core>,
     database: &str,
-    text: impl AsRef<[u8]>,
+    text: &[u8],
     options: &LineOptions,
 ) -> Result<LinesReceipt, LinesError> {
     let default_time = options
@@ -77,8 +79,7 @@ pub(crate) async fn write_lines(
         .unwrap_or_else(|| i64::try_from(core.env.clock.wall_ns()).unwrap_or(i64::MAX));
     let read = line::Options { precision: options.precision, default_time };
     let mut batch = Batch::new();
-    let line::Outcome { lines, errors: rejected, .. } =
-        line::parse_into(&mut batch, text.as_ref(), read);
+    let line::Outcome { lines, errors: rejected, .. } = line::parse_into(&mut batch, text, read);
     metrics::counter!("quorate_client_rejected_lines_total").increment(rejected.len() as u64);
     match write(core, database, &batch, None, &options.write, Full::Wait).await {
         Ok(receipt) => Ok(LinesReceipt { receipt, lines, rejected }),

@@ -148,17 +148,6 @@ pub(crate) async fn query_versions(core: &Arc<Core>, query: &Query) -> Result<Ro
     prepared(core, query, "rows", start).await
 }
 
-pub(crate) async fn query_as<T: FromRow>(
-    core: &Arc<Core>,
-    mut selected: Query,
-    bytes: Option<usize>,
-    keys: &Keys,
-) -> Result<TypedStream<T>, Error> {
-    let measurement = T::MEASUREMENT.map(|name| Bytes::from_static(name.as_bytes()));
-    selected.measurement = selected.measurement.or(measurement);
-    Ok(TypedStream::new(query(core, &selected, bytes, keys).await?, selected.newest_first))
-}
-
 pub(crate) async fn aggregate(
     core: &Arc<Core>,
     query: &Query,

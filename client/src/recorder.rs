@@ -59,6 +59,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use metrics::{
     Counter, Gauge, Histogram, Key, KeyName, Metadata, SetRecorderError, SharedString, Unit,
 };
+use quorate_protocol::boxed;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use self::registry::Registry;
@@ -139,6 +140,7 @@ impl Recorder {
     ///
     /// # Errors
     /// The error of one lost point, if any point of the report was lost. The other points are still written.
+    #[boxed]
     pub async fn report(&self, writer: &Writer) -> Result<(), PushError> {
         self.push_report(writer).await
     }

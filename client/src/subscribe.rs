@@ -93,6 +93,7 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
+    Boxed, boxed,
     code::Code,
     id::{DatabaseId, PolicyId},
 };
@@ -203,6 +204,7 @@ impl Group {
     ///
     /// # Errors
     /// As [`Client::subscribe`].
+    #[boxed]
     pub async fn subscribe(
         &self,
         database: &str,
@@ -267,11 +269,12 @@ impl Subscription {
     /// # Errors
     /// [`Code::DeadlineExceeded`] after `timeout`, [`Code::Unavailable`] if no owner of a shard answers, and otherwise as
     /// [`Self::next`].
+    #[inline(never)]
     pub fn catch_up(
         &self,
         timeout: Duration,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        catch_up::run(Arc::clone(&self.shared), deadline_in(timeout))
+        Boxed::new(catch_up::run(Arc::clone(&self.shared), deadline_in(timeout)))
     }
 
     /// Why no owner sends the batches of some shard at this moment, if that is so. The subscription keeps trying, and

@@ -35,6 +35,7 @@ pub(crate) use close::Writers;
 pub use config::WriterConfig;
 use quorate_protocol::{
     batch::Batch,
+    boxed,
     code::Code,
     hash::series_hash,
     id::Version,
@@ -265,6 +266,7 @@ impl Writer {
     }
 
     /// Sends all queued points, and waits until every point pushed so far has a result.
+    #[boxed]
     pub async fn flush(&self) {
         let ends = self.shared.lock().ends();
         self.send_all();

@@ -15,6 +15,7 @@
 
 pub mod aggregate;
 pub mod batch;
+mod boxed_future;
 pub mod change;
 pub mod code;
 #[doc(hidden)]
@@ -45,3 +46,6 @@ pub mod succession;
 pub mod text;
 pub mod token;
 pub mod usage;
+
+#[doc(hidden)]
+pub use {boxed_future::Boxed, quorate_derive::boxed};

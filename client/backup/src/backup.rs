@@ -17,6 +17,7 @@ use std::{cell::LazyCell, collections::BTreeMap, path::Path, sync::Arc};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{
+    boxed,
     deletion::Deletion,
     id::{DatabaseId, MetaIndex, ShardId},
     restore::Metadata,
@@ -52,6 +53,7 @@ pub struct BackupOptions {
 ///
 /// [`Error::Incomplete`] if the cluster knows that it has lost values, or if only some shards could not be read. The
 /// snapshot exists then, and has all other shards.
+#[boxed]
 pub async fn backup(
     client: &Client,
     dir: &Path,

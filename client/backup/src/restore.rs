@@ -16,6 +16,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 use quorate_client::{Client, admin, error::Code};
 use quorate_protocol::{
+    boxed,
     map::{ClusterMap, Database, Group, Policy},
     restore::{Metadata, Unfinished, is_new},
 };
@@ -109,6 +110,7 @@ impl Restore {
     /// # Errors
     /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the snapshot has files of
     /// shards that a member of the cluster is too old to read.
+    #[boxed]
     pub async fn prepare(
         client: &Client,
         dir: &Path,
@@ -168,6 +170,7 @@ impl Restore {
     /// # Errors
     /// A file is damaged, a replica differs from the snapshot, or a node that is needed has been unavailable for longer
     /// than [`Transfer::patience`]. The unfinished databases then stay under their working names.
+    #[boxed]
     pub async fn run(self) -> Result<Restored, Error> {
         let (run, admin) = (&self.run, self.run.client.admin());
         let restores = self.begin().await?;

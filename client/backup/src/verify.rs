@@ -37,6 +37,11 @@ pub struct Verified {
 /// # Errors
 /// The directory is no backup, cannot be read, or is being pruned. Damage is not an error, but part of the result.
 pub fn verify(dir: &Path, mut on_progress: impl FnMut(Progress)) -> Result<Verified, Error> {
+    verify_all(dir, &mut on_progress)
+}
+
+/// This is not generic, so that it is compiled and optimised in this crate.
+fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verified, Error> {
     let directory = Directory::for_reading(dir)?;
     // A backup may be running. In this order, the list of files includes all files of the listed snapshots.
     let (snapshots, files) = (directory.snapshots()?, directory.files()?);

@@ -22,6 +22,7 @@ use std::{
 
 use quorate_client::Client;
 use quorate_influxql::Engine;
+use quorate_protocol::boxed;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, oneshot},
@@ -77,6 +78,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`GatewayError`].
+    #[boxed]
     pub async fn start(
         client: Client,
         addr: SocketAddr,
@@ -89,6 +91,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`GatewayError`].
+    #[boxed]
     pub async fn start_at(
         client: Client,
         address: &ListenAddress,
@@ -191,6 +194,7 @@ impl Gateway {
 
     /// Stops accepting requests, and returns when the requests in progress are answered and the queues of subscriptions
     /// are delivered, or soon after `stop_timeout_ms`. The client stays open.
+    #[boxed]
     pub async fn stop(mut self) {
         self.service.stop.cancel();
         self.connections.close();
@@ -215,6 +219,7 @@ impl Gateway {
 
     /// Stops as [`Self::stop`] does, and then closes the client, which waits for the outstanding copies of answered
     /// writes. Returns whether all of those copies arrived.
+    #[boxed]
     pub async fn close(self) -> bool {
         let client = self.service.shared.store.client().clone();
         self.stop().await;
@@ -350,6 +355,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// A gateway whose cluster never answers.
+    #[boxed]
     pub(crate) async fn start(config: GatewayConfig) -> (Gateway, std::net::UdpSocket) {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let now = UnixTime::now();

@@ -7,6 +7,7 @@
 use std::{mem, sync::Arc};
 
 use quorate_client::Client;
+use quorate_protocol::boxed;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -55,6 +56,7 @@ impl Import {
     /// # Errors
     /// [`Error::Problems`] with everything that cannot be copied as it is. Other errors if an option is invalid, or one of
     /// the sides does not answer.
+    #[boxed]
     pub async fn plan(
         influx: Influx,
         client: &Client,
@@ -109,6 +111,7 @@ impl Import {
     ///
     /// # Errors
     /// If the cluster refuses one of them.
+    #[boxed]
     pub async fn create(&self) -> Result<(), Error> {
         for schema in &self.plan.schemas {
             self.sides.retry(|| create(&self.sides.client, schema)).await?;
@@ -121,6 +124,7 @@ impl Import {
     ///
     /// # Errors
     /// If one of the sides refuses a request, or fails for more than a minute.
+    #[boxed]
     pub async fn dry_run(&self) -> Result<Report, Error> {
         self.sides.options.state.as_deref().map(State::check).transpose()?;
         let switches = switch::find(&self.sides, &self.plan, &self.queries).await?;
@@ -158,6 +162,7 @@ impl Import {
     /// # Errors
     /// If one of the sides refuses a request, or fails for more than a minute, or the cluster stays busy for ten.
     /// Another run with the same state file continues the import.
+    #[boxed]
     pub async fn run(&self) -> Result<Report, Error> {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());

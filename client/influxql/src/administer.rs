@@ -8,7 +8,7 @@ mod statistics;
 mod users;
 
 use quorate_client::{Client, Code, admin::Change};
-use quorate_protocol::{definition::Edit, id::ShardId, name::shell_word};
+use quorate_protocol::{boxed, definition::Edit, id::ShardId, name::shell_word};
 
 pub use self::statistics::Statistic;
 use crate::{
@@ -26,6 +26,7 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::loss`].
+    #[boxed]
     pub async fn loss_of(
         &self,
         command: &Command,

@@ -7,7 +7,7 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, stream};
 use quorate_client::{Client, ClusterMap, Level, admin::Definitions};
-use quorate_protocol::point::time::unix_ns;
+use quorate_protocol::{boxed, point::time::unix_ns};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use crate::{
@@ -175,6 +175,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Statement`] if a text is invalid or too large, and [`Error::Limit`] if other queries keep the memory.
+    #[boxed]
     pub async fn parse(
         &self,
         text: &str,
@@ -188,6 +189,7 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::parse`].
+    #[boxed]
     pub async fn parse_commands(
         &self,
         text: &str,
@@ -307,6 +309,7 @@ impl Engine {
     ///
     /// # Errors
     /// The statement is a deletion that would be refused, or the cluster cannot say what it has.
+    #[boxed]
     pub async fn loss(
         &self,
         statement: &Statement,

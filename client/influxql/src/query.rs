@@ -11,6 +11,7 @@ use std::fmt;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Client, FromRow, Level};
+use quorate_protocol::boxed;
 
 pub use self::rows::RowStream;
 use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_commands};
@@ -116,6 +117,7 @@ impl Query {
     ///
     /// # Errors
     /// As [`Self::fetch_all`].
+    #[boxed]
     pub async fn execute(self) -> Result<(), Error> {
         let mut chunks = self.chunks();
         while chunks.try_next().await?.is_some() {}

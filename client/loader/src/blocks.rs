@@ -6,6 +6,7 @@
 use std::fmt;
 
 use quorate_client::Client;
+use quorate_protocol::boxed;
 
 use crate::{
     error::Error,
@@ -49,6 +50,7 @@ impl BlockLoader {
     ///
     /// # Errors
     /// If the rejects file cannot be written.
+    #[boxed]
     pub async fn push(&mut self, name: &str, text: &[u8]) -> Result<(), Error> {
         let mut cutter = Cutter::of(name.into());
         cutter.push(text);
@@ -70,6 +72,7 @@ impl BlockLoader {
     ///
     /// # Errors
     /// If the rejects file cannot be written.
+    #[boxed]
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.flush().await?;
         self.sender.drain().await?;

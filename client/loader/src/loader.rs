@@ -6,6 +6,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use quorate_client::{Client, Database};
+use quorate_protocol::boxed;
 use tokio::sync::Notify;
 
 use crate::{
@@ -116,6 +117,7 @@ impl Loader {
     ///
     /// # Errors
     /// If the database does not exist, or the load ends before its input does. The error includes the report so far.
+    #[boxed]
     pub async fn load(self, client: &Client) -> Result<Report, LoadError> {
         if let Some(report) = self.finished() {
             return Ok(report);

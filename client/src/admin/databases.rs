@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_protocol::{
+    boxed,
     change::{Change, PolicyChange, PolicySpec},
     code::Code,
     map::{ClusterMap, Policy},
@@ -128,6 +129,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::create_database_with`].
+    #[boxed]
     pub async fn create_database(self, name: &str) -> Result<(), Error> {
         self.create_database_with(name, &PolicyOptions::default()).await
     }
@@ -153,6 +155,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::AlreadyExists`] if the database exists with other settings; it stays as it is, and
     /// [`Self::alter_policy`] changes it. [`Code::Unauthorised`], [`Code::Invalid`]; [`Error::Unreachable`].
+    #[boxed]
     pub async fn create_database_with(
         self,
         name: &str,
@@ -166,6 +169,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::create_database_with`]; [`Code::DatabaseNotFound`].
+    #[boxed]
     pub async fn create_policy(
         self,
         database: &str,
@@ -183,6 +187,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::PolicyNotFound`], [`Code::Invalid`], [`Code::Unauthorised`]; as
     /// [`Self::change_metadata`].
+    #[boxed]
     pub async fn alter_policy(
         self,
         database: &str,
@@ -198,6 +203,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::alter_policy`].
+    #[boxed]
     pub async fn set_default_policy(self, database: &str, name: &str) -> Result<(), Error> {
         let (database, name) = (database.to_owned(), name.to_owned());
         self.change_metadata(Change::SetDefaultPolicy { database, name }).await.map(drop)
@@ -207,6 +213,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::alter_policy`].
+    #[boxed]
     pub async fn drop_policy(self, database: &str, name: &str) -> Result<(), Error> {
         let (database, name) = (database.to_owned(), name.to_owned());
         self.change_metadata(Change::DropPolicy { database, name }).await.map(drop)
@@ -216,6 +223,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    #[boxed]
     pub async fn drop_database(self, name: &str) -> Result<(), Error> {
         self.change_metadata(Change::DropDatabase { name: name.to_owned() }).await.map(drop)
     }
@@ -225,6 +233,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the client has never reached a node.
+    #[boxed]
     pub async fn databases(self) -> Result<Vec<String>, Error> {
         let map = self.fresh_map().await?;
         let mut names: Vec<String> = map.databases.iter().map(|it| it.name.clone()).collect();
@@ -259,6 +268,7 @@ impl Admin<'_> {
     }
 
     /// Fetches the map from a node.
+    #[boxed]
     pub(super) async fn fresh_map(self) -> Result<Arc<ClusterMap>, Error> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         self.core.reached(deadline).await?;

@@ -7,6 +7,7 @@ use std::{num::NonZeroU32, time::Duration};
 use aws_lc_rs::pbkdf2::{PBKDF2_HMAC_SHA256, derive};
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     change::Change,
     code::Code,
     definition::{
@@ -75,6 +76,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].
+    #[boxed]
     pub async fn define(self, edit: Edit) -> Result<(), Error> {
         self.change_metadata(Change::Define { edit }).await.map(drop).map_err(explain_old_node)
     }
@@ -83,6 +85,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::update_definitions`].
+    #[boxed]
     pub async fn definitions(self) -> Result<Definitions, Error> {
         self.fresh_map().await?;
         let mut known = Definitions::default();
@@ -96,6 +99,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.
+    #[boxed]
     pub async fn update_definitions(
         self,
         known: &mut Definitions,
@@ -129,6 +133,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the password is empty or longer than 1,024 bytes.
+    #[boxed]
     pub async fn hash_password(self, password: &str) -> Result<PasswordHash, Error> {
         if !(1..=MAX_PASSWORD).contains(&password.len()) {
             return Err(Error::refused(Code::Invalid, "a password must have 1 to 1,024 bytes"));
@@ -149,6 +154,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last failure, if no node has answered in time.
+    #[boxed]
     pub async fn check_password(
         self,
         name: &str,

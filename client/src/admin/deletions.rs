@@ -7,6 +7,7 @@ use std::{ops::RangeBounds, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     deletion::{Deletion, DeletionRequest, Deletions, MEASUREMENT_KEY, Predicate},
     map::Database,
@@ -117,6 +118,7 @@ impl Admin<'_> {
     /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
     /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a member runs an earlier version.
     /// After a [retryable](Error::retryable) error the deletion may or may not take effect, so repeat the call.
+    #[boxed]
     pub async fn delete(self, query: &DeleteQuery) -> Result<Deleted, Error> {
         self.send_deletion(query, false).await
     }
@@ -169,6 +171,7 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.4, and
     /// [`Code::TooLarge`] if the names take about 1 MiB or more.
+    #[boxed]
     pub async fn drop_measurements(
         self,
         database: &str,
@@ -184,6 +187,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`], [`Code::Unsupported`]; the code of the last failure if no
     /// node has answered within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    #[boxed]
     pub async fn deletions(self, database: &str) -> Result<Vec<Deletion>, Error> {
         let database = lookup::database(&*self.fresh_map().await?, database)?.id;
         let deadline = Instant::now() + self.core.config.meta_timeout;
@@ -199,6 +203,7 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::deletions`].
     #[doc(hidden)]
+    #[boxed]
     pub async fn deletion_set(
         self,
         of: &Database,
@@ -226,6 +231,7 @@ impl Admin<'_> {
         }
     }
 
+    #[boxed]
     async fn send_deletion(self, query: &DeleteQuery, drops: bool) -> Result<Deleted, Error> {
         let predicate = query.predicate()?;
         let map = self.fresh_map().await?;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{code::Code, map::NotWhole, message::MetaExport, restore::Metadata};
+use quorate_protocol::{boxed, code::Code, map::NotWhole, message::MetaExport, restore::Metadata};
 
 use super::Admin;
 use crate::{core::cluster::current::current_map, error::Error};
@@ -15,6 +15,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and [`Code::Unsupported`] if all nodes run
     /// an earlier version.
+    #[boxed]
     pub async fn export_metadata(self, timeout: Duration) -> Result<Metadata, Error> {
         current_map(self.core, timeout).await?;
         self.export(timeout).await.map(|(metadata, _)| metadata)

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::{NodeId, ShardId},
     message::{CheckFormat, Conversion, ConvertShard},
@@ -20,6 +21,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the version of one is not known.
+    #[boxed]
     pub async fn check_shard_format(self, format: u32, node: Option<NodeId>) -> Result<(), Error> {
         let (request, timeout) = (CheckFormat { format }, self.core.config.meta_timeout);
         match node {
@@ -38,6 +40,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`] and [`Self::check_shard_format`].
+    #[boxed]
     pub async fn convert_shard(
         self,
         shard: ShardId,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{code::Code, grant::ClientGrants, message::Grants};
+use quorate_protocol::{boxed, code::Code, grant::ClientGrants, message::Grants};
 
 use super::Admin;
 use crate::error::Error;
@@ -17,6 +17,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none
     /// is up within `timeout`.
+    #[boxed]
     pub async fn grants(self, timeout: Duration) -> Result<Vec<ClientGrants>, Error> {
         let request = |meta_index| Grants { meta_index };
         let (_, list) = self.core.ask_any(0, request, timeout).await?;

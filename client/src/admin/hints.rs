@@ -13,6 +13,7 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use futures_core::Stream;
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::{NodeId, Sequence},
     message::{
@@ -36,6 +37,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down. Later failures come through the stream.
+    #[boxed]
     pub async fn hints(
         self,
         node: NodeId,
@@ -56,6 +58,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the node's code; the work before the failure stays done. [`Error::Unreachable`] if the
     /// node is down or does not answer in time; it may then still do the work.
+    #[boxed]
     pub async fn retry_or_drop_hints(
         self,
         node: NodeId,
@@ -69,6 +72,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down. Damage is not an error, but part of the report.
+    #[boxed]
     pub async fn verify_hints(
         self,
         node: NodeId,
@@ -83,6 +87,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the holder is down.
+    #[boxed]
     pub async fn hint_fate(
         self,
         holder: NodeId,
@@ -100,6 +105,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    #[boxed]
     pub async fn transfer_hints(self, node: NodeId, timeout: Duration) -> Result<HandedOn, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         self.request(node, &HandOn { deadline_ms }, timeout.saturating_add(GRACE)).await
@@ -109,6 +115,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    #[boxed]
     pub async fn repair_marks(
         self,
         node: NodeId,

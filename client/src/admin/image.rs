@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::{
+    boxed,
     code::Code,
     frame::MAX_PAYLOAD,
     id::{NodeId, ShardId},
@@ -49,6 +50,7 @@ impl ImageDownload {
     ///
     /// # Errors
     /// [`Code::NotReady`] if the file has changed since the download began. [`Error::Unreachable`] if the node is lost.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         self.download.next().await.map_err(|error| node_error(&self.node, error))
     }
@@ -66,6 +68,7 @@ impl ImageUpload {
     ///
     /// # Errors
     /// The node is lost, or has refused an earlier piece. The upload must begin again.
+    #[boxed]
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         self.upload.write(bytes).await.map_err(|error| node_error(&self.node, error))
     }
@@ -75,6 +78,7 @@ impl ImageUpload {
     /// # Errors
     /// [`Code::Corrupt`] if the file is damaged or does not belong into the shard, [`Code::ClockSkew`] if it has versions
     /// from the future, and [`Code::AlreadyExists`] if the shard has stored rows meanwhile.
+    #[boxed]
     pub async fn finish(self) -> Result<(), Error> {
         self.upload.finish().await.map_err(|error| node_error(&self.node, error))
     }
@@ -86,6 +90,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`].
+    #[boxed]
     pub async fn download_image(
         self,
         shard: ShardId,
@@ -104,6 +109,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`], and [`Code::DiskFull`] if the node has no room for the file.
+    #[boxed]
     pub async fn upload_image(
         self,
         shard: ShardId,
@@ -122,6 +128,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`], or the rows do not belong into the shard.
+    #[boxed]
     pub async fn ingest_rows(
         self,
         shard: ShardId,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: usage is read from the structures that enforce the limits, so no use of a resource goes unreported.
 
-use quorate_protocol::{code::Code, id::NodeId};
+use quorate_protocol::{boxed, code::Code, id::NodeId};
 use quorate_transport::{
     pool::{PeerHandle, PeerState},
     usage::{ConnectionUsage, NodeTraffic},
@@ -58,6 +58,7 @@ impl<'a> Admin<'a> {
     /// Returns when this client finds that a node's disk or link holds up its answers. Run this beside a call to that node, if
     /// other nodes can take its place.
     #[doc(hidden)]
+    #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {
         self.core.stalled(node, || true).await;
         let name = self.core.name_of(node);

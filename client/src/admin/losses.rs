@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_protocol::message::ReportLoss;
+use quorate_protocol::{boxed, message::ReportLoss};
 
 use super::Admin;
 use crate::config::deadline_in;
@@ -14,6 +14,7 @@ use crate::config::deadline_in;
 impl Admin<'_> {
     /// Has every node raise a notice. The caller repeats the report, so failures are ignored.
     #[doc(hidden)]
+    #[boxed]
     pub async fn report_loss(self, report: &ReportLoss, timeout: Duration) {
         let mut nodes = self.core.pool.up();
         nodes.retain(|node| node.welcome().minor >= ReportLoss::MINOR);

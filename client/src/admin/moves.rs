@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     map::Wish,
     message::{ListMoves, MakeWish, MovePlan},
@@ -39,6 +40,7 @@ impl Admin<'_> {
     /// [`Code::Invalid`] with the reason if the wish can never be fulfilled, because the other
     /// nodes are too few or too full. [`Code::Unsupported`] while a member runs an earlier
     /// version. After a [retryable](Error::retryable) error, repeat the call.
+    #[boxed]
     pub async fn wish(self, wish: Wish) -> Result<MovePlan, Error> {
         self.send_wish(wish, false).await
     }
@@ -47,6 +49,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::wish`].
+    #[boxed]
     pub async fn preview_wish(self, wish: Wish) -> Result<MovePlan, Error> {
         self.send_wish(wish, true).await
     }
@@ -56,6 +59,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unsupported`] if all nodes run an earlier version, and the code of the last
     /// failure if no node has answered within `timeout`.
+    #[boxed]
     pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = |meta_index| ListMoves { meta_index, deadline_ms };

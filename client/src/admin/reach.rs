@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::NodeId,
     message::{DialBack, Probe, Relay, Unreached},
@@ -49,6 +50,7 @@ pub struct Direction {
 impl Admin<'_> {
     /// Has this client, each of these nodes and each of their gateways try to reach all of these nodes, and returns the
     /// directions that fail. Each attempt gets `timeout`.
+    #[boxed]
     pub async fn failing_directions(self, nodes: &[NodeId], timeout: Duration) -> Vec<Direction> {
         let mut asked = Vec::new();
         for node in nodes {
@@ -102,6 +104,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if the member runs an earlier
     /// version.
+    #[boxed]
     pub async fn dial_back(
         self,
         member: NodeId,

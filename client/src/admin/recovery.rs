@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::NodeId,
     message::{Recover, RecoverStep, Recovery, Standing},
@@ -29,6 +30,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node is up; [`Error::Refused`] with the node's code.
+    #[boxed]
     pub async fn recovery_status(
         self,
         timeout: Duration,
@@ -50,6 +52,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::recovery_status`].
+    #[boxed]
     pub async fn recover(self, node: NodeId, timeout: Duration) -> Result<Recovery, Error> {
         self.core.reached(deadline_in(timeout)).await?;
         let up = self.core.pool.up();

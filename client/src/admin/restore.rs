@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::StreamExt;
 use quorate_protocol::{
+    boxed,
     change::{Change, Outcome, PolicySpec},
     code::Code,
     consistency::Level,
@@ -73,6 +74,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::AlreadyExists`] if a database or another restore has the name. Otherwise as [`Self::change_metadata`].
+    #[boxed]
     pub async fn begin_restore(
         self,
         metadata: &Metadata,
@@ -89,6 +91,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::begin_restore`].
+    #[boxed]
     pub async fn begin_restores(
         self,
         metadata: &Metadata,
@@ -189,6 +192,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
+    #[boxed]
     pub async fn mark_loaded(self, shards: &[ShardId]) -> Result<(), Error> {
         self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
     }
@@ -199,6 +203,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unavailable`] with the reason if all of these shards wait, for example for owners that are down.
     /// [`Code::ShardGone`] if a shard has lost its only copy, so that it has to be loaded again.
+    #[boxed]
     pub async fn unreplicated_shards(
         self,
         restores: &[Restore],
@@ -262,6 +267,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
+    #[boxed]
     pub async fn restore_definitions(
         self,
         restores: &[Restore],
@@ -324,6 +330,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] while a shard is not loaded. Otherwise as [`Self::change_metadata`].
+    #[boxed]
     pub async fn finish_restores(
         self,
         restores: &[Restore],

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::{MetaIndex, NodeId, ShardId, Version},
     map::{ClusterMap, ShardPlace},
@@ -94,6 +95,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the node's code, such as `NotOwner`, or `Io` if stored data is damaged.
     /// [`Error::Unreachable`] if the node is down or does not answer in time.
+    #[boxed]
     pub async fn shard_digest(
         self,
         shard: ShardId,
@@ -111,6 +113,7 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, `StaleEpoch` if this client's map is out
     /// of date, and `Unsupported` if the node runs an earlier version.
+    #[boxed]
     pub async fn quorum_digest(
         self,
         shard: ShardId,
@@ -133,6 +136,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. Nodes of earlier versions answer only other nodes.
+    #[boxed]
     pub async fn shard_span(
         self,
         shard: ShardId,
@@ -158,6 +162,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    #[boxed]
     pub async fn shard_states(
         self,
         node: NodeId,
@@ -171,6 +176,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. Damage is not an error, but part of the report.
+    #[boxed]
     pub async fn verify_shard(
         self,
         shard: ShardId,

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     id::{MetaIndex, NodeId},
     message::{Member, MemberReport, NodeStatus, Status, Survey, Surveyed},
 };
@@ -40,6 +41,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node answers at all. [`Error::Refused`] if the last node that was asked refuses.
+    #[boxed]
     pub async fn cluster_status(self, timeout: Duration) -> Result<ClusterReport, Error> {
         let begun = Instant::now();
         self.core.reached(deadline_in(timeout)).await?;
@@ -56,6 +58,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    #[boxed]
     pub async fn node_status(self, node: NodeId, timeout: Duration) -> Result<NodeStatus, Error> {
         self.request(node, &Status {}, timeout).await
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a cluster with a member of an earlier version gets no such command, and restores work there without it.
 
-use quorate_protocol::{change::Change, code::Code};
+use quorate_protocol::{boxed, change::Change, code::Code};
 
 use super::Admin;
 use crate::error::Error;
@@ -13,6 +13,7 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::change_metadata`].
     #[doc(hidden)]
+    #[boxed]
     pub async fn stay_new(self) -> Result<bool, Error> {
         if self.core.pool.up().iter().any(|it| it.welcome().minor < Change::StayNew.minor()) {
             return Ok(false);

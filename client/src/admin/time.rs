@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::{NodeId, Version},
     message::{AcceptVersions, ConfirmTime, ReadClock, TimeConfirmed},
@@ -36,6 +37,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// The failure of a member, unless more than half of them answer. The call needs the role `admin`.
+    #[boxed]
     pub async fn cluster_time(self) -> Result<ClusterTime, Error> {
         self.confirm_up_to(0).await
     }
@@ -46,6 +48,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with [`Code::Invalid`] if the clocks have jumped to more than an hour after `now_ns`. Otherwise
     /// as [`Self::cluster_time`].
+    #[boxed]
     pub async fn confirm_time(self, now_ns: u64) -> Result<ClusterTime, Error> {
         let time = self.confirm_up_to(now_ns.saturating_add(LEEWAY_NS)).await?;
         self.core.forget_trusted_time();
@@ -59,6 +62,7 @@ impl Admin<'_> {
     /// The time by which anything may be given up for its age, from a reading that is renewed every ten seconds. Returns `None`
     /// if no node has ever told it. Every role may call this.
     #[doc(hidden)]
+    #[boxed]
     pub async fn trusted_time(self, timeout: Duration) -> Option<u64> {
         self.core.trusted_time(deadline_in(timeout)).await
     }
@@ -68,6 +72,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// The node does not answer, or a member runs an earlier release. The call needs the role `admin`.
+    #[boxed]
     pub async fn accept_versions(self, node: NodeId) -> Result<Option<Version>, Error> {
         let timeout = self.core.config.meta_timeout;
         let connection = self.core.dialled_connection(node, deadline_in(timeout)).await?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use quorate_protocol::{
+    boxed,
     change::Change,
     code::Code,
     grant::Access,
@@ -111,6 +112,7 @@ impl Admin<'_> {
     /// the token; its secret is lost, so revoke it. Also [`Code::DatabaseNotFound`], [`Code::Invalid`] and
     /// [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier version; and the errors of
     /// [`Self::change_metadata`].
+    #[boxed]
     pub async fn create_token(
         self,
         name: &str,
@@ -131,6 +133,7 @@ impl Admin<'_> {
     /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new token can be an
     /// admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier
     /// version; as [`Self::change_metadata`].
+    #[boxed]
     pub async fn grant_token(self, name: &str, rights: &TokenRights) -> Result<(), Error> {
         let TokenRights { admin, all, databases } = rights.clone();
         if admin {
@@ -145,6 +148,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    #[boxed]
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
         // Nodes create the lock themselves, except for those of earlier releases.
         let tokens = self.tokens(self.core.config.meta_timeout).await?;
@@ -160,6 +164,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] while the cluster has a token; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    #[boxed]
     pub async fn open_gateways(self) -> Result<(), Error> {
         let timeout = self.core.config.meta_timeout;
         // The list of tokens is at least as new as the client's map.
@@ -184,6 +189,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
     /// `timeout`, [`Code::Unsupported`] if all run an earlier version.
+    #[boxed]
     pub async fn tokens(self, timeout: Duration) -> Result<Vec<Token>, Error> {
         self.core.pool.wake();
         self.tokens_if_changed(0, timeout).await.map(|news| news.tokens.unwrap_or_default())
@@ -194,6 +200,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::tokens`].
+    #[boxed]
     pub async fn tokens_if_changed(
         self,
         edition: u64,

@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::StreamExt;
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::{MetaIndex, NodeId, ShardId},
     map::Shard,
@@ -96,6 +97,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with `DatabaseNotFound` or `Unauthorised`. [`Error::Unreachable`] if no node answers. Shards
     /// without an owner that answers are no error; see [`DatabaseUsage::unmeasured`].
+    #[boxed]
     pub async fn database_usage(self, database: &str) -> Result<DatabaseUsage, Error> {
         self.database_usage_with(database, |_, _| {}).await
     }
@@ -177,6 +179,7 @@ impl Admin<'_> {
         shards.iter().map(wanted).collect()
     }
 
+    #[boxed]
     async fn measure(self, node: NodeId, request: &Measure) -> Result<Measures, Error> {
         self.core.dialled_connection(node, Instant::now() + ALIVE).await?;
         let name = self.core.name_of(node);

@@ -5,6 +5,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_certs::{Credentials, Folder, Invitation, UnixTime};
+use quorate_protocol::boxed;
 use quorate_transport::{certificates, connection::Dialer, env::Env};
 use tokio::{runtime::Handle, time::Instant};
 
@@ -163,6 +164,7 @@ impl ClientBuilder {
     /// # Errors
     /// [`Error::Setup`] if a setting is wrong; nothing is dialled then. [`Error::Unreachable`] if no seed has
     /// sent a map within [`ClientConfig::connect_timeout`], with the reason of the last seed that failed.
+    #[boxed]
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.start(false)?;
         let deadline = Instant::now() + client.core.config.connect_timeout;

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_protocol::{code::Close, consistency::Level, id::NodeId};
+use quorate_protocol::{boxed, code::Close, consistency::Level, id::NodeId};
 use quorate_transport::{
     connection::{Connection, Lost},
     pool::{DownReason, Pass, PeerHandle, PeerState, Trust},
@@ -144,6 +144,7 @@ impl Core {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if it is down, or no node has been reached yet.
+    #[boxed]
     pub(crate) async fn dialled_connection(
         &self,
         node: NodeId,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     name::shell_word,
     pattern,
@@ -34,6 +35,7 @@ impl DeleteQuery {
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
+    #[boxed]
     pub async fn reaches_from_epoch_beyond_1970(&self, client: &Client) -> Result<bool, Error> {
         if !Self::is_near_epoch(self.from) || self.to <= AFTER_1970 {
             return Ok(false);
@@ -45,6 +47,7 @@ impl DeleteQuery {
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
+    #[boxed]
     pub async fn selects_values(&self, client: &Client) -> Result<bool, Error> {
         for query in self.first_of_each_policy(client).await? {
             if client.query(query).await?.next().await.transpose()?.is_some() {
@@ -60,6 +63,7 @@ impl DeleteQuery {
     /// # Errors
     /// [`Code::Invalid`] if a key is a field. The same if no series has a key, and the query selects series for that reason.
     /// Otherwise as [`Client::preview_delete`].
+    #[boxed]
     pub async fn check_tag_keys(&self, client: &Client) -> Result<(), Error> {
         let mut keys = BTreeMap::new();
         tested_keys(&self.condition, false, &mut keys);

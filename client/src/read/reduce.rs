@@ -77,7 +77,7 @@ pub(crate) async fn reduce(
 impl ReducedStream {
     /// Returns the next share, or `None` at the end. An error ends the stream.
     pub async fn next(&mut self) -> Option<Result<(Bytes, Reduced), Error>> {
-        poll_fn(|context| self.items.poll_next(context)).await
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 }
 

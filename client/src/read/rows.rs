@@ -46,7 +46,7 @@ impl RowStream {
     /// Returns the next series key with its rows, or `None` at the end. A long series comes in several pieces, which
     /// follow each other in order of time, or newest first if the query says so. An error ends the stream.
     pub async fn next(&mut self) -> Option<Result<(Bytes, Rows), Error>> {
-        poll_fn(|context| self.items.poll_next(context)).await
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Yields to the runtime if the application has been reading for a long time.

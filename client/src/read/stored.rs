@@ -6,7 +6,7 @@
 use std::{fmt, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{code::Code, consistency::Level, id::ShardId, rows::Rows};
+use quorate_protocol::{boxed, code::Code, consistency::Level, id::ShardId, rows::Rows};
 
 use super::{
     owners::budget::Budget,
@@ -63,6 +63,7 @@ impl StoredRows {
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
         self.0.owners.ask_ahead();
         self.0.next().await

@@ -30,7 +30,7 @@ pub struct TypedStream<T> {
 }
 
 impl<T: FromRow> TypedStream<T> {
-    pub(super) fn new(series: RowStream, newest_first: bool) -> Self {
+    pub(crate) fn new(series: RowStream, newest_first: bool) -> Self {
         Self { series, rows: None, newest_first, _item: PhantomData }
     }
 

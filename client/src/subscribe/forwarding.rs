@@ -9,6 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_protocol::{
+    boxed,
     id::NodeId,
     message::{BatchName, ShardPosition},
 };
@@ -36,6 +37,7 @@ pub(super) enum Kind<'a> {
 impl Group {
     /// Starts a subscription for forwarding: from a position, or else from now on.
     #[doc(hidden)]
+    #[boxed]
     pub async fn forward(
         &self,
         (database, policy): (&str, &str),

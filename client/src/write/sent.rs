@@ -6,6 +6,7 @@ use std::{fmt, sync::Arc};
 
 use quorate_protocol::{
     batch::Batch,
+    boxed,
     consistency::Level,
     id::{MetaIndex, Version},
 };
@@ -61,6 +62,7 @@ impl Sent {
     /// # Errors
     /// As [`Client::write`](crate::Client::write). The error identifies rows by their positions in the batch, so
     /// [`Client::resend`](crate::Client::resend) needs a batch that was filled in the same way.
+    #[boxed]
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);

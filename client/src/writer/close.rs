@@ -8,6 +8,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use quorate_protocol::boxed;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
@@ -23,6 +24,7 @@ impl Writer {
     /// Use this in a process that must end soon. From now on, points are retried for at most the write `timeout`
     /// (default 10 s), even if more of their `retry_for` is left; [`Self::finish`] allows the full time. A spooled
     /// writer then sends its spooled points, for at most [`Spool::close_timeout`](crate::spool::Spool::close_timeout).
+    #[boxed]
     pub async fn close(&self) {
         // A second call does not extend the deadline.
         let _ = self.shared.closed_at.set(Instant::now());
@@ -35,6 +37,7 @@ impl Writer {
     /// # Errors
     /// [`GivenUp`] if any point has failed since the writer was created. Points that remain in the spool have not
     /// failed; [`Self::spool`] counts them.
+    #[boxed]
     pub async fn finish(&self) -> Result<(), GivenUp> {
         self.end().await;
         let stats = self.stats();
@@ -116,6 +119,7 @@ impl Closing {
     }
 
     /// Unlocks the spools. Call this only when no batch is left that could need its spool.
+    #[boxed]
     pub(crate) async fn finish(self) {
         for store in self.0.iter().filter_map(|writer| writer.shared.store.as_ref()) {
             store.finish().await;

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_protocol::{hash::series_hash, point::Point};
+use quorate_protocol::{boxed, hash::series_hash, point::Point};
 use tokio::{
     sync::{Semaphore, oneshot},
     time::{Instant, timeout_at},
@@ -15,6 +15,7 @@ use super::{NewPoint, Pending, PushError, Writer, full, key::Key};
 impl Writer {
     /// Like [`Self::push`], for all of these points or none. The results are in the order of the points.
     #[doc(hidden)]
+    #[boxed]
     pub async fn push_together(&self, points: &[Point]) -> Result<Vec<Pending>, PushError> {
         let (shared, begun) = (&self.shared, Instant::now());
         let all = shared.config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);

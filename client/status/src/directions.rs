@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_client::{Client, admin::Dialler};
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{boxed, id::NodeId};
 
 use crate::Survey;
 
@@ -28,6 +28,7 @@ pub fn cannot_reach(diallers: &[String], name: &str, addr: &str, reason: Option<
 
 impl Survey {
     /// Tries all directions between the nodes that have answered, and records those that fail.
+    #[boxed]
     pub async fn try_directions(&mut self, client: &Client, timeout: Duration) {
         let living = Vec::from_iter(self.answers().map(|it| it.node));
         self.failing = client.admin().failing_directions(&living, timeout).await;

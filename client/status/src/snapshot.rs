@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_protocol::{
+    boxed,
     id::{NodeId, ShardId},
     message::MovePlan,
 };
@@ -28,6 +29,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Takes a snapshot, and gives each node the usual time to answer.
+    #[boxed]
     pub async fn take(client: &Client) -> Self {
         let moves = client.admin().moves(STATUS_TIMEOUT);
         let (status, moves) = tokio::join!(Self::within(client, STATUS_TIMEOUT), moves);
@@ -35,6 +37,7 @@ impl Snapshot {
     }
 
     /// Takes a snapshot without the moves, and gives each node this long to answer.
+    #[boxed]
     pub async fn within(client: &Client, timeout: Duration) -> Self {
         let (mut survey, replicas) = Survey::with_replicas(client, timeout).await;
         survey.try_directions(client, timeout).await;

@@ -10,6 +10,7 @@ use std::{
 
 use quorate_client::{Client, ClusterReport, admin::Direction};
 use quorate_protocol::{
+    boxed,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{MemoryUse, NodeStatus, Notice, QueueStatus, RaftRole},
@@ -58,11 +59,13 @@ const REDUNDANT_NOTICES: [&str; 2] = ["journal_stopped", "shards_stopped"];
 
 impl Survey {
     /// Asks all active members.
+    #[boxed]
     pub async fn take(client: &Client) -> Self {
         Self::with_replicas(client, STATUS_TIMEOUT).await.0
     }
 
     /// Asks all active members for their status and their replicas.
+    #[boxed]
     pub async fn with_replicas(client: &Client, timeout: Duration) -> (Self, Replicas) {
         match client.admin().cluster_status(timeout).await {
             Ok(report) => {
@@ -122,9 +125,15 @@ impl Survey {
     /// Asks only the wanted members, each over a direct connection.
     pub async fn of(client: &Client, wanted: impl Fn(NodeId) -> bool) -> Self {
         let map = client.map();
+        let nodes = map.active_nodes().map(|node| node.id).filter(|id| wanted(*id)).collect();
+        Self::of_nodes(client, map, nodes).await
+    }
+
+    #[boxed]
+    async fn of_nodes(client: &Client, map: Arc<ClusterMap>, nodes: Vec<NodeId>) -> Self {
         let mut asked = JoinSet::new();
-        for node in map.active_nodes().filter(|node| wanted(node.id)) {
-            let (client, id) = (client.clone(), node.id);
+        for id in nodes {
+            let client = client.clone();
             asked.spawn(
                 async move { (id, client.admin().node_status(id, STATUS_TIMEOUT).await.ok()) },
             );

@@ -8,6 +8,7 @@ use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     frame::MAX_PAYLOAD,
     id::{MetaIndex, ShardId},
@@ -102,6 +103,7 @@ impl Download {
     ///
     /// # Errors
     /// The failure of the request; `Io` means that the file is damaged.
+    #[boxed]
     pub async fn begin(
         connection: Arc<Connection>,
         shard: ShardId,
@@ -145,6 +147,7 @@ impl Download {
     /// # Errors
     /// `NotReady` if the file has changed, and `Corrupt` if it does not match its checksum. The download cannot continue
     /// after an error.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         let Image { stamp, bytes, checksum, .. } = self.image;
         while self.asked < bytes && !self.window.is_full() {
@@ -186,6 +189,7 @@ impl Upload {
     ///
     /// # Errors
     /// The failure of the request, such as `DiskFull`.
+    #[boxed]
     pub async fn begin(
         connection: Arc<Connection>,
         shard: ShardId,
@@ -203,6 +207,7 @@ impl Upload {
     ///
     /// # Errors
     /// The failure of an earlier piece. The upload cannot continue after an error.
+    #[boxed]
     pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
         while !bytes.is_empty() {
             if self.window.is_full() {
@@ -222,6 +227,7 @@ impl Upload {
     /// # Errors
     /// `Corrupt` if the file is damaged or does not belong into the shard, and `AlreadyExists` if the shard has stored
     /// rows meanwhile. The shard is unchanged then.
+    #[boxed]
     pub async fn finish(mut self) -> Result<(), RequestError> {
         while self.window.next().await?.is_some() {}
         let checksum = self.hasher.digest128();

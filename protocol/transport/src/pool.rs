@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{code::Close, id::NodeId, map::Node};
+use quorate_protocol::{boxed, code::Close, id::NodeId, map::Node};
 use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
@@ -295,6 +295,7 @@ impl Pool {
     }
 
     /// Closes all connections and waits until every task has ended. The pool never connects again.
+    #[boxed]
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.dialer.shutdown().await;
@@ -302,6 +303,7 @@ impl Pool {
     }
 
     /// As [`Self::shutdown`], and closes the endpoint, for processes that own it and do not listen on it.
+    #[boxed]
     pub async fn shutdown_endpoint(&self) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         self.shutdown().await;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate_protocol::{change::Change, definition::Edit, id::Version, map::ClusterMap};
+use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::define;
 use crate::{
@@ -101,6 +101,7 @@ impl Engine {
     ///
     /// # Errors
     /// The query could never write, another one has its name, or the cluster does not answer.
+    #[boxed]
     pub async fn create_continuous_query(
         &self,
         query: &ContinuousQuery,

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use quorate_protocol::{batch::Values, point::time::unix_ns};
+use quorate_protocol::{batch::Values, boxed, point::time::unix_ns};
 
 use super::lists::date;
 use crate::{
@@ -49,6 +49,7 @@ impl Engine {
     ///
     /// # Errors
     /// No node answers.
+    #[boxed]
     pub async fn statistics(&self) -> Result<Vec<Statistic>, Error> {
         let client = self.cluster()?;
         let ((active, begun), map) = (self.running.counts(), fresh_map(client).await?);

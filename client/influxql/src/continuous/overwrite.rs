@@ -9,6 +9,7 @@ use std::{ops::Range, sync::Arc};
 use futures_util::StreamExt;
 use quorate_client::{Client, admin::Definitions};
 use quorate_protocol::{
+    boxed,
     definition::{ContinuousQuery, History},
     id::Version,
 };
@@ -35,6 +36,7 @@ impl Overwrite {
     ///
     /// # Errors
     /// The query cannot be read.
+    #[boxed]
     pub async fn new(
         client: &Client,
         known: &Definitions,
@@ -52,6 +54,7 @@ impl Overwrite {
     ///
     /// # Errors
     /// The query cannot be read.
+    #[boxed]
     pub async fn by_the_rule(
         client: &Client,
         known: &Definitions,

@@ -21,6 +21,7 @@ use quorate_client::{
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
+    boxed,
     definition::{self, History, Tally},
     deletion::Deletions,
     hash::series_hash,
@@ -230,6 +231,7 @@ impl Executor {
     ///
     /// # Errors
     /// The run has failed as a whole. It may have written some results.
+    #[boxed]
     pub async fn run(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -249,6 +251,7 @@ impl Executor {
     ///
     /// # Errors
     /// As [`Self::run`].
+    #[boxed]
     pub async fn repeat(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -261,6 +264,7 @@ impl Executor {
     }
 
     /// Counts what [`Purpose::Overwrite`] would do, and writes nothing.
+    #[boxed]
     pub(super) async fn preview(
         self: &Arc<Self>,
         (windows, due): (Range<i64>, i64),

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use quinn::crypto::rustls::QuicClientConfig;
 use quorate_certs::{Credentials, Identity, PeerError, SERVER_NAME};
 use quorate_protocol::{
+    boxed,
     code::Close,
     frame::{Frame, FrameError, Message},
     hello::{ALPN, Hello, INTRODUCED, Introduction, MINOR, Welcome},
@@ -304,6 +305,7 @@ impl Dialer {
     ///
     /// # Errors
     /// As [`Self::dial`], and [`ConnectError::WrongNode`] if the certificate has another name.
+    #[boxed]
     pub async fn dial_named(
         &self,
         addr: &str,

@@ -5,10 +5,14 @@
 //! so the peer stops working on it. Endless answers never use up the streams of other requests. Scans, watches of the
 //! map and snapshots use such streams.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    marker::PhantomData,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
+    boxed,
     frame::{Frame, MAX_PAYLOAD, Message, flags},
     message::{
         Failure, Request,
@@ -30,12 +34,19 @@ use crate::lane::{
 /// The frames that answer one request, in order of arrival.
 #[derive(Debug)]
 pub struct ReplyStream<R> {
+    frames: Frames,
+    _request: PhantomData<fn() -> R>,
+}
+
+/// The part of a [`ReplyStream`] that is the same for all requests, and so is compiled once.
+#[derive(Debug)]
+struct Frames {
+    op: u16,
     connection: Arc<Connection>,
     writer: FrameWriter,
     reader: FrameReader,
     done: bool,
     _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
-    _request: std::marker::PhantomData<fn() -> R>,
 }
 
 impl Connection {
@@ -49,7 +60,7 @@ impl Connection {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<ReplyStream<R>, RequestError> {
-        self.send_frames(split(request, payload)?, deadline).await
+        self.send_frames(R::OP, split(request, payload)?, deadline).await.map(ReplyStream::new)
     }
 
     /// Like [`Self::open_stream`], for a request without a payload. `more` is appended to the request's fields: peers
@@ -67,15 +78,18 @@ impl Connection {
         let frames = frames.into_iter().map(|frame| frame.with_more(more));
         let frames = frames.collect::<Result<Vec<Frame>, _>>();
         let frames = frames.map_err(|error| NotSent::Invalid(error.to_string()));
-        self.send_frames(frames.map_err(RequestError::NotSent)?, deadline).await
+        let frames = frames.map_err(RequestError::NotSent)?;
+        self.send_frames(R::OP, frames, deadline).await.map(ReplyStream::new)
     }
 
-    async fn send_frames<R: Request>(
+    #[boxed]
+    async fn send_frames(
         self: &Arc<Self>,
+        op: u16,
         frames: Vec<Frame>,
         deadline: Instant,
-    ) -> Result<ReplyStream<R>, RequestError> {
-        if credited(R::OP) {
+    ) -> Result<Frames, RequestError> {
+        if credited(op) {
             return Err(RequestError::NotSent(NotSent::Invalid(
                 "credit is for lanes: use `request`".into(),
             )));
@@ -83,7 +97,7 @@ impl Connection {
         let late = |_| RequestError::NotSent(NotSent::Deadline);
         let opened = timeout_at(deadline, async {
             // The semaphores are never closed. If the connection is lost, `open_bi` reports it.
-            let (share, slots) = match (is_query(R::OP), is_endless(R::OP)) {
+            let (share, slots) = match (is_query(op), is_endless(op)) {
                 (true, _) => (Some(&self.queries), &self.streams),
                 (_, true) if self.calls.is_apart() => (None, &self.endless),
                 (_, true) => (Some(&self.endless), &self.streams),
@@ -106,15 +120,15 @@ impl Connection {
                 return Err(RequestError::NotSent(NotSent::Disconnected(Lost::Local)));
             }
         };
-        let mut stream = ReplyStream {
+        let mut stream = Frames {
+            op,
             connection: Arc::clone(self),
             writer: FrameWriter::new(send),
             reader: FrameReader::new(recv),
             done: false,
             _slots: slot,
-            _request: std::marker::PhantomData,
         };
-        stream.writer.set_priority(Class::of(R::OP).priority());
+        stream.writer.set_priority(Class::of(op).priority());
         let owed = Owed::new(&self.state);
         let written = timeout_at(deadline, stream.writer.write(&frames)).await;
         drop(owed);
@@ -164,12 +178,16 @@ impl Connection {
 }
 
 impl<R: Request> ReplyStream<R> {
+    fn new(frames: Frames) -> Self {
+        Self { frames, _request: PhantomData }
+    }
+
     /// Returns the next frame of the answer, or `None` after the last frame. This method is cancel safe.
     ///
     /// # Errors
     /// See [`RequestError`]. The stream ends after an error.
     pub async fn next(&mut self) -> Result<Option<Reply<R>>, RequestError> {
-        match self.frame().await? {
+        match self.frames.next().await? {
             Some(frame) => reply::<R>(&frame).map(Some),
             None => Ok(None),
         }
@@ -182,18 +200,31 @@ impl<R: Request> ReplyStream<R> {
     pub async fn next_with_more<T: DeserializeOwned>(
         &mut self,
     ) -> Result<Option<(Reply<R>, Option<T>)>, RequestError> {
-        let Some(frame) = self.frame().await? else { return Ok(None) };
+        let Some(frame) = self.frames.next().await? else { return Ok(None) };
         let reply = reply::<R>(&frame)?;
         Ok(Some((reply, frame.message_with_more::<R::Reply, T>()?.1)))
     }
 
-    async fn frame(&mut self) -> Result<Option<Frame>, RequestError> {
+    async fn join(&mut self, limit: usize) -> Result<Reply<R>, RequestError> {
+        let Some(first) = self.frames.next().await? else {
+            return Err(RequestError::Lost(Lost::Local));
+        };
+        let (body, payload) = reply::<R>(&first)?;
+        if self.frames.done {
+            return Ok((body, payload));
+        }
+        Ok((body, self.frames.join(payload, limit).await?))
+    }
+}
+
+impl Frames {
+    async fn next(&mut self) -> Result<Option<Frame>, RequestError> {
         if self.done {
             return Ok(None);
         }
         let state = Arc::clone(&self.connection.state);
         // A watch may be silent indefinitely. On every other stream, silence counts towards `mute_after`.
-        let owed = (!is_endless(R::OP)).then(|| Owed::new(&state));
+        let owed = (!is_endless(self.op)).then(|| Owed::new(&state));
         let frame = self.reader.next().await;
         drop(owed);
         match frame {
@@ -206,16 +237,11 @@ impl<R: Request> ReplyStream<R> {
         }
     }
 
-    async fn join(&mut self, limit: usize) -> Result<Reply<R>, RequestError> {
-        let Some(first) = self.frame().await? else {
-            return Err(RequestError::Lost(Lost::Local));
-        };
-        let (body, payload) = reply::<R>(&first)?;
-        if self.done {
-            return Ok((body, payload));
-        }
+    /// Appends the payloads of the remaining frames to that of the first.
+    #[boxed]
+    async fn join(&mut self, payload: Bytes, limit: usize) -> Result<Bytes, RequestError> {
         let mut whole = BytesMut::from(payload);
-        while let Some(frame) = self.frame().await? {
+        while let Some(frame) = self.next().await? {
             if frame.op == Failure::OP {
                 return Err(RequestError::Failure(frame.message()?));
             }
@@ -230,7 +256,7 @@ impl<R: Request> ReplyStream<R> {
             }
             whole.extend_from_slice(&frame.payload);
         }
-        Ok((body, whole.freeze()))
+        Ok(whole.freeze())
     }
 
     fn failed(&mut self, error: StreamError) -> RequestError {
@@ -245,7 +271,7 @@ impl<R: Request> ReplyStream<R> {
     }
 }
 
-impl<R> Drop for ReplyStream<R> {
+impl Drop for Frames {
     fn drop(&mut self) {
         if !self.done {
             self.reader.stop();
