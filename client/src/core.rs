@@ -26,6 +26,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
     id::{BatchId, MetaIndex, NodeId, Version},
@@ -208,6 +209,12 @@ impl Core {
     pub(crate) fn observe(&self, version: Version, index: MetaIndex) -> bool {
         self.topology.want(index);
         self.versions.observe(version)
+    }
+
+    /// Starts a background task that most writes and reads do not need. Tokio's code for a task is compiled again for each
+    /// type of future, so these tasks are boxed to share one type.
+    pub(crate) fn spawn_cold(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(task.boxed());
     }
 
     pub(crate) fn next_batch_id(&self) -> BatchId {

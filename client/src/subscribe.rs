@@ -402,7 +402,7 @@ async fn start(
         _alive: Arc::clone(&group.client.alive),
         _ends: stop.clone().drop_guard(),
     };
-    core.tasks.spawn(run(Arc::clone(&shared), stop));
+    core.spawn_cold(run(Arc::clone(&shared), stop));
     begun(&shared, deadline).await?;
     shared.shards().begun();
     Ok(subscription)

@@ -33,6 +33,7 @@ use std::{
 
 pub(crate) use close::Writers;
 pub use config::WriterConfig;
+use futures_util::FutureExt;
 use quorate_protocol::{
     batch::Batch,
     boxed,
@@ -176,8 +177,7 @@ impl Writers {
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
         let target = Arc::new(Target::new(core, database, spool.create_database));
-        core.tasks
-            .spawn(Replay::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
+        core.spawn_cold(Replay::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
         Ok(self.start(target, config, Some(store)))
     }
 
@@ -431,7 +431,7 @@ impl Shared {
 
     /// The writer's tasks belong to the client, so that closing it waits for them.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.core.tasks.spawn_on(work, &self.runtime);
+        self.core.tasks.spawn_on(work.boxed(), &self.runtime);
     }
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 mod distinct;
 
 pub use self::distinct::{Distinct, scale};
+use crate::cold::ColdSort;
 
 /// The memory above which a footprint keeps smaller samples and fewer tags.
 const MAX_BYTES: usize = 16 << 20;
@@ -92,10 +93,10 @@ impl MeasurementFootprint {
     /// Keeps this many hashes of each sample, and this many of the tags with the most values.
     fn keep(&mut self, most: usize) {
         if self.tags.len() > most {
-            self.tags.sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));
+            self.tags.cold_sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));
             self.tags.truncate(most);
             self.tags.shrink_to_fit();
-            self.tags.sort_by(|a, b| a.key.cmp(&b.key));
+            self.tags.cold_sort_by(|a, b| a.key.cmp(&b.key));
         }
         self.series.keep(most);
         self.tags.iter_mut().for_each(|tag| tag.values.keep(most));
@@ -112,7 +113,7 @@ fn join<T>(ours: &mut Vec<T>, theirs: Vec<T>, name: fn(&T) -> &Bytes, add: fn(&m
         }
     }
     if ours.len() > known {
-        ours.sort_by(|a, b| name(a).cmp(name(b)));
+        ours.cold_sort_by(|a, b| name(a).cmp(name(b)));
     }
 }
 

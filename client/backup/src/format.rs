@@ -11,6 +11,7 @@ use std::{fmt, path::Path};
 
 use quorate_protocol::{
     aggregate::Windows,
+    cold::ColdSort,
     id::ShardId,
     map::{Database, Group, Policy},
     restore::Metadata,
@@ -230,7 +231,7 @@ pub(crate) fn shards(
             shards.extend(groups.flat_map(|group| &group.shards).map(|shard| shard.id));
         }
     }
-    shards.sort_unstable();
+    shards.cold_sort();
     shards
 }
 

@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use hyper::{HeaderMap, Method, StatusCode, header::HOST, http::uri::Authority};
 use quorate_client::{Access as Rights, Client, ClusterMap, Token};
 use quorate_influxql::{Name, Owner};
@@ -107,7 +108,8 @@ impl Access {
     pub(crate) async fn start(client: &Client, config: &GatewayConfig) -> Self {
         let (open, allowed_hosts) = (config.open, config.allowed_hosts.clone());
         let (tell, mut known) = watch::channel(None);
-        let following = (!open).then(|| tokio::spawn(token_cache::follow(client.clone(), tell)));
+        let following =
+            (!open).then(|| tokio::spawn(token_cache::follow(client.clone(), tell).boxed()));
         if !open {
             let _ = timeout(FIRST, known.wait_for(Option::is_some)).await;
         }

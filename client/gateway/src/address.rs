@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_protocol::cold::ColdSort;
 use serde::{Deserialize, Serialize};
 use tokio::{io::Interest, net::UdpSocket, time::timeout};
 
@@ -114,7 +115,7 @@ impl DatagramSender {
         }
         // InfluxDB sends to IPv4, so a receiver that has worked with it listens there, whatever its firewall answers.
         let mut found = found.to_vec();
-        found.sort_by_key(SocketAddr::is_ipv6);
+        found.cold_sort_by_key(SocketAddr::is_ipv6);
         let mut failure = io::Error::other("the name has no address");
         for (at, to) in found.iter().enumerate() {
             match send_first(*to, datagram, at + 1 < found.len()).await {

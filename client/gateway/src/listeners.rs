@@ -9,6 +9,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use futures_util::FutureExt;
 use quorate_client::{
     Batch, Point,
     line::{self, Options, Precision},
@@ -183,13 +184,15 @@ impl Bound {
         let inlet = Arc::new(Inlet { queue, losses: Arc::clone(&losses), stop: stop.clone() });
         let mut listeners = Vec::new();
         for (udp, tcp) in self.sockets {
-            tasks.spawn(datagrams::receive(udp, Arc::clone(&inlet)));
+            tasks.spawn(datagrams::receive(udp, Arc::clone(&inlet)).boxed());
             listeners.extend(tcp);
         }
         if !listeners.is_empty() {
-            tasks.spawn(connections::serve(listeners, connections::most(&shared.config), inlet));
+            tasks.spawn(
+                connections::serve(listeners, connections::most(&shared.config), inlet).boxed(),
+            );
         }
         let delivery = Delivery { shared: Arc::clone(shared), addr: self.addr, format, to, losses };
-        tasks.spawn(delivery.run(parcels, end.clone()));
+        tasks.spawn(delivery.run(parcels, end.clone()).boxed());
     }
 }

@@ -20,6 +20,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures_util::FutureExt;
 use quorate_client::Client;
 use quorate_influxql::Engine;
 use quorate_protocol::boxed;
@@ -126,25 +127,26 @@ impl Gateway {
         let end = CancellationToken::new();
         let service = Service { shared, tls, stop: end.child_token(), end };
         let (finish, deadline) = oneshot::channel();
-        let jobs =
-            Some((tokio::spawn(jobs::run(Arc::clone(&service.shared), addr, deadline)), finish));
+        let jobs = jobs::run(Arc::clone(&service.shared), addr, deadline).boxed();
+        let jobs = Some((tokio::spawn(jobs), finish));
         let gateway =
             Self { addr, service: service.clone(), connections: TaskTracker::new(), jobs };
         if let (Some(tls), Some(pair)) = (service.tls.clone(), pair) {
             let (every, stop) = (service.shared.config.tls_poll(), service.stop.clone());
-            gateway.connections.spawn(stop.run_until_cancelled_owned(async move {
-                tls.follow(pair, every).await;
-            }));
+            let following =
+                stop.run_until_cancelled_owned(async move { tls.follow(pair, every).await });
+            gateway.connections.spawn(following.map(drop).boxed());
         }
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
-        gateway.connections.spawn(freeing);
+        gateway.connections.spawn(freeing.map(drop).boxed());
         for other in others {
             other.spawn(&service.shared, &gateway.connections, (&service.stop, &service.end));
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
-        gateway.connections.spawn(accept_all(listeners, service, gateway.connections.clone()));
+        let accepting = accept_all(listeners, service, gateway.connections.clone());
+        gateway.connections.spawn(accepting.boxed());
         Ok(gateway)
     }
 

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_protocol::cold::ColdSort;
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -44,7 +45,7 @@ impl ListenAddress {
         // `localhost` has ::1 also where IPv6 is turned off.
         let mut own = Vec::from_iter(found.filter(|addr| std::net::UdpSocket::bind(addr).is_ok()));
         own.iter_mut().for_each(|addr| addr.set_port(port));
-        own.sort();
+        own.cold_sort();
         own.dedup();
         if own.is_empty() {
             return Err(failed("the name has no address of this machine".to_owned()));

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use chrono::DateTime;
-use quorate_protocol::{change::PolicySpec, schema::FieldType};
+use quorate_protocol::{change::PolicySpec, cold::ColdSort, schema::FieldType};
 
 use crate::{
     error::Error,
@@ -179,7 +179,7 @@ fn group_span(start: &str, end: &str) -> Option<Span> {
 
 /// The parts of the groups that lie `within` a range. Groups can overlap after their duration was changed.
 fn disjoint(mut groups: Vec<Span>, within: Span) -> Vec<Span> {
-    groups.sort();
+    groups.cold_sort();
     let mut spans: Vec<Span> = Vec::new();
     for group in groups {
         let first = spans.last().map_or(within.first, |before| before.last + 1);
@@ -327,7 +327,7 @@ async fn put_newest_types_first(
             match last_value(sides, &scope, (field, kinds), period.span).await? {
                 Some(last) => {
                     let newest = last.kind(kinds);
-                    kinds.sort_by_key(|kind| Some(*kind) != newest);
+                    kinds.cold_sort_by_key(|kind| Some(*kind) != newest);
                 }
                 None => mixed.push((field, kinds)),
             }

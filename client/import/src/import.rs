@@ -7,7 +7,7 @@
 use std::{mem, sync::Arc};
 
 use quorate_client::Client;
-use quorate_protocol::boxed;
+use quorate_protocol::{boxed, cold::ColdSort};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -243,7 +243,7 @@ impl Import {
         }
         pool.finish().await?.into_iter().for_each(keep);
         // In this order the cluster fills one shard group after another. It keeps few open, and compacts each only once.
-        portions.sort_by(|a, b| order(a).cmp(&order(b)));
+        portions.cold_sort_by(|a, b| order(a).cmp(&order(b)));
         Ok((portions, partials))
     }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate_client::{
     Client,
     backoff::{Backoff, Retries},
@@ -100,7 +101,7 @@ impl<T: Send + 'static> Pool<T> {
         {
             self.results.push(ended??);
         }
-        self.tasks.spawn(task);
+        self.tasks.spawn(task.boxed());
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 //! the cluster. A user who has a password in Quorate is not changed.
 
 use quorate_influxql::Name;
-use quorate_protocol::{definition::Edit, grant::Access};
+use quorate_protocol::{cold::ColdSort, definition::Edit, grant::Access};
 
 use crate::{
     error::Error,
@@ -133,7 +133,7 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
     }
     if !locked.is_empty() {
         // The first password closes the gateways, so it must be that of an admin.
-        locked.sort_by_key(|user| !user.admin);
+        locked.cold_sort_by_key(|user| !user.admin);
         let statements =
             locked.iter().map(|user| format!("\n  SET PASSWORD FOR {} = '...'", Name(&user.name)));
         sides.options.emit(Event::Note(&format!(

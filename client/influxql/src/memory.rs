@@ -17,6 +17,7 @@ use quorate_client::{
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial},
     batch::Column,
+    cold::ColdSort,
     id::{DatabaseId, FieldId, GroupId, PolicyId, Version},
     map::{ClusterMap, Database, Field, Group, Measurement, Policy},
     point::{Point, key::SeriesName},
@@ -231,7 +232,7 @@ impl Store {
                 truncation: None,
             };
             policy.groups.push(Arc::new(group));
-            policy.groups.sort_by_key(|group| group.start);
+            policy.groups.cold_sort_by_key(|group| group.start);
         }
     }
 

@@ -15,6 +15,7 @@ use quorate_influxql::{
     ast::{Action, Manage, PolicyChange},
     parse,
 };
+use quorate_protocol::cold::ColdSort;
 
 use crate::{
     error::Error,
@@ -61,7 +62,7 @@ impl Creation {
             return Err(Error::Content { name: input.name.clone(), reason });
         }
         let mut policies: Vec<_> = declared.into_iter().filter(is_chosen).map(|it| it.1).collect();
-        policies.sort_by_key(|policy| (!policy.default, policy.name != USUAL_DEFAULT));
+        policies.cold_sort_by_key(|policy| (!policy.default, policy.name != USUAL_DEFAULT));
         Ok(Self(policies))
     }
 

@@ -10,6 +10,7 @@ use quorate_protocol::{
     boxed,
     change::{Change, PolicyChange, PolicySpec},
     code::Code,
+    cold::ColdSort,
     map::{ClusterMap, Policy},
     name::shell_word,
 };
@@ -237,7 +238,7 @@ impl Admin<'_> {
     pub async fn databases(self) -> Result<Vec<String>, Error> {
         let map = self.fresh_map().await?;
         let mut names: Vec<String> = map.databases.iter().map(|it| it.name.clone()).collect();
-        names.sort();
+        names.cold_sort();
         Ok(names)
     }
 

@@ -14,6 +14,7 @@ use futures_util::StreamExt;
 use quorate_protocol::{
     boxed,
     code::Code,
+    cold::ColdSort,
     id::{MetaIndex, NodeId, ShardId},
     map::Shard,
     message::{Measure, Measured, Measures},
@@ -143,7 +144,7 @@ impl Admin<'_> {
         }
         let (disk_bytes, uncounted_nodes) = self.on_disk(&shards, &report);
         let mut measurements: Vec<_> = footprint.measurements.into_iter().map(usage_of).collect();
-        measurements.sort_by_key(|measurement| Reverse(measurement.bytes));
+        measurements.cold_sort_by_key(|measurement| Reverse(measurement.bytes));
         Ok(DatabaseUsage {
             database: database.to_owned(),
             measurements,
@@ -169,7 +170,7 @@ impl Admin<'_> {
             owners.rotate_left(offset as usize);
             // Shard 0 stands for hints whose shards are not known.
             let lacks = |node| [shard.id, ShardId(0)].map(|shard| behind.contains(&(shard, node)));
-            owners.sort_by_key(|node| Reverse(lacks(*node)));
+            owners.cold_sort_by_key(|node| Reverse(lacks(*node)));
             let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
             (
                 shard.id,
@@ -230,7 +231,7 @@ fn next_requests(
         let request = |shards: &[ShardId]| (node, Measure { meta_index, shards: shards.to_vec() });
         requests.extend(shards.chunks(SHARDS).map(request));
     }
-    requests.sort_by_key(|(_, request)| request.shards.first().copied());
+    requests.cold_sort_by_key(|(_, request)| request.shards.first().copied());
     requests
 }
 
@@ -261,7 +262,7 @@ fn usage_of(measurement: MeasurementFootprint) -> MeasurementUsage {
     let figure = |set: &Distinct| Figure { value: set.count(), is_estimate: set.is_estimate() };
     let tag = |tag: TagFootprint| (tag.key, figure(&tag.values));
     let mut tags: Vec<(Bytes, Figure)> = measurement.tags.into_iter().map(tag).collect();
-    tags.sort_by_key(|(_, values)| Reverse(values.value));
+    tags.cold_sort_by_key(|(_, values)| Reverse(values.value));
     MeasurementUsage {
         name: measurement.name,
         series: figure(&measurement.series),

@@ -237,7 +237,7 @@ impl ClientBuilder {
         }
         let client = open(seeds, credentials, config.bounded(), env)?;
         if let Some(loaded) = loaded {
-            client.core.tasks.spawn(reload_certificates(Arc::clone(&client.core), loaded));
+            client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
         }
         Ok(client)
     }
@@ -263,7 +263,7 @@ fn open(
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let config = config.transport(dialer.config().clone());
     let core = Core::new(dialer, seeds, config);
-    core.tasks.spawn(cluster::run(Arc::clone(&core)));
+    core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }
 

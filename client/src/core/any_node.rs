@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::{Class, Code},
+    cold::ColdSort,
     frame::Message,
     id::{MetaIndex, NodeId},
     message::{CheckPassword, ListDefinitions, Request, Tokens},
@@ -36,10 +37,10 @@ impl Core {
     /// # Errors
     /// [`Error::Unreachable`] if no node was ever reached. [`Error::Refused`] with the code of the last node that has
     /// failed, [`Code::Unsupported`] if all are too old, [`Code::Unavailable`] if none is up within `timeout`.
-    pub(crate) async fn ask_any<R: Request>(
+    pub(crate) async fn ask_any<R: Request<Reply: Send> + Send + Sync>(
         &self,
         minor: u16,
-        request: impl Fn(MetaIndex) -> R,
+        request: impl Fn(MetaIndex) -> R + Sync,
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
         let deadline = deadline_in(timeout);
@@ -73,10 +74,10 @@ impl Core {
     /// # Errors
     /// [`Error::Refused`] with the code of the last failure. [`Code::Unsupported`] as soon as one node is too old, for
     /// requests that need all members to know them.
-    pub(crate) async fn ask_until<R: Request>(
+    pub(crate) async fn ask_until<R: Request<Reply: Send> + Send + Sync>(
         &self,
         minor: u16,
-        request: impl Fn(MetaIndex, u32) -> R,
+        request: impl Fn(MetaIndex, u32) -> R + Sync,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<Answered<R>, Error> {
@@ -162,7 +163,7 @@ impl Core {
             unwell.len() <= half
         });
         let well = well.await;
-        unwell.sort_by_key(|(it, _)| (it.vitals.is_withdrawn, it.vitals.sync_ms));
+        unwell.cold_sort_by_key(|(it, _)| (it.vitals.is_withdrawn, it.vitals.sync_ms));
         well.or(unwell.into_iter().next().map(|(_, connection)| connection))
     }
 

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_protocol::message::ReadTimes;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
@@ -59,14 +60,15 @@ impl Core {
     async fn check_clock(self: &Arc<Self>, deadline: Instant) {
         // A caller that is cancelled must not leave the work half done.
         let core = Arc::clone(self);
-        let check = self.tasks.spawn(async move {
+        let check = async move {
             let _turn = core.clock_check.turn.lock().await;
             if core.versions.knows_cluster_time()
                 || core.cancel.run_until_cancelled(core.read_clock()).await == Some(true)
             {
                 core.renew_versions().await;
             }
-        });
+        };
+        let check = self.tasks.spawn(check.boxed());
         // After the deadline the write goes on with its version, and the nodes judge it.
         let _ = timeout_at(deadline, check).await;
     }

@@ -3,9 +3,12 @@
 //! Invariants: a node has at most one attempt at a time. The first success cancels the other attempts, and the nodes that it
 //! has overtaken are doubted. Only calls that may be repeated come here.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -41,14 +44,48 @@ impl Asking<'_> {
     }
 }
 
+/// What the end of an attempt means for its call.
+enum Verdict {
+    Answered,
+    TryAnother,
+    GiveUp,
+}
+
+/// Begins an attempt on a connection.
+type Attempt<'a> = dyn Fn(Arc<Connection>) -> BoxFuture<'a, Verdict> + Sync + 'a;
+
 impl Core {
     /// Returns the first success of `attempt`. `failed` gets each failure, and returns whether the call goes on.
-    pub(crate) async fn first_answer<T, E, F: Future<Output = Result<T, E>>>(
+    pub(crate) async fn first_answer<T: Send, E, F: Future<Output = Result<T, E>> + Send>(
         &self,
         asking: Asking<'_>,
-        attempt: impl Fn(Arc<Connection>) -> F,
-        mut failed: impl FnMut(E) -> bool,
+        attempt: impl Fn(Arc<Connection>) -> F + Sync,
+        failed: impl FnMut(E) -> bool + Send,
     ) -> Option<T> {
+        // Only this task takes the lock. It lets the attempts share the state, and still be `Send`.
+        let state = Mutex::new((None, failed));
+        let judge = |ended| {
+            let (answer, failed) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+            match ended {
+                Ok(success) => {
+                    *answer = Some(success);
+                    Verdict::Answered
+                }
+                Err(error) => {
+                    if failed(error) {
+                        Verdict::TryAnother
+                    } else {
+                        Verdict::GiveUp
+                    }
+                }
+            }
+        };
+        self.hedge(asking, &|connection| attempt(connection).map(&judge).boxed()).await;
+        state.into_inner().unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Makes attempts until one ends the call, or none is left. This is not generic, so all requests share its code.
+    async fn hedge(&self, asking: Asking<'_>, attempt: &Attempt<'_>) {
         let (mut attempts, mut changes) = (FuturesUnordered::new(), self.pool.changes());
         // The attempts in progress, oldest first, and the nodes that have failed, latest last.
         let mut open: Vec<(Arc<Connection>, Instant)> = Vec::new();
@@ -69,7 +106,7 @@ impl Core {
             }
             let waits = asking.persists && Instant::now() + RETRY_PAUSE < asking.deadline;
             if open.is_empty() && !waits {
-                return None;
+                return;
             }
             let turn = async {
                 match (due, open.last()) {
@@ -77,7 +114,7 @@ impl Core {
                     (due, _) => sleep_until(due.unwrap_or(asking.deadline)).await,
                 }
             };
-            let (node, answer) = tokio::select! {
+            let (node, verdict) = tokio::select! {
                 biased;
                 Some(ended) = attempts.next() => ended,
                 () = turn, if has_next => {
@@ -85,15 +122,18 @@ impl Core {
                     continue;
                 }
                 Ok(()) = changes.changed(), if !has_next => continue,
-                () = sleep_until(asking.deadline), if open.is_empty() => return None,
+                () = sleep_until(asking.deadline), if open.is_empty() => return,
             };
-            let position = open.iter().position(|(asked, _)| asked.node() == node)?;
-            match answer {
-                Ok(answer) => {
+            let Some(position) = open.iter().position(|(asked, _)| asked.node() == node) else {
+                return;
+            };
+            match verdict {
+                Verdict::Answered => {
                     open[..position].iter().for_each(|(slower, _)| self.doubt(slower.node()));
-                    return Some(answer);
+                    return;
                 }
-                Err(error) => failed(error).then_some(())?,
+                Verdict::GiveUp => return,
+                Verdict::TryAnother => {}
             }
             open.remove(position);
             tried.retain(|other| *other != node);

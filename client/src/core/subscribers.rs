@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::message::Ping;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::DropGuard;
@@ -57,12 +58,13 @@ impl Core {
         pingers.retain(|_, pinger| pinger.strong_count() > 0);
         pingers.insert(pause, Arc::downgrade(&guard));
         let core = Arc::clone(self);
-        self.tasks.spawn(stop.run_until_cancelled_owned(async move {
+        let pinging = stop.run_until_cancelled_owned(async move {
             loop {
                 core.ping_all();
                 sleep(pause.max(LEAST_PAUSE)).await;
             }
-        }));
+        });
+        self.spawn_cold(pinging.map(drop));
         guard
     }
 
@@ -71,7 +73,7 @@ impl Core {
         self.pool.wake();
         let deadline = Instant::now() + 2 * self.stretched(self.config.transport.mute_after);
         for connection in self.live().into_iter().filter_map(|node| self.connection(node)) {
-            self.tasks.spawn(async move {
+            self.spawn_cold(async move {
                 let _ = connection.request(&Ping {}, Bytes::new(), deadline).await;
             });
         }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, id::NodeId, map::ClusterMap};
+use quorate_protocol::{code::Code, cold::ColdSort, id::NodeId, map::ClusterMap};
 
 use super::{HistoryEntry, Step, WriteHistory};
 use crate::certainty::Certainty;
@@ -54,7 +54,7 @@ fn branch(
         line(f, trunk, entry, names)?;
     }
     let mut owners: Vec<NodeId> = distinct(entries.iter().filter_map(|entry| entry.owner));
-    owners.sort_unstable();
+    owners.cold_sort();
     for (at, owner) in owners.iter().enumerate() {
         let last = at + 1 == owners.len();
         let (knot, inner) = if last { ("└─", "   ") } else { ("├─", "│  ") };

@@ -17,6 +17,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    cold::ColdSort,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{ReadVitals, Recheck},
@@ -193,7 +194,7 @@ impl<R: Paged> Owners<R> {
     /// Stops reading from an owner that has failed.
     fn dismiss(&mut self, source: usize, why: &OwnerFailure) {
         let node = self.sources.swap_remove(source).node();
-        self.shard.owners.sort_by_key(|owner| *owner == node);
+        self.shard.owners.cold_sort_by_key(|owner| *owner == node);
         let core = &self.shard.core;
         if why.code == Code::Unsupported {
             self.has_old_owner = true;
@@ -224,7 +225,9 @@ impl<R: Paged> Owners<R> {
         let Some(connection) = connection else { return };
         let deadline = Instant::now() + core.config.connect_timeout;
         let request = Recheck { shard, meta_index, from: i64::MIN, to: i64::MAX };
-        core.tasks.spawn(async move { connection.request(&request, Bytes::new(), deadline).await });
+        core.spawn_cold(async move {
+            let _ = connection.request(&request, Bytes::new(), deadline).await;
+        });
     }
 
     /// Restarts after the last series with a newer map, because answers from different epochs do not form a quorum, and

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_protocol::id::Version;
+use quorate_protocol::{cold::ColdSort, id::Version};
 use quorate_segment::{
     Found, Header, Kind, Reader,
     disk::{Disk, DiskFile, Open},
@@ -137,7 +137,7 @@ impl Directory {
                 self.add(number, &path, &mut opened)?;
             }
         }
-        opened.segments.sort_by_key(|segment| segment.header.number);
+        opened.segments.cold_sort_by_key(|segment| segment.header.number);
         self.find_end(&mut opened).map_err(failed)?;
         opened.floor = self.floor(&opened.segments);
         opened.renewals = self.renewals(opened.sum.points > 0).map_err(failed)?;

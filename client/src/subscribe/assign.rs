@@ -62,7 +62,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
             nodes.insert(node, sender);
             let follow = stream::run(Arc::clone(shared), node, receiver);
             let stop = stop.clone();
-            core.tasks.spawn(async move {
+            core.spawn_cold(async move {
                 tokio::select! {
                     biased;
                     () = stop.cancelled() => {}

@@ -11,7 +11,7 @@ use std::{
     task::Waker,
 };
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{cold::ColdSort, id::ShardId};
 
 use super::StoredBatch;
 use crate::error::Error;
@@ -155,7 +155,7 @@ impl Events {
     /// Takes the times of the gaps that the consumer has got, as ranges that ascend and do not touch.
     pub(super) fn take_missing(&mut self) -> Vec<Range<i64>> {
         let mut all = Vec::from_iter(std::mem::take(&mut self.missing).into_values());
-        all.sort_by_key(|times| times.start);
+        all.cold_sort_by_key(|times| times.start);
         all.dedup_by(|next, kept| {
             let touches = next.start <= kept.end;
             if touches {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use quorate_protocol::{
+    cold::ColdSort,
     id::{NodeId, Sequence},
     message::Fate,
 };
@@ -67,7 +68,7 @@ pub(crate) async fn converged(
                 CopyStatus::NotYet(reason) => still.push((at, no(reason))),
             }
         }
-        still.sort_by_key(|(at, _)| *at);
+        still.cold_sort_by_key(|(at, _)| *at);
         let Some((_, last)) = still.first() else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(*last);

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_protocol::{
     code::{Class, Code},
+    cold::ColdSort,
     id::{MetaIndex, NodeId, Sequence},
     message::{Answer, Written},
 };
@@ -361,7 +362,7 @@ impl CopyTask {
         let others = part.owners.iter().copied().enumerate().filter(|(at, _)| *at != self.index);
         let mut others: Vec<(usize, NodeId)> = others.collect();
         // Prefer co-owners that have the part, because repair reads it from the holder of the mark.
-        others.sort_by_key(|(at, _)| !self.record.copy(*at).0.held);
+        others.cold_sort_by_key(|(at, _)| !self.record.copy(*at).0.held);
         let others: Vec<NodeId> = others.into_iter().map(|(_, node)| node).collect();
         if let Some(holder) = mark(&self.core, part, self.owner, &others).await {
             return self.send(Event::Marked { owner: self.index, holder }).await;

@@ -316,7 +316,7 @@ impl Collector {
         for (node, carry) in carried.into_iter().filter(|(_, carry)| !carry.is_empty()) {
             let (core, part) = (Arc::clone(&self.core), Arc::clone(&self.part));
             let goal = self.goal;
-            self.core.tasks.spawn(async move {
+            self.core.spawn_cold(async move {
                 crate::write::copy::carry(core, part, goal, node, carry).await
             });
         }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_client::{Client, admin::Dialler};
-use quorate_protocol::{boxed, id::NodeId};
+use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
 
 use crate::Survey;
 
@@ -52,7 +52,7 @@ impl Survey {
                 .push(direction.from);
         }
         let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
-            diallers.sort_unstable();
+            diallers.cold_sort();
             let diallers = Vec::from_iter(diallers.into_iter().map(|it| self.dialler(it)));
             let addr = self.map.node(node).map_or("", |node| &node.addr);
             cannot_reach(&diallers, &self.name(node), addr, reason)

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{id::NodeId, map::ShardPlace, message::QueueStatus};
+use quorate_protocol::{cold::ColdSort, id::NodeId, map::ShardPlace, message::QueueStatus};
 
 use crate::{Snapshot, words::count};
 
@@ -102,7 +102,7 @@ impl Snapshot {
         let queues = self.survey.queues();
         let mut open: Vec<_> =
             queues.filter(|(_, queue)| queue.pending > 0 || queue.quarantined > 0).collect();
-        open.sort_by_key(|(_, queue)| std::cmp::Reverse(queue.pending));
+        open.cold_sort_by_key(|(_, queue)| std::cmp::Reverse(queue.pending));
         open
     }
 }

@@ -14,13 +14,16 @@ use super::{
     Policy, PolicySchema, Wishes,
     schemas::{add_fields, remove_fields},
 };
-use crate::definition::{Checkpoint, Definition, DefinitionKey, Runs};
 use crate::deletion::Deletion;
 use crate::grant::ClientGrants;
 use crate::id::{
     ClusterId, DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, ShardId,
 };
 use crate::token::Token;
+use crate::{
+    cold::ColdSort,
+    definition::{Checkpoint, Definition, DefinitionKey, Runs},
+};
 
 /// The difference between the maps at two indexes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -398,7 +401,7 @@ impl MapChange {
             }
             Self::GroupsGone { database, policy, groups } => {
                 let mut gone = groups.clone();
-                gone.sort_unstable();
+                gone.cold_sort();
                 let known = policy_of(map, *database, *policy)?;
                 known.groups.retain(|group| gone.binary_search(&group.id).is_err());
             }

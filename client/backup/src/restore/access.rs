@@ -9,6 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::{
+    cold::ColdSort,
     definition::{Definition, User},
     grant::{Access, ClientGrants, OTHERS, granted},
     id::DatabaseId,
@@ -79,13 +80,13 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
         Judge { old: &old, newest, last: restored.databases.iter().map(last_with).collect() };
 
     let mut clients = Vec::from_iter(old.clients.keys().chain(newest.clients.keys()));
-    clients.sort();
+    clients.cold_sort();
     clients.dedup();
     restored.grants = clients.into_iter().map(|client| Arc::new(judge.client(client))).collect();
 
     restored.tokens =
         newest.tokens.values().map(|it| Arc::new(judge.holder(it, Rights::token))).collect();
-    restored.tokens.sort_by(|one, other| one.name.cmp(&other.name));
+    restored.tokens.cold_sort_by(|one, other| one.name.cmp(&other.name));
     // Earlier releases revoked the last token without leaving the lock, which keeps the gateways closed.
     if restored.tokens.is_empty() && !old.tokens.is_empty() {
         restored.tokens.push(Arc::new(Token::lock()));

@@ -146,7 +146,7 @@ impl Passwords {
         };
         if is_first {
             let judging = Arc::clone(&self.judge).judge_all(address);
-            tokio::spawn(self.end.clone().run_until_cancelled_owned(judging));
+            tokio::spawn(self.end.clone().run_until_cancelled_owned(judging).map(drop).boxed());
         }
         if timeout(PATIENCE, answer.changed()).await.is_err()
             && self.judge.state().is_at_node(address, claim)

@@ -9,6 +9,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use quorate_protocol::cold::ColdSort;
+
 /// The number of tokens that are counted by name.
 const MAX_TOKENS: usize = 256;
 /// The labels of senders without a token, and of all further tokens. No token can have these names.
@@ -41,7 +43,7 @@ impl Senders {
     pub(crate) fn points(&self) -> Vec<(String, u64)> {
         let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut points = Vec::from_iter(counts);
-        points.sort_by_key(|(_, points)| Reverse(*points));
+        points.cold_sort_by_key(|(_, points)| Reverse(*points));
         points
     }
 }

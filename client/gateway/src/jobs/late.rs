@@ -11,10 +11,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use quorate_client::Client;
 use quorate_influxql::continuous::find;
 use quorate_protocol::{
+    cold::ColdSort,
     definition::Cursor,
     id::{NodeId, PolicyId},
     message::{ArrivedTimes, ArrivedTimesList},
@@ -54,7 +55,7 @@ impl LatePoints {
     /// Looks for the late points of these queries from now on.
     pub(super) fn follow(&mut self, mut jobs: Vec<Arc<Job>>) {
         jobs.retain(|job| job.executor.is_repeatable() && self.reader.horizon > 0);
-        let start = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.reader).run()));
+        let start = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.reader).run().boxed()));
         let is_needed = !jobs.is_empty();
         *lock(&self.reader.jobs) = jobs;
         self.task = is_needed.then(|| self.task.take().unwrap_or_else(start));
@@ -123,6 +124,6 @@ impl Reader {
         let (map, mut cursors) = (self.client.map(), lock(&self.cursors));
         cursors.retain(|it| it.node != node && map.node(it.node).is_none_or(|it| it.is_member()));
         cursors.push(Cursor { node, position, at_ns });
-        cursors.sort_unstable_by_key(|it| it.node);
+        cursors.cold_sort_by_key(|it| it.node);
     }
 }

@@ -7,7 +7,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_protocol::definition::{Checkpoint, Cursor, History, Progress, QueryState, Runs};
+use quorate_protocol::{
+    cold::ColdSort,
+    definition::{Checkpoint, Cursor, History, Progress, QueryState, Runs},
+};
 use tokio::time::Instant;
 
 /// How long a change may wait.
@@ -86,7 +89,7 @@ impl Records {
 
     /// Those of all records that differ from the stored ones. Before all members are upgraded, they store only progress.
     pub(super) fn changes(&mut self, mut all: Changes, is_upgraded: bool) -> Changes {
-        all.progress.sort_unstable_by_key(|it| it.id);
+        all.progress.cold_sort_by_key(|it| it.id);
         let exists = |id: &u64| all.progress.binary_search_by_key(id, |it| it.id).is_ok();
         self.progress.retain(|id, _| exists(id));
         self.queries.retain(|id, _| exists(id));

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_client::{Client, ClusterMap, admin::Definitions};
 use quorate_influxql::continuous::{Computer, Query, Relations};
 use quorate_protocol::{
@@ -179,7 +180,7 @@ impl Runner {
             let older = relations.upstream.iter().map(|at| &all[*at]).filter(|it| it.id < job.id);
             let upstream = older.map(|it| it.done.clone()).collect();
             let shared = (self.client.clone(), Arc::clone(&self.clock), Arc::clone(&self.slots));
-            let task = tokio::spawn(query::run(Arc::clone(&job), shared, upstream, done));
+            let task = tokio::spawn(query::run(Arc::clone(&job), shared, upstream, done).boxed());
             self.jobs.insert(job.id, (job, AbortOnDropHandle::new(task)));
         }
         self.late.follow(all);

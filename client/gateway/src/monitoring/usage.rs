@@ -3,6 +3,7 @@
 //! Invariant: a caller learns only about databases that it may read, and about tokens only if it may see the metrics.
 
 use hyper::StatusCode;
+use quorate_protocol::cold::ColdSort;
 use serde_json::{Value, json};
 
 use crate::{
@@ -20,7 +21,7 @@ pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer,
     let map = client.map();
     let names = map.databases.iter().map(|database| database.name.as_str());
     let mut readable: Vec<&str> = names.filter(|name| caller.may_read(name).is_ok()).collect();
-    readable.sort_unstable();
+    readable.cold_sort();
     let named = request.parameters.get("db").filter(|name| !name.is_empty());
     let mut usage = None;
     if let Some(name) = named.or(readable.first().copied()) {

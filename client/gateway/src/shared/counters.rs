@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use hyper::StatusCode;
 use quorate_influxql::Statistic;
+use quorate_protocol::cold::ColdSort;
 
 use crate::{access::senders::Senders, http::endpoint::Endpoint};
 
@@ -37,7 +38,7 @@ impl Counters {
         let mut values =
             Vec::from_iter(NAMES.into_iter().zip(self.0.iter().map(|it| it.load(Relaxed))));
         values.push(("pointsWrittenOK", senders.points().iter().map(|(_, points)| points).sum()));
-        values.sort_unstable();
+        values.cold_sort();
         Statistic { name: "httpd", tags: Vec::new(), values }
     }
 }

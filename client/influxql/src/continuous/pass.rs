@@ -22,6 +22,7 @@ use quorate_client::{
 };
 use quorate_protocol::{
     boxed,
+    cold::ColdSort,
     definition::{self, History, Tally},
     deletion::Deletions,
     hash::series_hash,
@@ -395,7 +396,7 @@ impl Pass {
         let mut all = Vec::from_iter(
             all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
         );
-        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(all)
     }
 }

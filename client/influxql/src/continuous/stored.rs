@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, Point, error::RowId};
 use quorate_protocol::{
+    cold::ColdSort,
     definition::{History, Tally},
     id::Version,
     map::ClusterMap,
@@ -111,9 +112,9 @@ impl Comparison<'_> {
         if count * READ_IN_VAIN < map.schema(database, policy.id).measurements.len() {
             return Ok(false);
         }
-        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all.cold_sort_by(|one, other| one.0.cmp(&other.0));
         self.read_target(None, all).await?;
-        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(true)
     }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
+use quorate_protocol::{cold::ColdSort, point::Value, schema::FieldType, select::Grid};
 
 use super::{
     allowance::Allowance,
@@ -121,7 +121,7 @@ impl Plan {
                 needs.push(need);
             }
         }
-        pipelines.sort_by_key(|(call, _)| *call);
+        pipelines.cold_sort_by_key(|(call, _)| *call);
         Ok((branches, pipelines.into_iter().map(|(_, pipeline)| pipeline).collect()))
     }
 

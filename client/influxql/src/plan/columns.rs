@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use quorate_protocol::schema::FieldType;
+use quorate_protocol::{cold::ColdSort, schema::FieldType};
 
 use super::{
     allowance::{Allowance, NAME_BYTES},
@@ -118,7 +118,7 @@ impl Columns {
         for (name, role) in fields.chain(tags) {
             names.extend(matches(pattern, name, role, allowance)?.then_some((name, role)));
         }
-        names.sort();
+        names.cold_sort();
         names.into_iter().try_for_each(|(name, role)| {
             let cast = (role == Role::Tag).then_some(Cast::Tag);
             self.push(

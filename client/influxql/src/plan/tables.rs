@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
+    cold::ColdSort,
     schema::FieldType,
     select::{Grouping, Selector},
 };
@@ -28,7 +29,7 @@ pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
     };
     let mut selectors =
         Vec::from_iter(reductions.iter().flat_map(|it| it.aggregate.selectors()).copied());
-    selectors.sort_unstable_by_key(|selector| *selector as u8);
+    selectors.cold_sort_by_key(|selector| *selector as u8);
     selectors.dedup();
     let has_text = reductions.iter().any(|it| it.kind == FieldType::String);
     let tests_keys = scan.filter.as_ref().is_some_and(|filter| filter.as_parts().is_none())

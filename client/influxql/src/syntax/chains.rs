@@ -6,6 +6,8 @@
 
 use std::{collections::HashMap, mem::take};
 
+use quorate_protocol::cold::ColdSort;
+
 use super::ast::{Cast, Expr, Input, Operator, Pattern, Select, Statement};
 
 /// Fewer tests of one name stay as they are written.
@@ -76,7 +78,7 @@ fn gather(parts: &mut Vec<Expr>, is_or: bool) {
         }
     }
     let mut chains = Vec::from_iter(by_name.into_iter().filter(|(_, at)| at.len() >= FEWEST));
-    chains.sort_by_key(|(_, at)| at.first().copied());
+    chains.cold_sort_by_key(|(_, at)| at.first().copied());
     let (mut sets, mut is_gathered) = (Vec::new(), vec![false; parts.len()]);
     for ((name, cast), members) in chains {
         members.iter().for_each(|at| is_gathered[*at] = true);

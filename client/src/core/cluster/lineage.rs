@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all};
 use quorate_protocol::{
+    cold::ColdSort,
     id::{MetaIndex, NodeId},
     map::{ClusterMap, NodeState, apply_updates},
     message::{MetaGet, MetaSync, Ping},
@@ -115,7 +116,7 @@ impl Core {
         voters.retain(|node| node.state == NodeState::Active);
         let needed = voters.len() / 2 + 1;
         connections.retain(|it| voters.iter().any(|node| node.id == it.node()));
-        connections.sort_by_key(|it| it.node());
+        connections.cold_sort_by_key(|it| it.node());
         connections.dedup_by_key(|it| it.node());
         if connections.len() < needed {
             return false;

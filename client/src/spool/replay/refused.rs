@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use quorate_protocol::cold::ColdSort;
 use quorate_segment::record;
 use tokio::time::Instant;
 
@@ -93,7 +94,7 @@ impl Refusals {
         let mut room = BLOCK;
         // Answers come in any order, but the later of two equal points must stay the later one.
         let mut records = Vec::from_iter(&self.records);
-        records.sort_by_key(|sent| sent.sequence);
+        records.cold_sort_by_key(|sent| sent.sequence);
         for refused in records.into_iter().map(|sent| &sent.refused) {
             room += refused.record;
             for (reason, lines) in &refused.lines {

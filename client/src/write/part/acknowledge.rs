@@ -49,7 +49,7 @@ impl Collector {
         if is_declared || lead.is_zero() || result.failure.is_some() {
             let _ = caller.answer.send(result);
         } else {
-            self.core.tasks.spawn(async move {
+            self.core.spawn_cold(async move {
                 sleep(lead).await;
                 let _ = caller.answer.send(result);
             });

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_client::{
     Error,
     subscribe::{Event, Group, Position, Subscription},
@@ -71,7 +72,7 @@ impl Follower {
         let (all, targets, marks) = (Arc::clone(all), Mutex::new(targets), AtomicU64::new(1));
         let (policy, (finish, deadline)) =
             (Arc::new(Policy { place, all, targets, first, marks }), oneshot::channel());
-        let task = tokio::spawn(Arc::clone(&policy).run(deadline));
+        let task = tokio::spawn(Arc::clone(&policy).run(deadline).boxed());
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
     }
 

@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use hyper::StatusCode;
 use quorate_client::backoff::Backoff;
 use quorate_influxql::admin::without_login;
@@ -83,7 +84,7 @@ impl Senders {
         let (senders, target, place) = (Arc::clone(self), Arc::clone(target), place.clone());
         let sender =
             Sender { senders, target, queue, place, links: urls.iter().map(link).collect() };
-        AbortOnDropHandle::new(tokio::spawn(sender.run()))
+        AbortOnDropHandle::new(tokio::spawn(sender.run().boxed()))
     }
 }
 

@@ -4,6 +4,8 @@
 
 use std::{collections::HashMap, fs, io, path::Path};
 
+use quorate_protocol::cold::ColdSort;
+
 /// The names of the values of each type.
 #[derive(Default)]
 pub(super) struct Types(HashMap<String, Vec<String>>);
@@ -27,7 +29,7 @@ impl Types {
         }
         let entries = fs::read_dir(path)?.map(|entry| entry.map(|it| it.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-        paths.sort();
+        paths.cold_sort();
         for path in paths {
             // Packages leave such links behind, and the other files may have every type that is sent.
             if path.is_symlink() && !path.exists() {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use quorate_influxql::{
     Budget, Error, Governor, Limit,
     source::{Items, Source},
@@ -128,7 +128,7 @@ impl Answer {
         let first = frames.try_next().await?;
         self.patience = self.patience.saturating_mul(2).min(self.deadline - Instant::now());
         let (waiting, is_unread) = (Arc::clone(&self.waiting), Arc::clone(&self.is_unread));
-        let watchdog = tokio::spawn(drop_unread(waiting, is_unread, self.patience));
+        let watchdog = tokio::spawn(drop_unread(waiting, is_unread, self.patience).boxed());
         self.watchdog = Some(AbortOnDropHandle::new(watchdog));
         Ok((first, frames))
     }
