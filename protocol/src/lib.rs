@@ -15,8 +15,11 @@
 
 pub mod aggregate;
 pub mod batch;
+mod boxed_future;
 pub mod change;
 pub mod code;
+#[doc(hidden)]
+pub mod cold;
 pub mod consistency;
 pub mod definition;
 pub mod deletion;
@@ -43,3 +46,6 @@ pub mod succession;
 pub mod text;
 pub mod token;
 pub mod usage;
+
+#[doc(hidden)]
+pub use {boxed_future::Boxed, quorate_derive::boxed};

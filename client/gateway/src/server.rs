@@ -20,8 +20,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures_util::FutureExt;
 use quorate_client::Client;
 use quorate_influxql::Engine;
+use quorate_protocol::boxed;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, oneshot},
@@ -77,6 +79,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`GatewayError`].
+    #[boxed]
     pub async fn start(
         client: Client,
         addr: SocketAddr,
@@ -89,6 +92,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`GatewayError`].
+    #[boxed]
     pub async fn start_at(
         client: Client,
         address: &ListenAddress,
@@ -123,25 +127,26 @@ impl Gateway {
         let end = CancellationToken::new();
         let service = Service { shared, tls, stop: end.child_token(), end };
         let (finish, deadline) = oneshot::channel();
-        let jobs =
-            Some((tokio::spawn(jobs::run(Arc::clone(&service.shared), addr, deadline)), finish));
+        let jobs = jobs::run(Arc::clone(&service.shared), addr, deadline).boxed();
+        let jobs = Some((tokio::spawn(jobs), finish));
         let gateway =
             Self { addr, service: service.clone(), connections: TaskTracker::new(), jobs };
         if let (Some(tls), Some(pair)) = (service.tls.clone(), pair) {
             let (every, stop) = (service.shared.config.tls_poll(), service.stop.clone());
-            gateway.connections.spawn(stop.run_until_cancelled_owned(async move {
-                tls.follow(pair, every).await;
-            }));
+            let following =
+                stop.run_until_cancelled_owned(async move { tls.follow(pair, every).await });
+            gateway.connections.spawn(following.map(drop).boxed());
         }
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
-        gateway.connections.spawn(freeing);
+        gateway.connections.spawn(freeing.map(drop).boxed());
         for other in others {
             other.spawn(&service.shared, &gateway.connections, (&service.stop, &service.end));
         }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
-        gateway.connections.spawn(accept_all(listeners, service, gateway.connections.clone()));
+        let accepting = accept_all(listeners, service, gateway.connections.clone());
+        gateway.connections.spawn(accepting.boxed());
         Ok(gateway)
     }
 
@@ -191,6 +196,7 @@ impl Gateway {
 
     /// Stops accepting requests, and returns when the requests in progress are answered and the queues of subscriptions
     /// are delivered, or soon after `stop_timeout_ms`. The client stays open.
+    #[boxed]
     pub async fn stop(mut self) {
         self.service.stop.cancel();
         self.connections.close();
@@ -215,6 +221,7 @@ impl Gateway {
 
     /// Stops as [`Self::stop`] does, and then closes the client, which waits for the outstanding copies of answered
     /// writes. Returns whether all of those copies arrived.
+    #[boxed]
     pub async fn close(self) -> bool {
         let client = self.service.shared.store.client().clone();
         self.stop().await;
@@ -350,6 +357,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// A gateway whose cluster never answers.
+    #[boxed]
     pub(crate) async fn start(config: GatewayConfig) -> (Gateway, std::net::UdpSocket) {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let now = UnixTime::now();

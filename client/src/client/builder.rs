@@ -5,6 +5,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_certs::{Credentials, Folder, Invitation, UnixTime};
+use quorate_protocol::boxed;
 use quorate_transport::{certificates, connection::Dialer, env::Env};
 use tokio::{runtime::Handle, time::Instant};
 
@@ -163,6 +164,7 @@ impl ClientBuilder {
     /// # Errors
     /// [`Error::Setup`] if a setting is wrong; nothing is dialled then. [`Error::Unreachable`] if no seed has
     /// sent a map within [`ClientConfig::connect_timeout`], with the reason of the last seed that failed.
+    #[boxed]
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.start(false)?;
         let deadline = Instant::now() + client.core.config.connect_timeout;
@@ -235,7 +237,7 @@ impl ClientBuilder {
         }
         let client = open(seeds, credentials, config.bounded(), env)?;
         if let Some(loaded) = loaded {
-            client.core.tasks.spawn(reload_certificates(Arc::clone(&client.core), loaded));
+            client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
         }
         Ok(client)
     }
@@ -261,7 +263,7 @@ fn open(
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let config = config.transport(dialer.config().clone());
     let core = Core::new(dialer, seeds, config);
-    core.tasks.spawn(cluster::run(Arc::clone(&core)));
+    core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }
 

@@ -21,6 +21,8 @@ use quorate_client::{
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
+    boxed,
+    cold::ColdSort,
     definition::{self, History, Tally},
     deletion::Deletions,
     hash::series_hash,
@@ -230,6 +232,7 @@ impl Executor {
     ///
     /// # Errors
     /// The run has failed as a whole. It may have written some results.
+    #[boxed]
     pub async fn run(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -249,6 +252,7 @@ impl Executor {
     ///
     /// # Errors
     /// As [`Self::run`].
+    #[boxed]
     pub async fn repeat(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -261,6 +265,7 @@ impl Executor {
     }
 
     /// Counts what [`Purpose::Overwrite`] would do, and writes nothing.
+    #[boxed]
     pub(super) async fn preview(
         self: &Arc<Self>,
         (windows, due): (Range<i64>, i64),
@@ -391,7 +396,7 @@ impl Pass {
         let mut all = Vec::from_iter(
             all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
         );
-        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(all)
     }
 }
