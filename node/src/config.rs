@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use documented::{Documented, DocumentedFields};
-use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
+use quorate_protocol::{cold::ColdSort, hlc::MAX_CLOCK_SKEW_NS};
 use quorate_transport::config::{CertificatesConfig, TransportConfig};
 use serde::{Deserialize, Serialize};
 
@@ -222,7 +222,7 @@ impl NodeConfig {
         let table = |config: &Self| toml::Table::try_from(config).unwrap_or_default();
         let (ours, theirs) = (table(self), table(other));
         let mut names: Vec<String> = ours.keys().chain(theirs.keys()).cloned().collect();
-        names.sort_unstable();
+        names.cold_sort();
         names.dedup();
         names.retain(|name| name != "drain" && ours.get(name) != theirs.get(name));
         names

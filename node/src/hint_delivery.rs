@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_protocol::id::{MetaIndex, NodeId, ShardId};
 use quorate_transport::backoff::Backoff;
 use quorate_transport::connection::Connection;
@@ -89,7 +90,7 @@ pub(crate) async fn run(deliveries: Arc<Deliveries>) {
     loop {
         for target in deliveries.handoff.targets() {
             if running.insert(target, ()).is_none() {
-                tasks.spawn(Delivery::new(Arc::clone(&deliveries), target).run());
+                tasks.spawn(Delivery::new(Arc::clone(&deliveries), target).run().boxed());
             }
         }
         if changes.changed().await.is_err() {

@@ -15,9 +15,10 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quinn::{Connecting, ConnectionError, Incoming};
 use quorate_certs::Credentials;
-use quorate_protocol::code::Close;
+use quorate_protocol::{boxed, code::Close};
 use quorate_transport::{
     config::TransportConfig,
     connection::{canonical, close_code},
@@ -81,7 +82,7 @@ impl Server {
         // The endpoint was bound with these credentials, so they are usable.
         let _ = configure(&endpoint, &shared, &credentials);
         let tasks = TaskTracker::new();
-        tasks.spawn(accept(endpoint.clone(), Arc::clone(&shared), tasks.clone()));
+        tasks.spawn(accept(endpoint.clone(), Arc::clone(&shared), tasks.clone()).boxed());
         Self { endpoint, shared, tasks, renewal: Default::default() }
     }
 
@@ -118,6 +119,7 @@ impl Server {
     /// Stops accepting, answers new requests with `ShuttingDown`, lets those in progress finish
     /// for up to `drain_timeout`, closes all sessions and waits for them. The endpoint stays open
     /// for what the node itself dials.
+    #[boxed]
     pub async fn shutdown(&self) {
         self.endpoint.set_server_config(None);
         self.shared.stop.cancel();
@@ -198,7 +200,7 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
         let (proven, may_retry) = (incoming.remote_address_validated(), incoming.may_retry());
         match shared.limits.knock(remote, proven, may_retry) {
             Verdict::Enter(handshake) => {
-                tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake));
+                tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake).boxed());
             }
             // This fails only for peers that may not be asked to retry.
             Verdict::Retry => drop(incoming.retry()),

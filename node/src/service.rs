@@ -31,6 +31,7 @@ mod write;
 
 use std::{net::SocketAddr, sync::Arc};
 
+use futures_util::FutureExt;
 use quorate_certs::Identity;
 use quorate_protocol::{
     code::Code,
@@ -162,7 +163,10 @@ impl Service for NodeService {
         let (node, minor) = (peer.node, peer.minor);
         if node != NodeId(0) && self.core.cx.meta.is_news(node, minor) {
             let core = Arc::clone(&self.core);
-            self.core.cx.tasks.spawn(async move { core.cx.meta.note_minor(node, minor).await });
+            self.core
+                .cx
+                .tasks
+                .spawn(async move { core.cx.meta.note_minor(node, minor).await }.boxed());
         }
     }
 
@@ -264,9 +268,9 @@ impl Service for NodeService {
                 MetaWatch::OP => return stream!(MetaWatch, meta_watch, &peer),
                 _ => {}
             }
-            if let Err(unsent) = dispatch::dispatch(core, &peer, request, reply).await {
-                let (reply, failure) = *unsent;
-                reply.fail(failure).await;
+            match dispatch::dispatch(core, &peer, request).await {
+                Ok(frame) => reply.send_frame(frame).await,
+                Err(failure) => reply.fail(failure).await,
             }
         })
     }

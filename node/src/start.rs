@@ -27,8 +27,10 @@ mod succession;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use quorate_certs::Credentials;
 use quorate_protocol::{
+    boxed,
     hello::{Introduction, MINOR},
     id::NodeId,
     map::ClusterMap,
@@ -128,34 +130,14 @@ impl Node {
     ///
     /// # Errors
     /// See [`StartError`]; each says what to do.
+    #[boxed]
     pub async fn start(
-        config: NodeConfig,
-        credentials: Credentials,
-        world: NodeEnv,
-        mode: StartMode,
-    ) -> Result<Self, StartError> {
-        Self::starting(config, credentials, world, mode).await
-    }
-
-    /// Each crate that awaits an `async fn` compiles its body, which here includes all of Raft. A boxed future is
-    /// compiled once.
-    #[inline(never)]
-    fn starting(
         mut config: NodeConfig,
         credentials: Credentials,
         world: NodeEnv,
         mode: StartMode,
-    ) -> BoxFuture<'static, Result<Self, StartError>> {
-        config.transport = config.transport.bounded();
-        Box::pin(Self::start_parts(config, credentials, world, mode))
-    }
-
-    async fn start_parts(
-        config: NodeConfig,
-        credentials: Credentials,
-        world: NodeEnv,
-        mode: StartMode,
     ) -> Result<Self, StartError> {
+        config.transport = config.transport.bounded();
         let owner = credentials.identity();
         if !owner.is_node() {
             return Err(StartError::NotANode(owner.to_string()));
@@ -275,7 +257,7 @@ impl Node {
         let is_unmet = node.core.cx.meta.map().node(identity.node).is_none();
         if !again.is_empty() && is_unmet && !node.core.cx.meta.has_forgotten() {
             let core = Arc::clone(&node.core);
-            node.core.cx.tasks.spawn(join_again(core, identity, advertise, again));
+            node.core.cx.tasks.spawn(join_again(core, identity, advertise, again).boxed());
         }
         Ok(node)
     }
@@ -300,6 +282,7 @@ impl Node {
 
     /// Waits until this node has left the cluster and other nodes have its hints. Then shut it down. It does not start
     /// again.
+    #[boxed]
     pub async fn left(&self) {
         let mut left = self.core.departure.left.subscribe();
         // The node holds the sender, so the channel cannot close.
@@ -309,6 +292,7 @@ impl Node {
     /// Waits until this node must restart, because its cluster has a successor, or because its data directory was an
     /// old copy and it has a new id. Then shut the node down, and start it again as a member on the same files and at
     /// the same address. It answers nothing until then.
+    #[boxed]
     pub async fn outlived(&self) {
         let mut outlived = self.core.membership.outlived.subscribe();
         // The node holds the sender, so the channel cannot close.
@@ -317,6 +301,7 @@ impl Node {
 
     /// Waits until this process has failed in a way that a restart may cure, and returns the reason. Then shut the node
     /// down and start it again. This returns at most once in ten minutes, also across restarts.
+    #[boxed]
     pub async fn broken(&self) -> String {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -383,6 +368,7 @@ impl Node {
     }
 
     /// Folds all fresh batches into LMDB now; for tests of stored data.
+    #[boxed]
     pub async fn fold(&self) {
         for shard in self.core.shards.shards() {
             if let Err(error) = self.core.shards.flush(shard).await {

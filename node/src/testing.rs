@@ -34,6 +34,7 @@ use std::{
 };
 
 use quorate_certs::{Authority, Config, Credentials, Existing, IssueError, Role, Roles, UnixTime};
+use quorate_protocol::boxed;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -125,6 +126,7 @@ pub struct Cluster {
 ///
 /// # Errors
 /// See [`ClusterError`]; each says what to do.
+#[boxed]
 pub async fn start(nodes: u64) -> Result<Cluster, ClusterError> {
     if nodes == 0 {
         return Err(ClusterError::NoNodes);
@@ -174,6 +176,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::NoSuchNode`].
+    #[boxed]
     pub async fn stop(&self, node: u64) -> Result<(), ClusterError> {
         let member = self.member(node)?;
         Ok(self.threads.run(async move { member.stop().await }).await?)
@@ -184,6 +187,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::NoSuchNode`].
+    #[boxed]
     pub async fn kill(&self, node: u64) -> Result<(), ClusterError> {
         let member = self.member(node)?;
         Ok(self.threads.run(async move { member.kill().await }).await??)
@@ -195,6 +199,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::NoSuchNode`], or the reason why the node did not start.
+    #[boxed]
     pub async fn start(&self, node: u64) -> Result<(), ClusterError> {
         let member = self.member(node)?;
         self.threads.run(async move { member.start(StartMode::Restart).await.map(drop) }).await?

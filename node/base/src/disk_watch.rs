@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_protocol::boxed;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
@@ -215,6 +216,7 @@ impl DiskWatch {
     }
 
     /// Looks at the running calls, until it is dropped.
+    #[boxed]
     pub async fn run(self) {
         loop {
             self.0.begun.notified().await;

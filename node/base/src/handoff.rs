@@ -44,6 +44,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     id::{NodeId, Sequence, ShardId},
     message::Fate,
 };
@@ -154,6 +155,7 @@ impl Handoff {
     ///
     /// # Errors
     /// [`HandoffError`], each definite or not: see [`HandoffError::definite`].
+    #[boxed]
     pub async fn append(
         &self,
         target: NodeId,
@@ -177,6 +179,7 @@ impl Handoff {
     ///
     /// # Errors
     /// I/O errors; damaged hints are no error but quarantined.
+    #[boxed]
     pub async fn peek(
         &self,
         target: NodeId,
@@ -253,6 +256,7 @@ impl Handoff {
     ///
     /// # Errors
     /// [`HandoffError::NotPending`] if the hint is neither in flight nor handed back, or an error of the disk.
+    #[boxed]
     pub async fn complete(
         &self,
         target: NodeId,
@@ -266,6 +270,7 @@ impl Handoff {
     ///
     /// # Errors
     /// As [`complete`](Self::complete).
+    #[boxed]
     pub async fn complete_all(
         &self,
         target: NodeId,
@@ -344,6 +349,7 @@ impl Handoff {
     }
 
     /// Commits what was submitted and stops; later calls fail with [`HandoffError::Closed`].
+    #[boxed]
     pub async fn close(&self) {
         self.committer.close().await;
     }

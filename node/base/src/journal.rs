@@ -19,7 +19,10 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use quorate_protocol::id::{Sequence, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{Sequence, ShardId},
+};
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -249,6 +252,7 @@ impl Journal {
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
+    #[boxed]
     pub async fn release(&self, upto: Sequence) -> Result<(), JournalError> {
         self.answered(self.committer.submit(Item::Release(upto), 0).await)?;
         if !self.surplus.is_empty() {
@@ -264,12 +268,14 @@ impl Journal {
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
+    #[boxed]
     pub async fn trim(&self, upto: Sequence) -> Result<(), JournalError> {
         self.answered(self.committer.submit(Item::Trim(upto), 0).await).map(drop)
     }
 
     /// Syncs the records that were answered before their sync, within the interval. It runs until the journal is closed
     /// or poisoned. [`Durability::Interval`] depends on this task.
+    #[boxed]
     pub async fn keep_synced(&self) {
         let Durability::Interval(every) = self.durability else {
             return;
@@ -311,6 +317,7 @@ impl Journal {
     }
 
     /// Commits what was submitted and stops; later appends fail with [`JournalError::Closed`].
+    #[boxed]
     pub async fn close(&self) {
         self.committer.close().await;
     }

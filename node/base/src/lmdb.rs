@@ -60,6 +60,9 @@ pub enum ReadOnly<T> {
     Incomplete,
 }
 
+/// The body of a write transaction.
+type Change<'a, const N: usize> = dyn FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<()> + 'a;
+
 /// Why a write transaction failed.
 enum WriteFailure {
     /// The map is full: grow and try again.
@@ -295,10 +298,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is closed.
-    fn with<T, E: From<EnvError>>(
-        &self,
-        work: impl FnOnce(&Opened<N>) -> Result<T, E>,
-    ) -> Result<T, E> {
+    fn with<T>(&self, work: impl FnOnce(&Opened<N>) -> Result<T, EnvError>) -> Result<T, EnvError> {
         loop {
             let opened = self.opened.read().unwrap_or_else(PoisonError::into_inner);
             if let Some(opened) = &*opened {
@@ -364,6 +364,14 @@ impl<const N: usize> Environment<N> {
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
+        let (mut body, mut result) = (Some(body), None);
+        self.snapshot(&mut |txn, tables| result = body.take().map(|body| body(txn, tables)))?;
+        result.unwrap_or_else(|| unreachable!("a snapshot that was taken has run its body"))
+    }
+
+    /// The part of [`Self::read`] that is compiled once, and not for each caller.
+    #[inline(never)]
+    fn snapshot(&self, body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N])) -> Result<(), EnvError> {
         self.with(|Opened { env, tables }| {
             let txn = match env.read_txn() {
                 Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
@@ -373,7 +381,8 @@ impl<const N: usize> Environment<N> {
                 other => other,
             };
             let txn = txn.map_err(|e| self.wrap(e))?;
-            body(&txn, tables)
+            body(&txn, tables);
+            Ok(())
         })
     }
 
@@ -406,10 +415,23 @@ impl<const N: usize> Environment<N> {
         &self,
         mut body: impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
     ) -> Result<T, EnvError> {
+        let mut result = None;
+        self.commit(&mut |txn, tables| {
+            // The result of an aborted attempt is freed before the next one takes memory.
+            result = None;
+            result = Some(body(txn, tables)?);
+            Ok(())
+        })?;
+        Ok(result.unwrap_or_else(|| unreachable!("a committed transaction has run its body")))
+    }
+
+    /// The part of [`Self::write`] that is compiled once, and not for each caller.
+    #[inline(never)]
+    fn commit(&self, body: &mut Change<'_, N>) -> Result<(), EnvError> {
         self.make_writable()?;
         loop {
-            match self.with(|opened| Ok::<_, EnvError>(try_write(opened, &mut body)))? {
-                Ok(done) => return Ok(done),
+            match self.with(|opened| Ok(try_write(opened, body)))? {
+                Ok(()) => return Ok(()),
                 Err(WriteFailure::Map) => self.grow()?,
                 // A large transaction writes pages before its commit, and may meet a short write there.
                 Err(WriteFailure::Body(source))
@@ -433,7 +455,7 @@ impl<const N: usize> Environment<N> {
     }
 
     fn grow(&self) -> Result<(), EnvError> {
-        let now = self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size))?;
+        let now = self.with(|opened| Ok(opened.env.info().map_size))?;
         let next = round_up(grown(now).min(self.limits.max_map_bytes));
         if next <= now {
             return Err(self.full("max_map_bytes is reached"));
@@ -482,20 +504,19 @@ impl<const N: usize> Environment<N> {
     }
 }
 
-fn try_write<T, const N: usize>(
+fn try_write<const N: usize>(
     Opened { env, tables }: &Opened<N>,
-    body: &mut impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
-) -> Result<T, WriteFailure> {
+    body: &mut Change<'_, N>,
+) -> Result<(), WriteFailure> {
     let mut txn = env.write_txn().map_err(WriteFailure::Body)?;
-    let done = body(&mut txn, tables).map_err(|error| match error {
+    body(&mut txn, tables).map_err(|error| match error {
         heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
         other => WriteFailure::Body(other),
     })?;
     txn.commit().map_err(|error| match error {
         heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
         other => WriteFailure::Commit(other),
-    })?;
-    Ok(done)
+    })
 }
 
 fn open_tables<const N: usize>(

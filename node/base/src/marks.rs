@@ -13,7 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_protocol::id::{NodeId, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{NodeId, ShardId},
+};
 use serde::Serialize;
 use tokio::sync::Notify;
 
@@ -249,6 +252,7 @@ impl Marks {
     ///
     /// # Errors
     /// Disk full, I/O, or closed.
+    #[boxed]
     pub async fn add(&self, mark: Mark) -> Result<(), HandoffError> {
         {
             let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
@@ -277,6 +281,7 @@ impl Marks {
     }
 
     /// Ends a mark, durably, unless something was added to it since it was seen.
+    #[boxed]
     pub async fn end(&self, seen: SeenMark) -> Result<(), HandoffError> {
         self.submit(Item::End(seen)).await
     }
@@ -302,6 +307,7 @@ impl Marks {
     }
 
     /// Commits what was submitted and stops.
+    #[boxed]
     pub async fn close(&self) {
         self.committer.close().await;
     }

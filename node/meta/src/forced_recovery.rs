@@ -15,6 +15,7 @@ use std::{
 use heed::RwTxn;
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 use quorate_protocol::{
+    boxed,
     definition::{Definition, LostAccess, Recovered},
     id::{ClusterId, DatabaseId, MetaIndex, NodeId, PolicyId},
     map::{ClusterMap, NextIds},
@@ -112,6 +113,7 @@ impl Meta {
 
     /// Makes this node's metadata that of `cluster`, with `node` as its only voter. Nothing happens if it
     /// is already.
+    #[boxed]
     pub async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
         let gate = Arc::clone(&self.gate);

@@ -12,6 +12,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{
+    cold::ColdSort,
     id::NodeId,
     map::{ClusterMap, NodeState},
 };
@@ -144,7 +145,7 @@ fn successors(map: &ClusterMap, now: &Metrics, up: &BTreeSet<u64>) -> Vec<u64> {
     let voters = configs.last().into_iter().flatten().copied();
     let mut all: Vec<u64> =
         voters.filter(|id| *id != now.id && up.contains(id) && stays(id)).collect();
-    all.sort_by_key(|id| std::cmp::Reverse(matched(now, *id)));
+    all.cold_sort_by_key(|id| std::cmp::Reverse(matched(now, *id)));
     all
 }
 

@@ -85,6 +85,7 @@ use bytes::Bytes;
 use openraft::{BasicNode, error::Fatal};
 use quorate_node_base::{disk_watch, lmdb};
 use quorate_protocol::{
+    boxed,
     change::{Change, Outcome},
     code::Code,
     id::{MetaIndex, NodeId},
@@ -181,6 +182,7 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError::Config`], or [`MetaError::Store`] if the directory cannot be used.
+    #[boxed]
     pub async fn open(
         config: MetaConfig,
         dir: &Path,
@@ -245,6 +247,7 @@ impl Meta {
     /// again; both say that nothing was proposed, as do [`MetaError::Earlier`] and
     /// [`MetaError::Unheard`], which name members that may not know this change.
     /// [`MetaError::Deadline`] leaves it open.
+    #[boxed]
     pub async fn propose(&self, change: Change, deadline: Instant) -> Result<Proposed, MetaError> {
         self.propose_at((self.clock)(), change, deadline).await
     }
@@ -253,6 +256,7 @@ impl Meta {
     ///
     /// # Errors
     /// As there.
+    #[boxed]
     pub async fn propose_at(
         &self,
         at_ns: u64,
@@ -326,6 +330,7 @@ impl Meta {
     }
 
     /// Takes note of the minor version that a member, or this node, speaks.
+    #[boxed]
     pub async fn note_minor(&self, node: NodeId, minor: u16) {
         let Ok(store) = self.store() else { return };
         if let Err(error) = self.gate.note(&store, node, minor).await {
@@ -485,6 +490,7 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError::Deadline`] if it does not in time.
+    #[boxed]
     pub async fn wait_for(
         &self,
         index: MetaIndex,
@@ -504,6 +510,7 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError::NotStarted`] or [`MetaError::Malformed`]; Raft's own errors are in the answer.
+    #[boxed]
     pub async fn serve(&self, op: RaftOp, payload: &[u8]) -> Result<Bytes, MetaError> {
         let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
         if self.refuses_messages() {

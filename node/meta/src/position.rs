@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{id::NodeId, message::MetaLogEnd};
+use quorate_protocol::{boxed, id::NodeId, message::MetaLogEnd};
 
 use super::{Meta, MetaError, quorum::decides};
 
@@ -51,6 +51,7 @@ impl Meta {
     }
 
     /// Returns when this node has applied an entry beyond `index`.
+    #[boxed]
     pub async fn applies_beyond(&self, index: u64) {
         if let Some((_, raft)) = self.raft.get() {
             let mut metrics = raft.metrics();

@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     code::Code,
     id::NodeId,
     message::{RaftAppend, RaftSnapshot, RaftStand, RaftVote, Relay, Status},
@@ -73,6 +74,7 @@ fn failed(error: RequestError) -> TransportError {
 }
 
 /// Sends a message of Raft over a connection, and returns the payload of the answer.
+#[boxed]
 pub async fn send(
     connection: &Arc<Connection>,
     op: RaftOp,

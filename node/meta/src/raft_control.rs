@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::{BasicNode, RaftMetrics};
-use quorate_protocol::{change::Change, id::NodeId};
+use quorate_protocol::{boxed, change::Change, id::NodeId};
 use tokio::{sync::RwLock, time::Instant};
 
 use super::{
@@ -87,6 +87,7 @@ impl Meta {
 
     /// Hands leadership to another voter, if this node leads and the others have a majority without it. Called by a
     /// node that is about to stop. Takes a bounded time, whatever the result.
+    #[boxed]
     pub async fn hand_over(&self) {
         let Some((id, raft)) = self.raft.get() else { return };
         let control = self.control(id.0, raft.clone());
@@ -110,6 +111,7 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError::NoLeader`] if this node cannot, or does not follow that leader.
+    #[boxed]
     pub async fn stand(&self, leader: NodeId, term: u64) -> Result<(), MetaError> {
         let (id, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
         if self.stall.is_on() || self.heard.is_held() {
@@ -119,6 +121,7 @@ impl Meta {
     }
 
     /// Waits briefly until this node knows a leader other than `old`, which may be itself. Returns whether it does.
+    #[boxed]
     pub async fn follows_other(&self, old: Option<NodeId>, deadline: Instant) -> bool {
         let Some((_, raft)) = self.raft.get() else { return false };
         let max_wait = Duration::from_millis(2 * self.config.heartbeat_ms);
@@ -131,6 +134,7 @@ impl Meta {
 
     /// Those that vote by the newest committed configuration that this node knows; none while a change of
     /// voters is half done.
+    #[boxed]
     pub async fn voters(&self) -> Option<Vec<NodeId>> {
         let (_, raft) = self.raft.get()?;
         let committed = raft.with_raft_state(|state| {

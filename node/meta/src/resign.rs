@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{boxed, id::NodeId};
 
 use super::{Meta, handover::Handover};
 use crate::disk_watch::{DiskWatch, SUSPECT, Times};
@@ -36,6 +36,7 @@ impl Meta {
     }
 
     /// Waits until this node has resigned.
+    #[boxed]
     pub async fn resigned(&self) {
         self.stall.resigned().await;
     }
@@ -64,6 +65,7 @@ impl Meta {
     }
 
     /// Hands the lead to one of these voters, if this node has it. Returns whether it has seen another node lead.
+    #[boxed]
     pub async fn hand_over_to(&self, successors: &BTreeSet<NodeId>) -> bool {
         let Some((id, raft)) = self.raft.get() else { return false };
         let control = self.control(id.0, raft.clone());
@@ -73,6 +75,7 @@ impl Meta {
     }
 
     /// Waits until this node knows that a node other than `old` leads.
+    #[boxed]
     pub async fn succeeded(&self, old: NodeId) {
         if let Some((_, raft)) = self.raft.get() {
             let mut metrics = raft.metrics();

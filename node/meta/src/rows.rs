@@ -32,6 +32,7 @@
 use bytes::Bytes;
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
+    cold::ColdSort,
     definition::DefinitionKey,
     id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
     map::{ClusterMap, MapChange, MapDelta, NextIds, Wishes},
@@ -111,7 +112,7 @@ pub(super) fn assemble<'r>(
         add(&mut map, &mut fields, key, record)?;
     }
     // In the order of their ids, each new measurement would shift half of its list.
-    fields.sort_by(|one, other| one.0.cmp(&other.0));
+    fields.cold_sort_by(|one, other| one.0.cmp(&other.0));
     for (_, record) in fields {
         let change: MapChange = unseal("map row", record)?;
         change.apply(&mut map).map_err(|_| StoreError::Corrupt { what: "map row" })?;

@@ -11,11 +11,13 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use openraft::{
     BasicNode,
     error::{InitializeError, RaftError},
 };
 use quorate_protocol::{
+    boxed,
     change::{Change, Outcome},
     code::Code,
     id::{ClusterId, NodeId},
@@ -64,6 +66,7 @@ impl Meta {
     }
 
     /// Changes [`Meta::has_forgotten`], durably.
+    #[boxed]
     pub async fn set_forgotten(&self, forgotten: bool) -> Result<(), MetaError> {
         let store = self.store()?;
         store
@@ -80,6 +83,7 @@ impl Meta {
     /// # Errors
     /// [`MetaError::WrongNode`] if the directory belongs to another node, [`MetaError::Refused`] if
     /// a name or address is invalid, [`MetaError::Deadline`], or a failure of the store.
+    #[boxed]
     pub async fn bootstrap(
         &self,
         cluster: ClusterId,
@@ -125,12 +129,14 @@ impl Meta {
     ///
     /// # Errors
     /// [`MetaError::WrongNode`] if the directory belongs to another node; failures of the store.
+    #[boxed]
     pub async fn start(&self, node: NodeId) -> Result<(), MetaError> {
         self.raft_as(node, true).await.map(drop)
     }
 
     /// Stops taking part and closes the environment, so that the directory can be opened again.
     /// What was committed stays committed.
+    #[boxed]
     pub async fn shutdown(&self) {
         self.cancel.cancel();
         self.tasks.close();
@@ -197,33 +203,45 @@ impl Meta {
             .map_err(|error| stopped(&error))?;
         raft.runtime_config().elect(self.heard.may_campaign());
         self.purge_surplus(&raft, entries).await;
-        self.tasks.spawn(membership::reconcile(
-            self.control(node.0, raft.clone()),
-            self.watch(),
-            self.cancel.clone(),
-        ));
-        self.tasks.spawn(stall::hold(
-            raft.clone(),
-            store,
-            Arc::clone(&self.heard),
-            Duration::from_millis(2 * self.config.raft(node.0).election_timeout_max),
-            self.cancel.clone(),
-        ));
-        self.tasks.spawn(election::watch(
-            raft.clone(),
-            Arc::clone(&self.heard),
-            node.0,
-            Arc::clone(&self.config),
-            self.cancel.clone(),
-        ));
-        self.tasks.spawn(lease::watch(
-            self.control(node.0, raft.clone()),
-            Arc::clone(&self.heard),
-            Arc::clone(&self.stall),
-            self.cancel.clone(),
-        ));
+        self.tasks.spawn(
+            membership::reconcile(
+                self.control(node.0, raft.clone()),
+                self.watch(),
+                self.cancel.clone(),
+            )
+            .boxed(),
+        );
+        self.tasks.spawn(
+            stall::hold(
+                raft.clone(),
+                store,
+                Arc::clone(&self.heard),
+                Duration::from_millis(2 * self.config.raft(node.0).election_timeout_max),
+                self.cancel.clone(),
+            )
+            .boxed(),
+        );
+        self.tasks.spawn(
+            election::watch(
+                raft.clone(),
+                Arc::clone(&self.heard),
+                node.0,
+                Arc::clone(&self.config),
+                self.cancel.clone(),
+            )
+            .boxed(),
+        );
+        self.tasks.spawn(
+            lease::watch(
+                self.control(node.0, raft.clone()),
+                Arc::clone(&self.heard),
+                Arc::clone(&self.stall),
+                self.cancel.clone(),
+            )
+            .boxed(),
+        );
         let pre_vote = pre_vote::watch(self.control(node.0, raft.clone()), Arc::clone(&self.heard));
-        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(pre_vote));
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(pre_vote).boxed());
         Ok((node, raft))
     }
 

@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     id::{ShardId, Version},
     message::{IMAGE_PIECE, Image, ImageStamp},
 };
@@ -35,6 +36,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The file is damaged, which also starts its repair.
+    #[boxed]
     pub async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
         let store = self.clone();
         let described = self.run_verification(move || store.describe_now(shard)).await;
@@ -67,6 +69,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::ImageChanged`] if the file no longer has this stamp.
+    #[boxed]
     pub async fn read_image(
         &self,
         shard: ShardId,

@@ -51,6 +51,7 @@ use std::{
 };
 
 use dashmap::DashMap;
+use futures_util::FutureExt;
 use quorate_node_base::{
     disk_watch::{self, Call, DiskWatch},
     lmdb,
@@ -58,6 +59,8 @@ use quorate_node_base::{
 };
 use quorate_protocol::{
     batch::EncodedBatch,
+    boxed,
+    cold::ColdSort,
     id::{Sequence, ShardId, Version},
 };
 use quorate_segment::{
@@ -214,7 +217,7 @@ impl ShardStore {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<Slot>> =
             slots.iter().filter(|slot| slot.poisoned().is_some()).collect();
-        stopped.sort_unstable_by_key(|slot| slot.id);
+        stopped.cold_sort_by_key(|slot| slot.id);
         Some((stopped.len(), stopped.first()?.poisoned()?))
     }
 
@@ -227,11 +230,12 @@ impl ShardStore {
     pub fn start(&self) {
         let inner = &self.inner;
         scheduler::start(inner);
-        inner.tasks.spawn(store::idle::close_unused(Arc::clone(inner)));
+        inner.tasks.spawn(store::idle::close_unused(Arc::clone(inner)).boxed());
     }
 
     /// Stops the background tasks and closes all shards. Fresh batches are not folded, because the journal has them.
     /// Scans that are still open fail with [`ShardError::Closed`].
+    #[boxed]
     pub async fn close(&self) {
         self.inner.cancel.cancel();
         self.inner.tasks.close();
@@ -356,6 +360,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// A batch could not be made durable in a run; it stays fresh.
+    #[boxed]
     pub async fn flush(&self, shard: ShardId) -> Result<(), ShardError> {
         self.repeat(shard, Inner::fold).await
     }
@@ -364,6 +369,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// A merge failed; the old runs are still live.
+    #[boxed]
     pub async fn settle(&self, shard: ShardId) -> Result<(), ShardError> {
         self.repeat(shard, Inner::merge_now).await
     }
@@ -387,6 +393,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The directory could not be removed. The store tries again when it is next opened.
+    #[boxed]
     pub async fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.drop_shard(shard)).await?
@@ -510,7 +517,7 @@ impl Inner {
             SlotEntry::Dropped => None,
         });
         let mut live: Vec<_> = live.collect();
-        live.sort_by_key(|slot| slot.id);
+        live.cold_sort_by_key(|slot| slot.id);
         live
     }
 

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use quorate_protocol::{id::ShardId, map::ClusterMap};
+use quorate_protocol::{boxed, id::ShardId, map::ClusterMap};
 
 use super::{ShardStore, error::ShardError};
 
@@ -39,6 +39,7 @@ impl LiveShards {
 
 /// Drops every shard that metadata has dropped, and returns the result for each. A shard that cannot be removed does
 /// not hold up the others. The next sweep or the next start tries it again.
+#[boxed]
 pub async fn sweep(store: &ShardStore, map: &LiveShards) -> Vec<(ShardId, Result<(), ShardError>)> {
     let mut dropped = Vec::new();
     for shard in store.shards().into_iter().filter(|shard| map.has_dropped(*shard)) {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
+    boxed,
     deletion::{Deletion, DeletionRequest, Deletions, Predicate},
     id::{DatabaseId, DeletionId, GroupId, MetaIndex, PolicyId, Sequence, ShardId, Version},
     select::Condition,
@@ -21,6 +22,7 @@ impl ShardStore {
     }
 
     /// Like [`Self::has_strays`], but it first folds such rows, and opens a shard whose latest time is unknown.
+    #[boxed]
     pub async fn find_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(false) };
         if is_unknown(&slot) || has_fresh_strays(&slot, end) {
@@ -31,6 +33,7 @@ impl ShardStore {
     }
 
     /// Rewrites a shard without its rows at or after `end`. Returns false if that must be repeated.
+    #[boxed]
     pub async fn remove_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;

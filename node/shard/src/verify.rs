@@ -11,7 +11,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::{
@@ -234,6 +234,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// As [`Self::verify`], or the runtime is stopping.
+    #[boxed]
     pub async fn verify_page(
         &self,
         mut verification: Verification,

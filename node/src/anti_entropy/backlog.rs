@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_protocol::{
+    cold::ColdSort,
     id::{ShardId, Version},
     message::Arrival,
 };
@@ -344,7 +345,7 @@ impl Backlog {
 /// At most four ranges that cover the arrivals. Each range costs a pass over all series, so only wide gaps separate them.
 fn ranges(arrivals: &[Arrival]) -> Vec<Times> {
     let mut all: Vec<Times> = arrivals.iter().map(|it| (it.from, it.to)).collect();
-    all.sort_unstable();
+    all.cold_sort();
     let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
     let near = all.first().map_or(0, |(from, _)| end.abs_diff(*from) / 4).max(NEAR);
     all.dedup_by(|next, last| {

@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{
     code::Code,
+    cold::ColdSort,
     consistency::Level,
     id::{NodeId, ShardId},
     message::{Arrivals, Comparisons, Failure, Notice, ShardProof},
@@ -165,7 +166,7 @@ impl AntiEntropy {
             let pending = unknown.filter(|shard| backlog.is_pending(*shard));
             shards.extend(pending.map(|shard| ShardProof { shard, pending: true, proved_ms: 0 }));
         }
-        shards.sort_unstable_by_key(|proof| proof.shard);
+        shards.cold_sort_by_key(|proof| proof.shard);
         shards.dedup_by_key(|proof| proof.shard);
         Some(Comparisons { unheard, shards })
     }

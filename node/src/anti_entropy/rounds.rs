@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
@@ -193,10 +194,13 @@ impl Rounds {
                 Asked { connection: id, at: Instant::now(), is_open: true, has_failed: false };
             self.asked.insert(node, asked);
             let (anti_entropy, cursors) = (Arc::clone(&anti_entropy), backlog.cursors.clone());
-            self.running.spawn(async move {
-                let answer = arrivals(&anti_entropy, &connection, cursors).await;
-                Event::Answered(connection, answer)
-            });
+            self.running.spawn(
+                async move {
+                    let answer = arrivals(&anti_entropy, &connection, cursors).await;
+                    Event::Answered(connection, answer)
+                }
+                .boxed(),
+            );
         }
     }
 
@@ -259,13 +263,17 @@ impl Rounds {
             let (kind, outdated) = ((job.cause, job.is_whole, pacing), CancellationToken::new());
             self.comparing.insert((job.shard, connection.node()), (kind, outdated.clone()));
             let anti_entropy = Arc::clone(&self.anti_entropy);
-            self.running.spawn(async move {
-                let comparison = compare(&anti_entropy, &connection, &job, pacing);
-                let again =
-                    Incomplete { reason: String::new(), is_theirs: false, is_postponed: true };
-                let result = outdated.run_until_cancelled(comparison).await.unwrap_or(Err(again));
-                Event::Compared(connection.node(), job, result)
-            });
+            self.running.spawn(
+                async move {
+                    let comparison = compare(&anti_entropy, &connection, &job, pacing);
+                    let again =
+                        Incomplete { reason: String::new(), is_theirs: false, is_postponed: true };
+                    let result =
+                        outdated.run_until_cancelled(comparison).await.unwrap_or(Err(again));
+                    Event::Compared(connection.node(), job, result)
+                }
+                .boxed(),
+            );
         }
     }
 
@@ -349,10 +357,13 @@ impl Rounds {
             for task in differing {
                 let cx = Arc::clone(&self.anti_entropy.cx);
                 let task = Task { with: Some(cx.node), ..task };
-                self.running.spawn(async move {
-                    let result = repair::ask_for_repair(&cx, owner, task).await;
-                    Event::Pulled(owner, task.shard, result.map(drop))
-                });
+                self.running.spawn(
+                    async move {
+                        let result = repair::ask_for_repair(&cx, owner, task).await;
+                        Event::Pulled(owner, task.shard, result.map(drop))
+                    }
+                    .boxed(),
+                );
             }
         }
         let connection = connection.filter(|it| backlog.process == Some(process(it)));

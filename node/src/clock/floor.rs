@@ -11,6 +11,7 @@ use std::{
 };
 
 use quorate_protocol::{
+    cold::ColdSort,
     id::{NodeId, Version},
     message::TimesRead,
 };
@@ -55,7 +56,7 @@ impl State {
         let others = self.others.as_ref()?;
         let heard = others.iter().filter_map(|node| self.heard.get(node).copied());
         let mut all = Vec::from_iter(heard.chain([self.reached]));
-        all.sort_unstable();
+        all.cold_sort();
         all.into_iter().nth_back(others.len().div_ceil(2))
     }
 

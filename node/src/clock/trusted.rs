@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate_protocol::cold::ColdSort;
 use quorate_transport::env::Clock;
 
 use super::{Clocks, PeerClock, span, trust::Trust};
@@ -151,7 +152,7 @@ impl Clocks {
             _ => None,
         };
         let mut told = Vec::from_iter(self.readings().values().filter_map(time));
-        told.sort_unstable();
+        told.cold_sort();
         told
     }
 }

@@ -17,7 +17,7 @@ use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit},
 };
-use quorate_protocol::code::Close;
+use quorate_protocol::{boxed, code::Close};
 use quorate_transport::connection::close_code;
 use tokio::time::{sleep, timeout};
 
@@ -38,6 +38,7 @@ impl Port {
     }
 
     /// Closes all connections, and returns when the port is free.
+    #[boxed]
     pub async fn release(self, endpoint: quinn::Endpoint) {
         endpoint.close(close_code(Close::Done), b"");
         let _ = timeout(GOODBYE, endpoint.wait_idle()).await;

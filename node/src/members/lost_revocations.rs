@@ -19,6 +19,7 @@ use quorate_certs::Serial;
 use quorate_protocol::{
     change::{Change, Outcome},
     code::{Close, Code},
+    cold::ColdSort,
     definition::{Definition, Edit, Holder, Recovered},
     id::{ClusterId, DatabaseId, MetaIndex, NodeId},
     map::{ClusterMap, NextIds},
@@ -131,7 +132,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
 fn directories(data: &DataDir) -> Vec<PathBuf> {
     let entries = fs::read_dir(data.join(FORMER)).into_iter().flatten().flatten();
     let mut directories = Vec::from_iter(entries.map(|it| it.path()).filter(|it| it.is_dir()));
-    directories.sort();
+    directories.cold_sort();
     directories
 }
 

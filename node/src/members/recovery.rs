@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
     code::Code,
+    cold::ColdSort,
     id::{ClusterId, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, RaftVoters, Recover, RecoverStep, Recovery, Standing},
@@ -59,7 +60,7 @@ impl Membership {
             }
             strangers = self.strangers(&map, deadline).await;
             standings.extend(asked.join_all().await);
-            standings.sort_by_key(|standing| standing.node);
+            standings.cold_sort_by_key(|standing| standing.node);
         }
         let (newest, refused) = judge(&standings, &map);
         let mut refused = outdone(&standings, &strangers).or(refused);

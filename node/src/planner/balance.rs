@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_protocol::{id::NodeId, map::MoveReason};
+use quorate_protocol::{cold::ColdSort, id::NodeId, map::MoveReason};
 
 use super::layout::Layout;
 
@@ -87,7 +87,7 @@ impl<'l, 'm> Balance<'l, 'm> {
         {
             planned.owners.iter().for_each(|owner| owned[*owner].push((planned.bytes, at)));
         }
-        owned.iter_mut().for_each(|list| list.sort_unstable_by_key(|entry| Reverse(*entry)));
+        owned.iter_mut().for_each(|list| list.cold_sort_by_key(|entry| Reverse(*entry)));
         let total: u64 = hosts.iter().map(|host| layout.hosts[*host].bytes).sum();
         let mean = total.checked_div(hosts.len() as u64).unwrap_or(0);
         Self { layout, hosts, owned, mean }
@@ -106,7 +106,7 @@ impl<'l, 'm> Balance<'l, 'm> {
     /// Visits all pairs of nodes, the fullest and the emptiest first, and moves the shards that `limit` allows.
     fn pass(&mut self, limit: fn(&Self, usize, usize) -> Limit) {
         let mut order = self.hosts.clone();
-        order.sort_by_key(|host| self.layout.hosts[*host].bytes);
+        order.cold_sort_by_key(|host| self.layout.hosts[*host].bytes);
         for &from in order.iter().rev() {
             for &to in order.iter().filter(|to| **to != from) {
                 self.give(from, to, limit);

@@ -6,6 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use quorate_protocol::{
+    cold::ColdSort,
     id::ShardId,
     map::{ClusterMap, MoveReason},
 };
@@ -29,7 +30,7 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
         );
     }
     // The shards with the fewest copies are in most danger, and the newest are written and read most.
-    due.sort_by_key(|(at, _)| {
+    due.cold_sort_by_key(|(at, _)| {
         let planned = &layout.shards[*at];
         (planned.owners.len(), Reverse(planned.place.group.start))
     });

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
+    cold::ColdSort,
     id::{NodeId, ShardId},
     map::{NodeState, Wish},
     name::shell_word,
@@ -32,7 +33,7 @@ impl Plan<'_> {
             all.entry(obstacle).or_default();
         }
         let line = |(obstacle, mut shards): (Obstacle, Vec<ShardId>)| {
-            shards.sort_unstable();
+            shards.cold_sort();
             shards.dedup();
             let text = self.explain(obstacle, &shards);
             let Some(node) = obstacle.drained() else { return text };

@@ -14,6 +14,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use quorate_protocol::{
     change::Change,
     code::Code,
+    cold::ColdSort,
     id::{NodeId, ShardId},
     map::{ClusterMap, Move, MoveReason, MoveStep},
     message::{MoveProgress, Repaired},
@@ -139,7 +140,7 @@ async fn fill_all(repairs: &Arc<Repairs>) {
         let map = Arc::clone(&repairs.cx.routing.current().map);
         let is_own = |known: &Move| map.filling(known.shard) == Some(repairs.cx.node);
         let mut due: Vec<Move> = map.moves.iter().map(|known| **known).filter(is_own).collect();
-        due.sort_by_key(|known| (known.reason, known.since_ns));
+        due.cold_sort_by_key(|known| (known.reason, known.since_ns));
         for known in &due {
             if active.len() < AT_ONCE
                 && !tried.contains(&known.shard)
@@ -217,7 +218,7 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     let mut sources = snapshot.shard(known.shard).map_or(Vec::new(), |place| place.owners.clone());
     sources.retain(|it| repairs.cx.is_up(*it) && !snapshot.map.is_lacking(known.shard, *it));
     // The owner that is replaced goes first, because its share of the reads is going to fall.
-    sources.sort_by_key(|owner| Some(*owner) != known.from);
+    sources.cold_sort_by_key(|owner| Some(*owner) != known.from);
     let mut why = "no owner that has the shard is up".to_owned();
     for source in &sources {
         match copy_from(repairs, known, *source).await {

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{aggregate::Windows, hash::Slice, message::Spanned};
+use quorate_protocol::{aggregate::Windows, cold::ColdSort, hash::Slice, message::Spanned};
 
 use crate::shard::BucketDigest;
 
@@ -175,7 +175,7 @@ impl Region {
 pub(super) type Cell = (Region, u64);
 
 fn along_slices(mut cells: Vec<Cell>) -> Vec<Cell> {
-    cells.sort_by_key(|(cell, _)| (cell.from, cell.to, cell.slice.first));
+    cells.cold_sort_by_key(|(cell, _)| (cell.from, cell.to, cell.slice.first));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = (next.from, next.to) == (last.from, last.to)
             && last.slice.last.checked_add(1) == Some(next.slice.first);
@@ -190,7 +190,7 @@ fn along_slices(mut cells: Vec<Cell>) -> Vec<Cell> {
 
 /// Joins cells of the same series where `may_join` accepts the end of one and the beginning of the next.
 fn along_times(mut cells: Vec<Cell>, may_join: impl Fn(i64, i64) -> bool) -> Vec<Cell> {
-    cells.sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
+    cells.cold_sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = next.slice == last.slice && may_join(last.to, next.from);
         if joins {

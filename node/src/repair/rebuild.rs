@@ -20,6 +20,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
+    cold::ColdSort,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
     map::{ClusterMap, MoveStep, NotWhole, Shard, ShardPlace},
     message::{Failure, Fence, Repaired},
@@ -234,7 +235,7 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
         }
     }
     // A shard in the middle of a move goes first, because its round is short and its writes need an additional owner.
-    all.sort_by_key(|(start, work)| {
+    all.cold_sort_by_key(|(start, work)| {
         (map.move_of(work.shard).is_none_or(|it| !it.vouches), *start, work.shard)
     });
     all.into_iter().map(|(_, work)| work).collect()
@@ -276,7 +277,7 @@ impl Round<'_> {
         }
         // That may have taken hours, and an owner that has restarted meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
-        agreed.sort_unstable();
+        agreed.cold_sort();
         if let Some(former) = work.former.filter(|former| !agreed.contains(former))
             && self.map.not_whole_of(work.shard).is_none()
         {

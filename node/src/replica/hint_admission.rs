@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_protocol::id::NodeId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -145,10 +146,13 @@ impl Intake {
     pub(crate) fn done(&self, stored: Stored) {
         let rest = self.rest(stored.since.elapsed());
         if !rest.is_zero() {
-            tokio::spawn(async move {
-                sleep(rest).await;
-                drop(stored.headroom);
-            });
+            tokio::spawn(
+                async move {
+                    sleep(rest).await;
+                    drop(stored.headroom);
+                }
+                .boxed(),
+            );
         }
     }
 }

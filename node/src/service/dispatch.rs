@@ -9,7 +9,7 @@ use futures_util::TryFutureExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    frame::{Frame, Message},
+    frame::{Frame, FrameError, Message},
     id::{ClusterId, NodeId},
     message::{
         AcceptVersions, Arrivals, BeginUpload, CheckFormat, CheckPassword, ClockRead, ConfirmTime,
@@ -32,24 +32,19 @@ use crate::{
     context::audit::{self, Entry, describe},
     members::{directions, duplicates},
     meta::RaftOp,
-    session::{Peer, ReplySink},
+    session::Peer,
 };
 
-/// A failure that is still to be sent.
-type Unsent = Box<(ReplySink, Failure)>;
+/// The encoded reply to a request, or why the request has failed.
+type Answer = Result<Result<Frame, FrameError>, Failure>;
 
 /// Answers the ops that have a single reply. An op that changes the cluster is logged here, as an [`Entry`].
-pub(super) async fn dispatch(
-    core: Arc<Core>,
-    peer: &Peer,
-    frame: Frame,
-    reply: ReplySink,
-) -> Result<(), Unsent> {
+pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answer {
     macro_rules! answer {
         ($request:ty, |$body:ident| $work:expr) => {
             match frame.message::<$request>() {
-                Ok($body) => answer::<$request>(reply, $work).await,
-                Err(error) => Err(Box::new((reply, malformed(&core, &error)))),
+                Ok($body) => encode::<$request>($work.await),
+                Err(error) => Err(malformed(&core, &error)),
             }
         };
     }
@@ -83,14 +78,11 @@ pub(super) async fn dispatch(
             Ok((body, is_ahead)) => {
                 let write = core.live_write(peer, body, is_ahead, payload);
                 match is_ahead {
-                    Some(_) => answer::<OrderedWrite>(reply, write).await,
-                    None => {
-                        let written = write.map_ok(|(answer, covered)| (answer.written, covered));
-                        answer::<Write>(reply, written).await
-                    }
+                    Some(_) => encode::<OrderedWrite>(write.await),
+                    None => encode::<Write>(write.await.map(|(it, covered)| (it.written, covered))),
                 }
             }
-            Err(error) => Err(Box::new((reply, malformed(&core, &error)))),
+            Err(error) => Err(malformed(&core, &error)),
         },
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
@@ -272,7 +264,7 @@ pub(super) async fn dispatch(
                 && !work.cx.meta.members().contains(&peer.node) =>
         {
             let detail = format!("node {} has left the cluster", peer.identity.name());
-            Err(Box::new((reply, core.cx.failure(Code::Unauthorised, detail))))
+            Err(core.cx.failure(Code::Unauthorised, detail))
         }
         RaftVote::OP => answer!(RaftVote, |_body| async move {
             work.membership.may_vote(asker, introduced).await?;
@@ -299,10 +291,7 @@ pub(super) async fn dispatch(
         RaftVoters::OP => answer!(RaftVoters, |_body| async move {
             Ok((RaftVoting { voters: work.cx.meta.voters().await }, Bytes::new()))
         }),
-        op => {
-            let failure = core.cx.failure(Code::Unsupported, format!("op {op:#06x}"));
-            Err(Box::new((reply, failure)))
-        }
+        op => Err(core.cx.failure(Code::Unsupported, format!("op {op:#06x}"))),
     }
 }
 
@@ -311,18 +300,9 @@ const fn bare<T>(message: T) -> (T, Bytes) {
     (message, Bytes::new())
 }
 
-/// Sends the result of a request.
-async fn answer<R: Request>(
-    reply: ReplySink,
-    work: impl Future<Output = Result<(R::Reply, Bytes), Failure>>,
-) -> Result<(), Unsent> {
-    match work.await {
-        Ok((message, payload)) => {
-            reply.send(&message, payload).await;
-            Ok(())
-        }
-        Err(failure) => Err(Box::new((reply, failure))),
-    }
+/// This does not send the reply, so that the code which does is compiled once, and not for each op.
+fn encode<R: Request>(result: Result<(R::Reply, Bytes), Failure>) -> Answer {
+    result.map(|(message, payload)| Frame::new(0, &message, payload))
 }
 
 /// Waits for a task that changes something; dropping this leaves the task running.

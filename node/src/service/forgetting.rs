@@ -16,6 +16,7 @@ use std::{
 use quorate_protocol::{
     change::Change,
     code::Code,
+    cold::ColdSort,
     id::{FieldId, GroupId, MetaIndex, PolicyId},
     map::{ClusterMap, Database, DeleteReason, ForgetStep, Policy},
     message::{Failure, RaftRole, SearchFields},
@@ -89,7 +90,7 @@ fn due(
 fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<FieldId> {
     let lists = Vec::from_iter(database.policies.iter().map(|it| map.schema(database, it.id)));
     let mut listed = Vec::from_iter(lists.iter().flat_map(|it| it.fields()).map(|(_, it)| it.id));
-    listed.sort_unstable();
+    listed.cold_sort();
     let unlisted =
         database.schema().fields().filter(|(_, it)| listed.binary_search(&it.id).is_err());
     map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::message::{Notice, ReportLoss};
+use quorate_protocol::{
+    cold::ColdSort,
+    message::{Notice, ReportLoss},
+};
 use tokio::time::Instant;
 
 use crate::notice::notice;
@@ -35,7 +38,7 @@ impl Reports {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|it| it.source != source);
         all.push(Report { source, until: Instant::now() + time, detail });
-        all.sort_by_key(|it| std::cmp::Reverse(it.until));
+        all.cold_sort_by_key(|it| std::cmp::Reverse(it.until));
         all.truncate(MOST);
     }
 

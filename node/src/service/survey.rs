@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    cold::ColdSort,
     id::{NodeId, ShardId},
     message::{Failure, Lacking, Member, MemberReport, Survey},
 };
@@ -44,7 +45,7 @@ impl Core {
         let own = Member::answered(&self.report().await).map_err(broken)?;
         let mut members = asked.join_all().await;
         members.push(own);
-        members.sort_by_key(|member| member.node);
+        members.cold_sort_by_key(|member| member.node);
         postcard::to_stdvec(&members).map(Bytes::from).map_err(broken)
     }
 

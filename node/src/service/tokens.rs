@@ -12,6 +12,7 @@ use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     change::Change,
     code::Code,
+    cold::ColdSort,
     grant::Access,
     map::ClusterMap,
     message::{Failure, Propose, TokenList, Tokens},
@@ -95,7 +96,7 @@ fn concerning(map: &ClusterMap, who: &Identity) -> Vec<Arc<Token>> {
     if roles.and(limits.map_or(Access::ALL, |limits| limits.all)) != Access::ALL {
         // A gateway still needs a label for its messages and metrics, which an admin can find in the full list.
         shared.iter_mut().for_each(|token| token.name = format!("created@{}", token.at_ns));
-        shared.sort_by(|one, other| (&one.name, one.hash).cmp(&(&other.name, other.hash)));
+        shared.cold_sort_by(|one, other| (&one.name, one.hash).cmp(&(&other.name, other.hash)));
     }
     shared.into_iter().map(Arc::new).collect()
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::Change,
     code::Code,
+    cold::ColdSort,
     definition::{Progress, Runs},
     id::Sequence,
     map::ClusterMap,
@@ -216,13 +217,13 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
             is_near
         });
     };
-    all.sort_unstable();
+    all.cold_sort();
     let policies = all.chunk_by(|one, other| one.policy == other.policy).flat_map(|list| {
         let mut list = list.to_vec();
         join_within(&mut list, 0);
         let mut gaps =
             Vec::from_iter(list.windows(2).map(|it| it[1].from.saturating_sub(it[0].to)));
-        gaps.sort_unstable();
+        gaps.cold_sort();
         if let Some(surplus) = gaps.len().checked_sub(RANGES) {
             join_within(&mut list, gaps[surplus]);
         }

@@ -128,7 +128,12 @@ impl Open {
         message: &M,
         payload: Bytes,
     ) -> Result<Frame, FrameError> {
-        let frame = Frame::new(self.id, message, payload)?;
+        self.addressed(Frame::new(self.id, message, payload)?)
+    }
+
+    /// Makes a frame an answer to this request.
+    pub(super) fn addressed(&self, frame: Frame) -> Result<Frame, FrameError> {
+        let frame = Frame { id: self.id, ..frame };
         // Encoded here so that the writer cannot fail on one request's answer.
         frame.head()?;
         Ok(frame)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
-    frame::{FrameError, MAX_PAYLOAD, Message, flags},
+    frame::{Frame, FrameError, MAX_PAYLOAD, Message, flags},
     id::MetaIndex,
     message::Failure,
 };
@@ -55,7 +55,12 @@ impl ReplySink {
         appendix: &T,
         payload: Bytes,
     ) -> Result<(), Gone> {
-        match self.open.frame(message, payload).and_then(|frame| frame.with_more(appendix)) {
+        let frame = self.open.frame(message, payload).and_then(|frame| frame.with_more(appendix));
+        self.more_frame(frame).await
+    }
+
+    async fn more_frame(&self, frame: Result<Frame, FrameError>) -> Result<(), Gone> {
+        match frame {
             Ok(frame) => self.open.send(frame.with_flags(flags::MORE)).await,
             Err(error) => {
                 self.broken(&error).await;
@@ -66,21 +71,26 @@ impl ReplySink {
 
     /// Sends the answer, or its last frame. A payload that is larger than a frame is split, which is allowed only for
     /// requests on streams of their own.
-    pub async fn send<M: Message>(self, message: &M, mut payload: Bytes) {
-        while payload.len() > MAX_PAYLOAD {
-            let part = payload.split_to(MAX_PAYLOAD);
-            match self.open.frame(message, part) {
-                Ok(frame) => {
-                    if self.open.send(frame.with_flags(flags::MORE)).await.is_err() {
-                        return;
-                    }
+    pub async fn send<M: Message>(self, message: &M, payload: Bytes) {
+        self.send_frame(Frame::new(0, message, payload)).await;
+    }
+
+    /// As [`Self::send`], for an encoded message. The frame gets the id of the request.
+    pub(crate) async fn send_frame(self, frame: Result<Frame, FrameError>) {
+        let sent = async {
+            let mut frame = frame?;
+            while frame.payload.len() > MAX_PAYLOAD {
+                let part = Frame { payload: frame.payload.split_to(MAX_PAYLOAD), ..frame.clone() };
+                if self.open.send(self.open.addressed(part)?.with_flags(flags::MORE)).await.is_err()
+                {
+                    return Ok(());
                 }
-                Err(error) => return self.broken(&error).await,
             }
-        }
-        match self.open.frame(message, payload) {
-            Ok(frame) => self.open.finish(frame).await,
-            Err(error) => self.broken(&error).await,
+            self.open.finish(self.open.addressed(frame)?).await;
+            Ok(())
+        };
+        if let Err(error) = sent.await {
+            self.broken(&error).await;
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a fault ends with the node's process, so the next start has a sound disk.
 
-use quorate_protocol::message::ConfirmTime;
+use quorate_protocol::{boxed, message::ConfirmTime};
 
 use super::Node;
 use crate::disk_watch::DiskFault;
@@ -16,6 +16,7 @@ impl Node {
 
     /// Believes the median of the clocks, and returns whether the node knows one; for simulations.
     #[doc(hidden)]
+    #[boxed]
     pub async fn confirm_time(&self) -> bool {
         self.core.confirm_time(ConfirmTime { up_to_ns: u64::MAX }).await.is_ok()
     }

@@ -6,6 +6,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use quorate_certs::Credentials;
+use quorate_protocol::boxed;
 use quorate_transport::{config::TransportConfig, connection::Dialer, env::Env};
 
 use super::startup_service::StartupService;
@@ -41,6 +42,7 @@ impl StandIn {
     }
 
     /// Returns when the port is free for the node.
+    #[boxed]
     pub async fn close(self) {
         self.server.shutdown().await;
         drop(self.server);

@@ -5,6 +5,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use quorate_protocol::boxed;
 use quorate_transport::env::BoxFuture;
 use tokio::time::timeout;
 
@@ -19,6 +20,7 @@ impl Node {
     /// everything. Afterwards a node can start on the same files and at the same address at once.
     ///
     /// This waits for as long as the disk does. A program may give up and exit, which the next start treats as a crash.
+    #[boxed]
     pub async fn shutdown(self) {
         self.stopping().await;
     }

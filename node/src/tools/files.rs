@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_protocol::cold::ColdSort;
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -123,7 +124,7 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
         listed => listed.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
     }
     .map_err(at(directory))?;
-    paths.sort();
+    paths.cold_sort();
     Ok(paths)
 }
 

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{boxed, id::NodeId};
 use tokio::time::timeout;
 
 use super::{Handoff, QueueStats};
@@ -19,6 +19,7 @@ impl Handoff {
     }
 
     /// Like [`Self::stats`], but without the ages if the disk does not deliver them soon.
+    #[boxed]
     pub async fn stats_soon(&self) -> BTreeMap<NodeId, QueueStats> {
         let with_ages = async {
             let turn = Arc::clone(&self.reading_ages).lock_owned().await;

@@ -4,7 +4,10 @@
 //! dropped only with its own flag. A hint on its way to its target is dropped too: it may still arrive, which
 //! does no harm, and counts once.
 
-use quorate_protocol::id::{NodeId, Sequence, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{NodeId, Sequence, ShardId},
+};
 
 use super::log::Item;
 use super::retry::{Choice, Taken};
@@ -16,6 +19,7 @@ impl Handoff {
     ///
     /// # Errors
     /// The first failure. The hints that were dropped before it stay dropped.
+    #[boxed]
     pub async fn discard(&self, target: NodeId, choice: Choice) -> Result<Taken, HandoffError> {
         let mut taken = Taken::default();
         let Some(mut look) = self.look(target, false) else {

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{cold::ColdSort, id::NodeId};
 use serde::Serialize;
 
 use super::HandoffError;
@@ -167,7 +167,7 @@ impl HandoffLog {
                 }
             }
         }
-        segments.sort_by_key(|segment| segment.header.number);
+        segments.cold_sort_by_key(|segment| segment.header.number);
         Ok((segments, next_number))
     }
 }

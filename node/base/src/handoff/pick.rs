@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_protocol::id::{NodeId, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{NodeId, ShardId},
+};
 
 use super::{
     Handoff, HandoffError,
@@ -45,6 +48,7 @@ impl Handoff {
     ///
     /// # Errors
     /// I/O errors.
+    #[boxed]
     pub async fn pick(
         &self,
         target: NodeId,

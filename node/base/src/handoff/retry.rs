@@ -10,8 +10,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::batch::EncodedBatch;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
+use quorate_protocol::{batch::EncodedBatch, boxed};
 
 use super::log::{HandoffLog, Item, Outcome, Output, answer};
 use super::outcome::{QuarantineReason, Terminal};
@@ -81,6 +81,7 @@ impl Handoff {
     ///
     /// # Errors
     /// The first failure, such as a full queue. The hints that were retried before it stay retried.
+    #[boxed]
     pub async fn retry(
         &self,
         target: NodeId,
@@ -94,6 +95,7 @@ impl Handoff {
     ///
     /// # Errors
     /// The first failure; what was removed before stays removed.
+    #[boxed]
     pub async fn discard_quarantined(
         &self,
         target: NodeId,

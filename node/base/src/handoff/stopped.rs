@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_protocol::id::NodeId;
 use quorate_protocol::message::QueueVerified;
+use quorate_protocol::{cold::ColdSort, id::NodeId};
 
 use super::inspect::Look;
 use super::ledger;
@@ -117,6 +117,6 @@ fn segments(disk: &dyn Disk, target: NodeId, directory: &Path) -> io::Result<Vec
             segments.push(Segment { header, end, bytes, file: None, suspect: false });
         }
     }
-    segments.sort_by_key(|segment| segment.header.number);
+    segments.cold_sort_by_key(|segment| segment.header.number);
     Ok(segments)
 }

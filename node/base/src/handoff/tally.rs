@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use quorate_protocol::id::{NodeId, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{NodeId, ShardId},
+};
 
 use super::Handoff;
 use super::queue::{Queue, Segment};
@@ -27,6 +30,7 @@ impl Handoff {
     }
 
     /// Counts the pending hints of all queues by shard. Unreadable hints count for shard 0.
+    #[boxed]
     pub async fn tally(&self) -> Tally {
         let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
         let mut left = self.config.tally_bytes;

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_protocol::id::NodeId;
 use quorate_protocol::message::QueueVerified;
+use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
 
 use super::accounts::Accounts;
 use super::ledger::{self, SLOTS, is_slot};
@@ -44,6 +44,7 @@ impl Handoff {
     ///
     /// # Errors
     /// Only if no report can be made. An unreadable file is a problem in its report.
+    #[boxed]
     pub async fn verify(&self) -> Result<Vec<QueueVerified>, HandoffError> {
         let (disk, directory) = (Arc::clone(&self.disk), self.directory.clone());
         let rest = move || -> io::Result<(QueueVerified, Vec<NodeId>)> {
@@ -53,7 +54,7 @@ impl Handoff {
             Ok((marks(&*disk, &directory), targets))
         };
         let (rest, mut targets) = self.executor.run(rest).await.map_err(io::Error::from)??;
-        targets.sort_unstable();
+        targets.cold_sort();
         let mut reports = vec![rest];
         for target in targets {
             let (disk, live) = (Arc::clone(&self.disk), self.shared.queue(target));

@@ -13,6 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_protocol::cold::ColdSort;
+
 use super::{
     EnvError,
     files::DATA,
@@ -152,7 +154,7 @@ impl Audit {
     pub fn check_large(mut self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
         let mut large = std::mem::take(&mut self.large);
         large.retain(|large| may_delete(&large.key));
-        large.sort_unstable_by_key(|large| large.page);
+        large.cold_sort_by_key(|large| large.page);
         large.iter().try_for_each(|large| self.check_header(large.page, large.pages))
     }
 

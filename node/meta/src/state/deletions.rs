@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
+    cold::ColdSort,
     deletion::{Deletion, DeletionError, DeletionRequest, weight_of},
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
     map::{ClusterMap, Database, Policy},
@@ -79,7 +80,7 @@ pub(super) fn delete(
 
 /// What a record keeps of these ids: their list, or their bound if that may stand for them and is shorter.
 fn retire(mut ids: Vec<FieldId>, is_short: bool) -> Vec<FieldId> {
-    ids.sort_unstable();
+    ids.cold_sort();
     ids.dedup();
     match ids[..] {
         [_, _, .., last] if is_short => Deletion::all_up_to(last),

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::{
     change::Outcome,
+    cold::ColdSort,
     id::{MetaIndex, PolicyId},
     map::{ClusterMap, Database, ForgetStep, Forgetting},
     restore::Unfinished,
@@ -18,7 +19,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
     match step {
         ForgetStep::Mark { policy, fields } => {
             (state.round, state.policy, state.marked) = (index, *policy, fields.clone());
-            state.marked.sort_unstable();
+            state.marked.cold_sort();
         }
         ForgetStep::Keep { fields } => {
             let kept = BTreeSet::from_iter(fields.iter().copied());

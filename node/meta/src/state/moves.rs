@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::{
     change::Outcome,
+    cold::ColdSort,
     id::{Epoch, NodeId, ShardId},
     map::{ClusterMap, Move, MoveReason, MoveStep, NewMove, Node, Shard},
 };
@@ -189,7 +190,7 @@ fn live(map: &ClusterMap, ids: impl IntoIterator<Item = ShardId>) -> BTreeMap<Sh
     if ids.is_empty() {
         return BTreeMap::new();
     }
-    ids.sort_unstable();
+    ids.cold_sort();
     let wanted = map.shards().filter(|place| ids.binary_search(&place.shard.id).is_ok());
     wanted.map(|place| (place.shard.id, place.shard.clone())).collect()
 }

@@ -8,6 +8,7 @@
 use quorate_protocol::{
     change::Outcome,
     code::Code,
+    cold::ColdSort,
     id::NodeId,
     map::{ClusterMap, Node, NodeState, Shard},
 };
@@ -100,7 +101,7 @@ fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Refus
         whole::note(map, shard, |known| {
             known.lacking.retain(|node| *node != old);
             known.lacking.push(new);
-            known.lacking.sort_unstable();
+            known.lacking.cold_sort();
         });
     }
     moves::hand_over(map, old, new);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
+    cold::ColdSort,
     id::{GroupId, NodeId, PolicyId},
     map::{ClusterMap, Draining, Group, GroupCopies, Node, Policy, Wish},
 };
@@ -24,7 +25,7 @@ pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, Refusal>
         Wish::Drain { node, leave } => {
             wishes.draining.retain(|known| known.node != node);
             wishes.draining.push(Draining { node, leave });
-            wishes.draining.sort_by_key(|known| known.node);
+            wishes.draining.cold_sort_by_key(|known| known.node);
         }
         Wish::StopDrain { node } => wishes.draining.retain(|known| known.node != node),
         Wish::Rebalance => wishes.rebalance = true,
@@ -69,7 +70,7 @@ pub(super) fn set_room(map: &mut ClusterMap, node: NodeId, has_room: bool) -> Ou
         let full = &mut Arc::make_mut(&mut map.wishes).nearly_full;
         full.retain(|known| *known != node);
         full.extend((!has_room).then_some(node));
-        full.sort_unstable();
+        full.cold_sort();
     }
     Outcome::Done
 }
@@ -108,13 +109,13 @@ pub(super) fn pin_copies(map: &mut ClusterMap, policy: PolicyId) {
 fn entries(policy: &Policy, copies: impl Fn(&Group) -> u32) -> Vec<GroupCopies> {
     let mut groups: Vec<(GroupId, u32)> =
         policy.groups.iter().map(|group| (group.id, copies(group))).collect();
-    groups.sort_unstable();
+    groups.cold_sort();
     let lasts = groups.chunk_by(|a, b| a.1 == b.1).filter_map(<[_]>::last);
     lasts.map(|&(last, copies)| GroupCopies { policy: policy.id, last, copies }).collect()
 }
 
 fn set_copies(map: &mut ClusterMap, mut entries: Vec<GroupCopies>) {
-    entries.sort_by_key(|entry| (entry.policy, entry.last));
+    entries.cold_sort_by_key(|entry| (entry.policy, entry.last));
     Arc::make_mut(&mut map.wishes).copies = Some(entries);
 }
 

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use quorate_protocol::{id::ShardId, rows::Rows};
+use quorate_protocol::{boxed, id::ShardId, rows::Rows};
 
 use super::cursor::CursorError;
 use crate::{
@@ -53,6 +53,7 @@ impl ShardStore {
     }
 
     /// The format that a reader of a shard's file must know. It never falls. An unreadable marker counts as the newest.
+    #[boxed]
     pub async fn format(&self, shard: ShardId) -> u32 {
         let path = self.inner.open.path(shard);
         let marked = self.inner.run_read(move || directory::format(&path)).await;
@@ -63,6 +64,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The pass failed, and the shard has its old file.
+    #[boxed]
     pub async fn convert(&self, shard: ShardId) -> Result<Conversion, ShardError> {
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(Conversion::NotNeeded) };

@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, PoisonError, atomic::Ordering},
 };
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 
 use self::series::DraftSeries;
 use super::{
@@ -62,6 +62,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The pass failed. The shard is unchanged.
+    #[boxed]
     pub async fn densify(&self, shard: ShardId) -> Result<(), ShardError> {
         self.densify_now(shard, true).await
     }
@@ -71,6 +72,7 @@ impl ShardStore {
     /// # Errors
     /// As [`Self::densify`].
     #[doc(hidden)]
+    #[boxed]
     pub async fn densify_without_digests(&self, shard: ShardId) -> Result<(), ShardError> {
         self.densify_now(shard, false).await
     }

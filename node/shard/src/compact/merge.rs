@@ -10,7 +10,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{cold::ColdSort, id::ShardId};
 
 use super::{cursor::CursorError, prune, ranges, scheduler::log_failure};
 use crate::{
@@ -237,7 +237,7 @@ fn pick(runs: &[Run], enough: usize, limit: u64) -> Vec<Run> {
     let tier = |run: &Run| (run.bytes / TIER_BYTES).checked_ilog(4).map_or(0, |tier| tier + 1);
     let candidates = || runs.iter().filter(|run| may_merge(run, limit));
     let mut tiers: Vec<u32> = candidates().map(tier).collect();
-    tiers.sort_unstable();
+    tiers.cold_sort();
     let full = tiers.chunk_by(|a, b| a == b).find(|chunk| chunk.len() >= enough.max(2));
     let Some(full) = full.and_then(|chunk| chunk.first()) else {
         return Vec::new();

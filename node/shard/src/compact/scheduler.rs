@@ -21,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
@@ -147,13 +148,13 @@ pub(crate) fn start(store: &Arc<Inner>) {
     let compactions = merges + spare;
     let pool = Arc::new(Pool { store: Arc::clone(store), merges, compactions, idle, plan });
     for _ in 0..threads + spare {
-        store.tasks.spawn(work(Arc::clone(&pool)));
+        store.tasks.spawn(work(Arc::clone(&pool)).boxed());
     }
     // An inline job that hangs would block the watchdog too.
     if store.executor == Executor::Thread {
-        store.tasks.spawn(watch(Arc::clone(&pool)));
+        store.tasks.spawn(watch(Arc::clone(&pool)).boxed());
     }
-    store.tasks.spawn(tick(pool));
+    store.tasks.spawn(tick(pool).boxed());
 }
 
 /// Runs one job at a time. Folds and merges have separate threads, because a thread cannot raise its priority again.

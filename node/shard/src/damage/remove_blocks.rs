@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 
 use crate::{
     Inner, ShardStore,
@@ -45,6 +45,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard cannot be read or written. The runs that were not processed yet are unchanged.
+    #[boxed]
     pub async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;

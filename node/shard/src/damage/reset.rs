@@ -9,7 +9,7 @@ use std::{
     sync::{MutexGuard, PoisonError},
 };
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::watch;
 
 use crate::{
@@ -38,6 +38,7 @@ impl ShardStore {
     }
 
     /// Waits until damaged files or blocks were found. Only one task may wait.
+    #[boxed]
     pub async fn damage_found(&self) {
         self.inner.damage_found.notified().await;
     }
@@ -53,6 +54,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard is not damaged, or its directory cannot be renamed. A damaged shard then stays stopped.
+    #[boxed]
     pub async fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let inner = self.inner.clone();
         self.inner.executor.run(move || inner.reset_damaged(shard)).await?
@@ -62,6 +64,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The marker could not be written. The shard still counts as lacking.
+    #[boxed]
     pub async fn mark_refilled(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
         let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
@@ -77,6 +80,7 @@ impl ShardStore {
     }
 
     /// Forgets the moved directories that the operator has deleted.
+    #[boxed]
     pub async fn refresh_moved_directories(&self) {
         let inner = self.inner.clone();
         let look = move || {

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{cold::ColdSort, id::ShardId};
 
 use crate::{
     config::Config,
@@ -60,7 +60,7 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
             shards.push(ShardId(id));
         }
     }
-    shards.sort_unstable();
+    shards.cold_sort();
     Ok(shards)
 }
 

@@ -5,7 +5,10 @@
 
 use bytes::Buf;
 use heed::RoTxn;
-use quorate_protocol::id::{Sequence, Version};
+use quorate_protocol::{
+    cold::ColdSort,
+    id::{Sequence, Version},
+};
 
 use super::checksum;
 use crate::store::handle::Tables;
@@ -120,7 +123,7 @@ impl StateRecord {
     pub(crate) fn add(&mut self, run: Option<Run>) {
         self.runs.extend(run);
         // A merge that began before a fold has the smaller id and may end later.
-        self.runs.sort_unstable_by_key(|run| run.id);
+        self.runs.cold_sort_by_key(|run| run.id);
     }
 
     /// The live run with this id.

@@ -20,6 +20,7 @@ use std::{
 use bytes::Bytes;
 use heed::RoTxn;
 use quorate_protocol::{
+    boxed,
     hash::series_hash,
     id::{FieldId, Sequence, ShardId, Version},
     map::Field,
@@ -94,6 +95,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The disk is full, or has failed.
+    #[boxed]
     pub async fn receive_image(
         &self,
         shard: ShardId,
@@ -107,6 +109,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The piece lies outside of the file, the upload has ended, or the disk has failed.
+    #[boxed]
     pub async fn write_image(
         &self,
         incoming: Arc<Incoming>,
@@ -121,6 +124,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::BadImage`] if the file is damaged or does not belong into its shard.
+    #[boxed]
     pub async fn verify_image(
         &self,
         incoming: Arc<Incoming>,
@@ -139,6 +143,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// [`ShardError::NotEmpty`], or the shard was dropped or takes no writes.
+    #[boxed]
     pub async fn install_image(&self, image: VerifiedImage) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.install_image(&image)).await?

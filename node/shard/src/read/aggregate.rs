@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial, Windows},
+    boxed,
     id::ShardId,
     rows::Rows,
     select::{Content, Evaluator, Grid, Output, Selection},
@@ -184,6 +185,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// As [`Self::aggregate`].
+    #[boxed]
     pub async fn aggregate_begin(
         &self,
         shard: ShardId,
@@ -198,6 +200,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The runtime is stopping.
+    #[boxed]
     pub async fn aggregate_page(
         &self,
         aggregation: Aggregation,

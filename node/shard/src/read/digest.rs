@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use quorate_protocol::{
     aggregate::Windows,
+    boxed,
     hash::{Slice, series_hash},
     id::{ShardId, Version},
     rows::{
@@ -191,6 +192,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The runtime is stopping.
+    #[boxed]
     pub async fn stored_digests(
         &self,
         shards: Vec<ShardId>,
@@ -245,6 +247,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard was dropped.
+    #[boxed]
     pub async fn digest_begin(
         &self,
         shard: ShardId,
@@ -264,6 +267,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// As [`Self::digest`], or the runtime is stopping.
+    #[boxed]
     pub async fn digest_page(
         &self,
         mut digesting: Digesting,

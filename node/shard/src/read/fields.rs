@@ -4,7 +4,10 @@
 
 use std::{collections::BTreeSet, ops::Bound, sync::atomic::Ordering, time::Duration};
 
-use quorate_protocol::id::{FieldId, Sequence, ShardId};
+use quorate_protocol::{
+    boxed,
+    id::{FieldId, Sequence, ShardId},
+};
 
 use super::access::{Access, Snapshot};
 use crate::{
@@ -39,6 +42,7 @@ impl ShardStore {
     }
 
     /// The fields of all rows that the shard had before the call. A damaged block is left out, and reported for repair.
+    #[boxed]
     pub async fn stored_fields(&self, shard: ShardId) -> Result<BTreeSet<FieldId>, ShardError> {
         let mut search = Search::default();
         let Some(slot) = self.inner.slot(shard) else { return Ok(search.fields) };

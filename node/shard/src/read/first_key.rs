@@ -7,6 +7,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     id::{Sequence, ShardId},
     point::key::escape_measurement,
 };
@@ -46,6 +47,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The runtime is stopping. Each shard fails on its own if it was dropped or cannot be read.
+    #[boxed]
     pub async fn first_keys(
         &self,
         shards: Vec<ShardId>,

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_protocol::{
+    boxed,
     id::ShardId,
     select::{Evaluator, Listed, Matcher},
 };
@@ -75,6 +76,7 @@ pub struct FirstPage {
 
 impl ShardStore {
     /// The first page of each shard, where that is quickly had, and the memory for the pages and a copy of them.
+    #[boxed]
     pub async fn first_pages(
         &self,
         shards: &[ShardId],

@@ -4,7 +4,7 @@
 //! folds while none is, unless they heal ([`crate::healing`]).
 //! If the shard has many fresh rows, they are folded before they are read ([`super::fold_first`]).
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 
 use crate::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
 
@@ -16,6 +16,7 @@ pub struct RepairScan {
 
 impl ShardStore {
     /// Like [`Self::scan_begin`], for a repair.
+    #[boxed]
     pub async fn repair_scan(
         &self,
         shard: ShardId,

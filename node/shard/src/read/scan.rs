@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{frame::MAX_PAYLOAD, id::ShardId, rows::Rows};
+use quorate_protocol::{boxed, frame::MAX_PAYLOAD, id::ShardId, rows::Rows};
 
 use super::{
     access::Access,
@@ -215,6 +215,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// As [`Self::scan`].
+    #[boxed]
     pub async fn scan_begin(&self, shard: ShardId, filter: ScanFilter) -> Result<Scan, ShardError> {
         Start::new(&self.inner, shard, filter.into()).map(Scan::new)
     }
@@ -223,6 +224,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The runtime is stopping.
+    #[boxed]
     pub async fn scan_page(&self, scan: Scan) -> Result<(Scan, Vec<ScanItem>), ShardError> {
         let (rest, page) = scan.0.page().await?;
         Ok((Scan(rest, VecDeque::new()), scan.1.into_iter().chain(items(page)).collect()))

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
+    boxed,
     id::{Sequence, ShardId},
     message::Spanned,
 };
@@ -38,12 +39,14 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard cannot be read or is poisoned, so its latest time is unknown.
+    #[boxed]
     pub async fn latest(&self, shard: ShardId) -> Result<Option<i64>, ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.run_read(move || inner.latest(shard)).await?
     }
 
     /// The time range of the shard, and its approximate number of rows. It fails like [`Self::latest`].
+    #[boxed]
     pub async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.run_read(move || inner.span(shard)).await?

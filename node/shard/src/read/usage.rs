@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use quorate_protocol::{
     batch::{EncodedBatch, EncodedMeasurement},
+    boxed,
     id::{Sequence, ShardId},
     usage::{Footprint, scale},
 };
@@ -33,6 +34,7 @@ const STEP_BYTES: usize = 4 << 20;
 
 impl ShardStore {
     /// The footprint of a shard. Dropping the future ends the work.
+    #[boxed]
     pub async fn footprint(&self, shard: ShardId) -> Result<Footprint, ShardError> {
         let access = Access::new(&self.inner, shard)?;
         let mut measuring = Box::new(Measuring::new(access, self.unpurged(shard)));

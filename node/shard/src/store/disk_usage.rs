@@ -5,6 +5,8 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
+use quorate_protocol::boxed;
+
 use super::slot::Slot;
 use crate::{Inner, ShardSize, ShardStore};
 
@@ -13,6 +15,7 @@ const BLOCK_BYTES: u64 = 512;
 
 impl ShardStore {
     /// Like [`Self::sizes`], with the bytes of all files of each shard. While the disk hangs, these are the bytes of its runs.
+    #[boxed]
     pub async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
         let (sizes, inner) = (self.sizes(), Arc::clone(&self.inner));
         let with_files = move |size: ShardSize| {

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 use tokio::time::sleep;
 
 use super::{registry::Unused, slot::Slot};
@@ -30,6 +30,7 @@ pub(crate) async fn close_unused(store: Arc<Inner>) {
 
 impl ShardStore {
     /// Closes a shard after one-time work on it; see [`Inner::close_unwritten`].
+    #[boxed]
     pub async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(()) };
         let inner = Arc::clone(&self.inner);

@@ -29,7 +29,10 @@ use std::{
     },
 };
 
-use quorate_protocol::id::{Sequence, ShardId, Version};
+use quorate_protocol::{
+    cold::ColdSort,
+    id::{Sequence, ShardId, Version},
+};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -135,7 +138,7 @@ impl ShardStore {
         }
         let Markers { named, aside } = markers::list(names, dir)?;
         ids.extend(named.keys());
-        ids.sort_unstable();
+        ids.cold_sort();
         ids.dedup();
         let open = OpenShards::new(dir, names, config, key);
         let budget = Budget::new(config.fresh_bytes);

@@ -8,7 +8,7 @@
 use std::{fs, io::Write, sync::Arc};
 
 use bytes::Buf;
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 
 use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
 use crate::{ShardStore, error::ShardError, format::run::BlockKey};
@@ -79,6 +79,7 @@ pub struct ShardCheck {
 
 impl ShardStore {
     /// The saved state of the pass; `None` if there is no file. A damaged file makes a pass due.
+    #[boxed]
     pub async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
         let path = self.inner.open.marker_directory().join(FILE);
         let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
@@ -87,6 +88,7 @@ impl ShardStore {
     }
 
     /// Saves the state in place and without a sync: if it is lost, some data is only verified twice.
+    #[boxed]
     pub async fn save_pass(&self, pass: Pass) {
         let path = self.inner.open.marker_directory().join(FILE);
         let save = move || {
@@ -100,6 +102,7 @@ impl ShardStore {
     }
 
     /// Begins or continues the verification of a shard.
+    #[boxed]
     pub async fn check_begin(&self, checkpoint: Checkpoint) -> Result<ShardCheck, ShardError> {
         let (inner, shard) = (Arc::clone(&self.inner), checkpoint.shard);
         let look = move || {
@@ -116,6 +119,7 @@ impl ShardStore {
 
     /// Verifies one more page, as [`Self::verify_page`] does. Also returns the approximate number of bytes that it has
     /// read.
+    #[boxed]
     pub async fn check_page(
         &self,
         check: &mut ShardCheck,
@@ -138,6 +142,7 @@ impl ShardStore {
     }
 
     /// Closes the shard again, unless it was open before or is being written.
+    #[boxed]
     pub async fn check_end(&self, check: ShardCheck) -> Result<(), ShardError> {
         if !check.was_open {
             self.close_unwritten(check.checkpoint.shard).await?;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 use tokio::time::Instant;
 
 use super::{ProblemKind, VerifyReport};
@@ -27,6 +27,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard has stopped, or cannot be read.
+    #[boxed]
     pub async fn prove(&self, shard: ShardId) -> Result<VerifyReport, ShardError> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(VerifyReport::default()) };
         slot.poisoned().map_or(Ok(()), Err)?;

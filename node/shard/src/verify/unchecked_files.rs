@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{boxed, id::ShardId};
 
 use crate::{
     ShardStore, build::work::Work, error::ShardError, fault::Step, format::checksum,
@@ -27,6 +27,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard cannot be read or written.
+    #[boxed]
     pub async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
         let store = self.clone();
         self.run_verification(move || store.certify_now(shard, migrate)).await?

@@ -12,6 +12,7 @@ use std::{
 
 use quorate_protocol::{
     batch::{DecodeError, EncodedBatch},
+    boxed,
     id::{Sequence, ShardId},
 };
 
@@ -64,11 +65,13 @@ impl ShardStore {
     ///
     /// # Errors
     /// The batch is invalid, or the shard cannot be read.
+    #[boxed]
     pub async fn brings_series(&self, batch: EncodedBatch) -> Result<bool, LookupError> {
         Ok(self.new_series(batch).await?.contains(&true))
     }
 
     /// Says for each series of the batch, in the order of its encoding, whether its shard lacks it.
+    #[boxed]
     pub async fn new_series(&self, batch: EncodedBatch) -> Result<Vec<bool>, LookupError> {
         let inner = Arc::clone(&self.inner);
         let looked = self.inner.executor.run(move || inner.new_series(&batch)).await;

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::{batch::Column, id::ShardId};
+use quorate_protocol::{batch::Column, boxed, id::ShardId};
 
 use super::{
     identify::{Identifier, new_series_bytes},
@@ -44,6 +44,7 @@ impl ShardStore {
     /// # Errors
     /// The rows exceed [`MAX_INGEST_BYTES`]; the shard was dropped, takes no writes or has too many runs; or the disk
     /// has failed. Either all rows are stored or none.
+    #[boxed]
     pub async fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let store = self.clone();
         self.run_repair(move || store.ingest_now(shard, rows)).await?

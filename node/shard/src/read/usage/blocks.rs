@@ -11,7 +11,9 @@ use std::{
 };
 
 use heed::MdbError;
-use quorate_protocol::{batch::Presence, id::Sequence, point::key::measurement_of, usage::scale};
+use quorate_protocol::{
+    batch::Presence, cold::ColdSort, id::Sequence, point::key::measurement_of, usage::scale,
+};
 
 use super::tally::Tally;
 use crate::{
@@ -77,7 +79,7 @@ impl Blocks {
         let state = state::read(at.txn, at.tables)?.ok_or(MdbError::Corrupted)?;
         let (mut runs, applied) = (state.runs, state.applied);
         // Small runs are merged soon, so they are counted first.
-        runs.sort_unstable_by_key(|run| Reverse(run.bytes));
+        runs.cold_sort_by_key(|run| Reverse(run.bytes));
         let sample_bytes = SAMPLE_BLOCKS * at.shard.config.block_bytes.max(1) as u64;
         let stride = runs.iter().map(|run| run.bytes).sum::<u64>() / sample_bytes + 1;
         let rows = runs.iter().map(|run| run.rows).sum();

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
+    cold::ColdSort,
     point::key::{measurement_of, tags_of, unescape_measurement, unescape_tag},
     usage::{Footprint, MeasurementFootprint, TagFootprint, scale},
 };
@@ -169,7 +170,7 @@ impl Tally {
             let rows = files.is_sampled.then_some(rows);
             measurements.push(counted.footprint(name, stored, rows, &mut self.sets));
         }
-        measurements.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        measurements.cold_sort_by(|a, b| a.name.cmp(&b.name));
         let deleted = |it: &Unpurged| on_disk(it.bytes, it.series, self.stored_series);
         Footprint {
             measurements,
@@ -195,7 +196,7 @@ impl Measurement {
             values: sets.take(*set),
         };
         let mut tags: Vec<TagFootprint> = self.tags.iter().map(tag).collect();
-        tags.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        tags.cold_sort_by(|a, b| a.key.cmp(&b.key));
         let counted = self.blocks.values + self.fresh_values;
         // The sample misses a tiny measurement that lies within the blocks of others, but each series has a value.
         let estimate =
