@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use self::progress::Meter;
 use crate::{
     connect::Connect,
-    fail::{Fail, with_advice},
+    fail::Fail,
     output::Output,
     table::{bytes, count, grouped},
     tell,
@@ -153,21 +153,6 @@ fn document(snapshot: &Snapshot) -> Value {
         "complete": snapshot.lost.is_empty(),
         "lost_shards": Vec::from_iter(snapshot.lost.iter().map(lost)),
     })
-}
-
-impl From<Error> for Fail {
-    fn from(error: Error) -> Self {
-        match error {
-            // The usual advice for a read names --consistency, which these commands do not have.
-            Error::Cluster(error) if error.retryable() => Self::Failed(with_advice(
-                &error.to_string(),
-                Some("see 'quorate status', and run the same command again to continue"),
-            )),
-            Error::Cluster(error @ quorate_client::Error::ReadLevel { .. }) => Self::failed(error),
-            Error::Cluster(error) => error.into(),
-            other => Self::failed(other),
-        }
-    }
 }
 
 /// Reads bytes per second, such as `500k`, `1.5MB/s` or `1GiB`.

@@ -5,14 +5,13 @@
 
 mod append;
 mod limits;
-mod memory;
 mod peer;
 mod process;
 mod quic;
-mod samples;
 mod write;
 
 use clap::Subcommand;
+use quorate_cli_base::bench::{memory, samples};
 use quorate_client::Env;
 
 use super::{block_on, fail::Fail};

@@ -3,14 +3,11 @@
 //! Invariants: processes, certificates and metrics are real. The processes always end. The temporary directory is
 //! removed unless something went wrong.
 
-mod fleet;
 mod host;
-mod ledger;
 mod report;
 mod scenario;
 mod screen;
 mod stay;
-mod verify;
 mod writers;
 
 use std::{
@@ -22,6 +19,7 @@ use std::{
 
 use clap::Args;
 use quorate_certs::Role;
+use quorate_cli_base::demo::{fleet, ledger, verify};
 use quorate_client::{Client, Env};
 
 use super::{

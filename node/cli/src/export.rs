@@ -4,15 +4,13 @@
 //! answers, so that replicas can be compared.
 
 use clap::Args;
+use quorate_cli_base::query::print_lines;
 use quorate_client::{Client, Env, Query};
 use quorate_protocol::{consistency::Level, id::NodeId, map::ClusterMap};
 
 use super::{
     connect::{Connect, resolve},
     fail::Fail,
-    fields::FieldNames,
-    output::Output,
-    piece,
     time::{Time, parse_time},
 };
 
@@ -77,25 +75,10 @@ async fn export(client: &Client, args: &Export, now: u64) -> Result<(), Fail> {
         node,
         ..Query::all(args.database.as_str())
     };
-    let is_empty = print(client, query.clone()).await?;
+    let is_empty = print_lines(client, query.clone()).await?;
     // Without --rp, a user may mistake the export of the default policy for the whole database.
     if is_empty || args.rp.is_none() {
         crate::other_policies::note(client, &query).await;
     }
     Ok(())
-}
-
-/// Prints the rows of a query. Returns whether there were none.
-async fn print(client: &Client, query: Query) -> Result<bool, Fail> {
-    let mut names = FieldNames::new(client, &query.database);
-    let mut stream = client.query(query).await?;
-    let mut out = Output::new();
-    let mut lines = Vec::new();
-    while let Some(series) = piece::next(&mut stream, &mut names).await? {
-        lines.clear();
-        series.write_lines(&mut lines);
-        out.data(&lines)?;
-    }
-    out.flush()?;
-    Ok(lines.is_empty())
 }

@@ -234,11 +234,8 @@ impl Importer<'_> {
             counts.bytes += bytes.len() as u64;
             counts.shards.extend(segment.blocks.iter().map(|block| block.shard));
         }
-        for block in segment.blocks.iter().skip(sent) {
-            *self.shards.entry(block.shard).or_default() += 1;
-            self.loader.push(&format!("{name} byte {}", block.offset), block.text).await?;
-        }
-        Ok(())
+        let unsent = segment.blocks.get(sent..).unwrap_or_default();
+        Ok(legacy::load(unsent, name, &mut self.loader, &mut self.shards).await?)
     }
 
     fn name(&self, node: Option<u64>) -> Option<&str> {

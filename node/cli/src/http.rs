@@ -11,7 +11,6 @@ mod process;
 mod subject;
 #[cfg(test)]
 mod tests;
-mod transient;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -26,10 +25,10 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
+use quorate_cli_base::transient::{Router, Transient};
 use quorate_gateway::Gateway;
 use quorate_node::config::HttpConfig;
 
-use self::transient::{Router, Transient};
 use crate::fail::Fail;
 
 pub(crate) use subject::Subject;
@@ -67,7 +66,7 @@ impl Source {
         }
         crate::memory::publish();
         self.tidy();
-        self.metrics.render() + &self.transient.page() + &process::page()
+        self.metrics.render() + &self.transient.page(help::meaning) + &process::page()
     }
 
     /// Bounds the memory of the metrics, also while nobody reads them.
@@ -75,7 +74,7 @@ impl Source {
         self.metrics.run_upkeep();
         let subject = self.subject.load_full();
         self.transient
-            .forget(|label, value| subject.as_ref().is_some_and(|it| it.is_gone(label, value)));
+            .forget(&|label, value| subject.as_ref().is_some_and(|it| it.is_gone(label, value)));
     }
 }
 

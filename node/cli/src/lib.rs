@@ -2,6 +2,8 @@
 //!
 //! Invariants: standard output has only results; logs and errors go to standard error. The exit code is 0 if
 //! everything was done, 1 if something was rejected, dropped or failed, and 2 for wrong usage.
+//!
+//! A release build does not optimise this crate. Work for each point, row or request belongs in `quorate-cli-base`.
 
 mod backup;
 mod bench;
@@ -16,11 +18,7 @@ mod deletion;
 mod demo;
 mod dev;
 mod export;
-mod fail;
-mod fields;
 mod files;
-#[doc(hidden)]
-pub mod fleet;
 mod gateway;
 mod grants;
 mod help;
@@ -31,15 +29,11 @@ mod http;
 mod import;
 #[doc(hidden)]
 pub mod in_process;
-mod legacy;
-mod log_queue;
 mod manual;
 mod memory;
 mod node;
 mod node_ctl;
 mod other_policies;
-mod output;
-mod piece;
 mod progress;
 mod ql;
 mod query;
@@ -54,25 +48,26 @@ mod shard;
 mod signals;
 mod status;
 mod stop;
-mod style;
-mod table;
-mod time;
 mod token;
 mod usage;
 mod verify_report;
 mod write;
 pub mod writers;
 
-use std::{future::Future, pin::Pin, process::ExitCode, sync::LazyLock};
+use std::{future::Future, process::ExitCode, sync::LazyLock};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use quorate_cli_base::{
+    allocator, fail, fields, legacy,
+    logging::{self, tell},
+    output, piece, runtime, style, table, time,
+};
+#[doc(hidden)]
+pub use quorate_cli_base::{allocator::Allocator, fleet};
 use quorate_client::Env;
 use quorate_protocol::hello::MINOR;
-use tracing_subscriber::EnvFilter;
 
 use fail::Fail;
-#[doc(hidden)]
-pub use memory::allocator::Allocator;
 
 const EXAMPLES: &str = "\
 Start a node on this machine; it prints what to try next:
@@ -171,7 +166,7 @@ enum Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    memory::allocator::prepare();
+    allocator::prepare();
     let line = match host::container::command_line() {
         Ok(line) => line,
         Err(fail) => return exit_code(Err(fail)),
@@ -191,11 +186,11 @@ pub fn main() -> ExitCode {
         _ => "error",
     };
     if matches!(cli.command, Command::Node(_) | Command::Gateway(_) | Command::Dev(_)) {
-        log_queue::STDERR.start(std::io::stderr());
+        logging::start_queue();
     }
     let code =
-        exit_code(start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command)));
-    log_queue::STDERR.finish();
+        exit_code(logging::start(cli.log.as_deref(), default).and_then(|()| run(cli.command)));
+    logging::finish();
     code
 }
 
@@ -260,52 +255,7 @@ fn run(command: Command) -> Result<(), Fail> {
 }
 
 fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail> {
-    run_boxed(Box::pin(command))
-}
-
-/// This function is not generic, because tokio would compile each command's future once for each kind of runtime.
-#[inline(never)]
-fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
-    // The deepest query that the parser allows takes up to 1 MiB of stack in a release build, and more than the usual
-    // 2 MiB in a debug build. Only the pages that are used take memory.
-    const STACK_BYTES: usize = 8 << 20;
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.thread_stack_size(STACK_BYTES);
-    builder.thread_keep_alive(memory::allocator::THREAD_KEEP_ALIVE);
-    let runtime = builder.enable_all().on_thread_park(memory::allocator::before_sleep).build();
-    let runtime =
-        runtime.map_err(|error| Fail::failed(format!("cannot start threads: {error}")))?;
-    let ended = runtime.block_on(command);
-    // A thread may still be blocked in a read of standard input, so the shutdown must not wait for threads.
-    runtime.shutdown_background();
-    ended
-}
-
-/// Starts logging to standard error. The filter is `--log`, or else `RUST_LOG`, or else `default`.
-fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
-    let filter = match filter {
-        Some(text) => EnvFilter::try_new(text)
-            .map_err(|error| Fail::usage(format!("--log {text:?}: {error}")))?,
-        None => EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default)),
-    };
-    let logs = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(|| &log_queue::STDERR)
-        .with_ansi(style::has_colour(&std::io::stderr()));
-    // This fails only if the process has a subscriber already, which then does the logging.
-    let _ = logs.try_init();
-    Ok(())
-}
-
-/// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal.
-fn tell(line: &str) {
-    use std::io::Write as _;
-    let mut line = table::printable_lines(line);
-    if style::has_colour(&std::io::stderr()) {
-        line = style::paint_label(&line).into();
-    }
-    // If standard error is closed, there is nowhere to report that.
-    let _ = (&log_queue::STDERR).write_all(format!("{line}\n").as_bytes());
+    runtime::run(Box::pin(command))
 }
 
 #[cfg(test)]
@@ -315,5 +265,20 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_timeout_of_every_command_takes_a_duration() {
+        use clap::Command;
+        fn check(command: &Command) -> usize {
+            let timeouts = command.get_arguments().filter(|arg| arg.get_long() == Some("timeout"));
+            let own = timeouts.inspect(|arg| {
+                let parser = arg.get_value_parser().clone();
+                let alone = Command::new("c").arg(clap::Arg::new("value").value_parser(parser));
+                assert!(alone.try_get_matches_from(["c", "5m"]).is_ok(), "{}", command.get_name());
+            });
+            own.count() + command.get_subcommands().map(check).sum::<usize>()
+        }
+        assert!(check(&Cli::command()) >= 7);
     }
 }

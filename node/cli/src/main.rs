@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-#[global_allocator]
-static ALLOCATOR: quorate::Allocator = quorate::Allocator;
+// Linking this crate installs the global allocator.
+use quorate_cli_allocator as _;
 
 fn main() -> ExitCode {
     quorate::main()

@@ -3,12 +3,11 @@
 //! Invariants: the derived budgets and the rest of the process add up to at most the setting. A budget that is set by
 //! name keeps its value, and the limit of the process rises by what that value adds.
 
-pub(crate) mod allocator;
-
 use std::str::FromStr;
 
 use bytesize::ByteSize;
 use documented::{Documented, DocumentedFields};
+use quorate_cli_base::allocator;
 use quorate_gateway::GatewayConfig;
 use quorate_memory::{Limit, Machine, Part, format_size};
 use quorate_node::NodeConfig;

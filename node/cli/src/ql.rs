@@ -5,7 +5,6 @@
 //! unless the user has seen what would go and has agreed, or has given `--yes`.
 
 mod complete;
-mod printer;
 mod prompt;
 mod script;
 mod warning;
@@ -14,6 +13,7 @@ use std::io::{IsTerminal, Read, stdin};
 
 use clap::Args;
 use futures_util::StreamExt;
+use quorate_cli_base::query::printer::{Format, Look, Printer};
 use quorate_client::{Client, Env};
 use quorate_influxql::{
     Bound, Command, Context, Engine, Error, Limits, admin::Admin, format::Epoch,
@@ -21,10 +21,7 @@ use quorate_influxql::{
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
 
-use self::{
-    printer::{Format, Look, Printer},
-    script::{Step, read},
-};
+use self::script::{Step, read};
 use crate::{
     confirm::confirm,
     connect::Connect,

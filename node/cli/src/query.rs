@@ -2,17 +2,21 @@
 //!
 //! Invariant: rows come in the order of series key and time, and are printed as they arrive.
 
-mod aggregate;
-mod csv;
 pub(crate) mod filter;
-mod format;
 mod tags;
-mod zone;
+#[cfg(test)]
+mod tests;
 
 use bytes::Bytes;
 use clap::Args;
+use quorate_cli_base::query::{
+    Answer,
+    aggregate::Aggregate,
+    format::{Format, Formatter},
+    show,
+};
 use quorate_client::{
-    Client, Env, Query, RowStream, WindowStream,
+    Client, Env, Query,
     read::{Grid, Pick, Selector},
 };
 use quorate_protocol::{
@@ -24,13 +28,9 @@ use super::{
     connect::{Connect, resolve},
     fail::Fail,
     fields::FieldNames,
-    piece::{self, Series},
     time::parse_positive,
 };
-use aggregate::Aggregate;
 use filter::{Filter, incomplete, parse_limit};
-pub(crate) use format::plain;
-use format::{Format, Formatter};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -121,7 +121,9 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
         answer = start(client, query.clone(), args).await.map_err(incomplete)?;
     }
     let formatter = Formatter::new(args.format(), fields, args.spreadsheet, args.filter.scope.tz)?;
-    if show(client, answer, args, formatter).await.map_err(incomplete)? == 0 {
+    let names = FieldNames::new(client, &args.database);
+    let shown = show(answer, names, formatter, args.limit, args.newest_first);
+    if shown.await.map_err(incomplete)? == 0 {
         args.filter.note_negation();
         crate::other_policies::note(client, &query).await;
     }
@@ -182,51 +184,10 @@ fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Byte
     Ok(fields)
 }
 
-/// A read that has begun.
-enum Answer {
-    Rows(RowStream),
-    Windows(WindowStream, Aggregate),
-}
-
 async fn start(client: &Client, query: Query, args: &QueryArgs) -> Result<Answer, Fail> {
     let Some((every, agg)) = args.every.zip(args.agg) else {
         return Ok(Answer::Rows(client.query(query).await?));
     };
     let grid = args.filter.scope.tz.grid(every, query.from..query.to);
     Ok(Answer::Windows(client.aggregate_by(query, grid).await?, agg))
-}
-
-/// Prints the rows of an answer, and returns how many there were.
-async fn show(
-    client: &Client,
-    mut answer: Answer,
-    args: &QueryArgs,
-    mut formatter: Formatter,
-) -> Result<usize, Fail> {
-    let mut names = FieldNames::new(client, &args.database);
-    let most = args.limit.unwrap_or(usize::MAX);
-    let mut left = most;
-    while left > 0 {
-        let piece = match &mut answer {
-            Answer::Rows(rows) => piece::next(rows, &mut names).await?,
-            Answer::Windows(windows, agg) => aggregate::next(windows, *agg, &mut names).await?,
-        };
-        let Some(mut piece) = piece else { break };
-        if args.newest_first {
-            piece.reverse();
-        }
-        show_some(&mut formatter, piece, &mut left)?;
-    }
-    formatter.finish()?;
-    Ok(most - left)
-}
-
-/// Shows at most `left` rows, and subtracts their number from `left`.
-fn show_some(formatter: &mut Formatter, mut piece: Series, left: &mut usize) -> Result<(), Fail> {
-    piece.truncate(*left);
-    if piece.times.is_empty() {
-        return Ok(());
-    }
-    *left -= piece.times.len();
-    formatter.show(&piece)
 }

@@ -4,19 +4,14 @@
 
 use bytes::Bytes;
 use clap::{Args, builder::NonEmptyStringValueParser};
-use quorate_client::{
-    Client, Env, Query,
-    read::{Listed, Tags},
-};
+use quorate_cli_base::query::names;
+use quorate_client::{Client, Env, Query, read::Listed};
 use quorate_protocol::map::ClusterMap;
-use serde_json::{Map, Value, json};
 
 use crate::{
     connect::{Connect, resolve},
     fail::Fail,
-    output::Output,
     query::filter::{Filter, incomplete, parse_limit},
-    table::printable,
 };
 
 const EXAMPLES: &str = "\
@@ -90,35 +85,9 @@ pub(crate) async fn run(args: SeriesArgs, env: Env) -> Result<(), Fail> {
 
 async fn print(client: &Client, query: Query, args: &SeriesArgs) -> Result<(), Fail> {
     let listed = args.listed();
-    let mut names = client.list(query, listed.clone()).await?;
-    let (mut out, mut is_empty) = (Output::new(), true);
-    while let Some(name) = names.next().await.transpose()? {
-        is_empty = false;
-        if args.connect.json {
-            out.json(&described(&name, &listed))?;
-        } else {
-            out.line(&printable(&String::from_utf8_lossy(&name)))?;
-        }
-    }
-    if is_empty {
+    let names = client.list(query, listed.clone()).await?;
+    if names::print(names, listed, args.connect.json).await? {
         args.filter.note_negation();
     }
-    out.flush()
-}
-
-/// A name with its parts, unescaped.
-fn described(name: &[u8], listed: &Listed) -> Value {
-    let parts = Tags::parse(name);
-    let measurement = parts.measurement();
-    let (tag, value) = parts.iter().next().unwrap_or_default();
-    match listed {
-        Listed::Series => {
-            let tags: Map<String, Value> =
-                parts.iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
-            json!({"key": String::from_utf8_lossy(name), "measurement": measurement, "tags": tags})
-        }
-        Listed::Measurements => json!({"measurement": measurement}),
-        Listed::TagKeys => json!({"measurement": measurement, "tag": tag}),
-        Listed::TagValues(_) => json!({"measurement": measurement, "tag": tag, "value": value}),
-    }
+    Ok(())
 }

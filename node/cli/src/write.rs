@@ -22,7 +22,7 @@ use self::flags::ReadFlags;
 pub(crate) use self::{
     flags::{WithFlag, parse_rate},
     progress::Console,
-    report::{describe, round, sentence, verdict},
+    report::{describe, sentence, verdict},
 };
 use super::{
     connect::Connect,

@@ -93,7 +93,7 @@ const fn is_small(layout: Layout) -> bool {
 }
 
 /// Prepares the system's allocator and the kernel. This must be called before a second thread allocates.
-pub(crate) fn prepare() {
+pub fn prepare() {
     // Each arena keeps its own free memory, and only the first one returns all of it on request.
     glibc::set_arenas(thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4)));
     refuse_huge_pages();
@@ -111,7 +111,7 @@ fn refuse_huge_pages() {
 }
 
 /// Returns the free memory now, and asks the runtime's threads to give up their free pages.
-pub(super) fn release() {
+pub fn release() {
     RELEASES.fetch_add(1, Relaxed);
     collect(true);
     glibc::trim();
@@ -136,7 +136,7 @@ fn collect(now: bool) {
 
 /// Starts a thread that returns free memory whenever the process uses more than two thirds of its limit. It is not a task,
 /// because a busy runtime must not delay it.
-pub(super) fn watch(limit: u64) {
+pub fn watch(limit: u64) {
     glibc::set_kept_bytes(limit / 64);
     let watch = move || {
         let mut released = Instant::now();
@@ -152,7 +152,7 @@ pub(super) fn watch(limit: u64) {
         }
     };
     if let Err(error) = thread::Builder::new().name("memory".to_owned()).spawn(watch) {
-        tracing::warn!(%error, "no thread returns free memory to the system");
+        tracing::warn!(target: "quorate::memory::allocator", %error, "no thread returns free memory to the system");
     }
 }
 
@@ -160,7 +160,7 @@ pub(super) fn watch(limit: u64) {
 #[allow(unsafe_code)]
 #[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), allow(unused_variables))]
 mod glibc {
-    pub(super) fn set_arenas(count: usize) {
+    pub(crate) fn set_arenas(count: usize) {
         // SAFETY: the call takes no pointer, and ignores a value that it cannot use.
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         unsafe {
@@ -169,7 +169,7 @@ mod glibc {
     }
 
     /// Sets how much free memory an arena keeps at its end. A larger block is mapped alone, and unmapped when it is freed.
-    pub(super) fn set_kept_bytes(bytes: u64) {
+    pub(crate) fn set_kept_bytes(bytes: u64) {
         // SAFETY: as above. The library takes at most 32 MiB.
         #[cfg(all(target_os = "linux", target_env = "gnu"))]
         unsafe {

@@ -5,12 +5,14 @@
 
 use std::{fmt, io};
 
+use quorate_backup::Error as BackupError;
 use quorate_client::Error;
+use quorate_loader::{Error as LoaderError, LoadError};
 use quorate_protocol::code::Code;
 
 /// The reason why a command did not do everything that it was asked to do.
 #[derive(Debug)]
-pub(crate) enum Fail {
+pub enum Fail {
     /// The command line makes no sense: exit code 2.
     Usage(String),
     /// Something was rejected or failed: exit code 1.
@@ -23,17 +25,17 @@ pub(crate) enum Fail {
 
 impl Fail {
     /// A failure with this message.
-    pub(crate) fn failed(text: impl fmt::Display) -> Self {
+    pub fn failed(text: impl fmt::Display) -> Self {
         Self::Failed(text.to_string())
     }
 
     /// A mistake on the command line.
-    pub(crate) fn usage(text: impl fmt::Display) -> Self {
+    pub fn usage(text: impl fmt::Display) -> Self {
         Self::Usage(text.to_string())
     }
 
     /// Standard output could not be written.
-    pub(crate) fn output(error: io::Error) -> Self {
+    pub fn output(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             Self::Closed
         } else {
@@ -64,8 +66,54 @@ impl From<Error> for Fail {
     }
 }
 
+impl From<BackupError> for Fail {
+    fn from(error: BackupError) -> Self {
+        match error {
+            // The usual advice for a read names --consistency, which these commands do not have.
+            BackupError::Cluster(error) if error.retryable() => Self::Failed(with_advice(
+                &error.to_string(),
+                Some("see 'quorate status', and run the same command again to continue"),
+            )),
+            BackupError::Cluster(error @ Error::ReadLevel { .. }) => Self::failed(error),
+            BackupError::Cluster(error) => error.into(),
+            other => Self::failed(other),
+        }
+    }
+}
+
+impl From<LoaderError> for Fail {
+    fn from(error: LoaderError) -> Self {
+        match error {
+            LoaderError::Options(text) => Self::Usage(text),
+            LoaderError::Output(error) => Self::output(error),
+            LoaderError::Client(error) => (*error).into(),
+            other => Self::failed(other),
+        }
+    }
+}
+
+impl From<LoadError> for Fail {
+    /// Adds how far the load came, or how to continue it.
+    fn from(LoadError { cause, report, .. }: LoadError) -> Self {
+        let advice = match cause {
+            LoaderError::Content { .. } if report.tally.points == 0 => return cause.into(),
+            LoaderError::Content { .. } | LoaderError::Read { .. } => {
+                &format!("what is before line {} was read and sent", report.next_line)
+            }
+            LoaderError::Interrupted { .. } if report.state.is_none() => {
+                "with --state FILE a load can go on where it was interrupted"
+            }
+            LoaderError::Interrupted { .. } | LoaderError::Stopped { .. } => {
+                "the same command line goes on there"
+            }
+            _ => return cause.into(),
+        };
+        Self::failed(format!("{cause}; {advice}"))
+    }
+}
+
 /// Puts the text on one line, and appends the advice if there is any.
-pub(crate) fn with_advice(text: &str, advice: Option<&str>) -> String {
+pub fn with_advice(text: &str, advice: Option<&str>) -> String {
     let text = text.replace(['\n', '\r'], " ");
     match advice {
         Some(advice) => format!("{text}; {advice}"),
@@ -74,7 +122,7 @@ pub(crate) fn with_advice(text: &str, advice: Option<&str>) -> String {
 }
 
 /// The next step that a user can take after an error with this code.
-pub(crate) fn advice(code: Code) -> Option<&'static str> {
+pub fn advice(code: Code) -> Option<&'static str> {
     Some(match code {
         Code::DatabaseNotFound => {
             "'quorate db ls' lists databases, 'quorate db create NAME' makes one"

@@ -10,7 +10,7 @@ use quorate_client::Client;
 use quorate_protocol::{id::FieldId, map::Schema};
 
 /// The names known so far.
-pub(crate) struct FieldNames {
+pub struct FieldNames {
     client: Client,
     database: String,
     names: HashMap<FieldId, Bytes>,
@@ -18,7 +18,7 @@ pub(crate) struct FieldNames {
 
 impl FieldNames {
     /// The names in the client's map.
-    pub(crate) fn new(client: &Client, database: &str) -> Self {
+    pub fn new(client: &Client, database: &str) -> Self {
         let mut names =
             Self { client: client.clone(), database: database.to_owned(), names: HashMap::new() };
         names.refresh();
@@ -34,7 +34,7 @@ impl FieldNames {
     }
 
     /// The name of a field.
-    pub(crate) fn get(&mut self, field: FieldId) -> Option<Bytes> {
+    pub fn get(&mut self, field: FieldId) -> Option<Bytes> {
         if !self.names.contains_key(&field) {
             self.refresh();
         }

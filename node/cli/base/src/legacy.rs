@@ -1,33 +1,36 @@
-//! Reads a hint segment of InfluxDB 0.11.
+//! Reads a hint segment of InfluxDB 0.11, and loads its blocks.
 //!
 //! A segment has blocks `[u64 length][u64 shard][points as lines]`, where the length covers shard and lines.
 //! After them, 8 bytes say where the first unsent block begins. All numbers are big-endian, and nothing has a
 //! checksum. Invariant: whatever the bytes are, the result has all complete blocks from the start of the file,
 //! and says why it ended early. The last 8 bytes are believed only if the file is complete.
 
-pub(crate) mod files;
+pub mod files;
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
+
+use futures_util::future::LocalBoxFuture;
+use quorate_loader::{BlockLoader, Error};
 
 /// Bytes of a number, and of what says how far a segment was sent.
 const NUMBER: usize = 8;
 
 /// What one write had for one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Block<'a> {
+pub struct Block<'a> {
     /// Where it begins in the file.
-    pub(crate) offset: usize,
+    pub offset: usize,
     /// The shard, as that system counted them.
-    pub(crate) shard: u64,
+    pub shard: u64,
     /// Lines of points.
-    pub(crate) text: &'a [u8],
+    pub text: &'a [u8],
 }
 
 /// What the blocks of a file end with too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Broken {
+pub struct Broken {
     /// Where the block begins that is none.
-    pub(crate) offset: usize,
+    pub offset: usize,
     /// How long it says it is.
     length: u64,
     /// Bytes that the file has behind this length.
@@ -43,17 +46,17 @@ impl fmt::Display for Broken {
 
 /// A segment file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Segment<'a> {
+pub struct Segment<'a> {
     /// The blocks in the order in which they were appended.
-    pub(crate) blocks: Vec<Block<'a>>,
+    pub blocks: Vec<Block<'a>>,
     /// How many of the first were sent.
-    pub(crate) sent: usize,
+    pub sent: usize,
     /// A block that was torn, or a length that was changed: what is behind it cannot be found.
-    pub(crate) broken: Option<Broken>,
+    pub broken: Option<Broken>,
 }
 
 /// Finds the blocks of a file.
-pub(crate) fn parse(bytes: &[u8]) -> Segment<'_> {
+pub fn parse(bytes: &[u8]) -> Segment<'_> {
     let mut segment = Segment::default();
     let mut rest = bytes;
     // No more than a number can only be the one at the end, or what is left of it.
@@ -79,6 +82,22 @@ pub(crate) fn parse(bytes: &[u8]) -> Segment<'_> {
         segment.sent = unsent.or(all).unwrap_or(0);
     }
     segment
+}
+
+/// Gives blocks of the segment `name` to a loader, and counts them by their shard.
+pub fn load<'a>(
+    blocks: &'a [Block<'a>],
+    name: &'a str,
+    loader: &'a mut BlockLoader,
+    shards: &'a mut BTreeMap<u64, usize>,
+) -> LocalBoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        for block in blocks {
+            *shards.entry(block.shard).or_default() += 1;
+            loader.push(&format!("{name} byte {}", block.offset), block.text).await?;
+        }
+        Ok(())
+    })
 }
 
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {

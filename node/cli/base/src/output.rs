@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Tells the parent process that this one is ready. It is no error if the parent does not read the line.
-pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
+pub fn announce(ready: &Value) -> Result<(), Fail> {
     let mut out = Output::new();
     match out.json(ready).and_then(|()| out.flush()) {
         Ok(()) | Err(Fail::Closed) => Ok(()),
@@ -24,26 +24,28 @@ pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
 }
 
 /// Buffered standard output.
-pub(crate) struct Output {
+pub struct Output {
     out: BufWriter<Stdout>,
     has_colour: bool,
     is_terminal: bool,
 }
 
 impl Output {
-    pub(crate) fn new() -> Self {
+    // A default value would hide that this looks at standard output.
+    #[allow(clippy::new_without_default)]
+    pub fn new() -> Self {
         let stdout = io::stdout();
         let (has_colour, is_terminal) = (has_colour(&stdout), stdout.is_terminal());
         Self { has_colour, is_terminal, out: BufWriter::with_capacity(64 << 10, stdout) }
     }
 
     /// Writes bytes as they are.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Fail> {
+    pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), Fail> {
         self.out.write_all(bytes).map_err(Fail::output)
     }
 
     /// Writes whole rows of CSV or line protocol. Only a terminal gets their control characters as text.
-    pub(crate) fn data(&mut self, rows: &[u8]) -> Result<(), Fail> {
+    pub fn data(&mut self, rows: &[u8]) -> Result<(), Fail> {
         if !self.is_terminal {
             return self.bytes(rows);
         }
@@ -59,25 +61,25 @@ impl Output {
     }
 
     /// Writes a line for people, with control characters shown as text.
-    pub(crate) fn line(&mut self, text: &str) -> Result<(), Fail> {
+    pub fn line(&mut self, text: &str) -> Result<(), Fail> {
         self.bytes(printable_lines(text).as_bytes())?;
         self.bytes(b"\n")
     }
 
     /// Writes a line like [`Self::line`], in this style if the reader gets colours.
-    pub(crate) fn styled(&mut self, style: Style, text: &str) -> Result<(), Fail> {
+    pub fn styled(&mut self, style: Style, text: &str) -> Result<(), Fail> {
         self.bytes(self.paint(style, text).as_bytes())?;
         self.bytes(b"\n")
     }
 
     /// The text with control characters shown as text, in this style if the reader gets colours.
-    pub(crate) fn paint(&self, style: Style, text: &str) -> String {
+    pub fn paint(&self, style: Style, text: &str) -> String {
         let text = printable_lines(text);
         if self.has_colour { paint(style, &text) } else { text.into_owned() }
     }
 
     /// Writes a table, with a bold header if the reader gets colours.
-    pub(crate) fn table(&mut self, table: &Table) -> Result<(), Fail> {
+    pub fn table(&mut self, table: &Table) -> Result<(), Fail> {
         let text = table.render();
         let (header, rows) = text.split_once('\n').unwrap_or((&text, ""));
         self.styled(HEADING, header)?;
@@ -85,13 +87,13 @@ impl Output {
     }
 
     /// Writes one JSON document on one line.
-    pub(crate) fn json(&mut self, value: &Value) -> Result<(), Fail> {
+    pub fn json(&mut self, value: &Value) -> Result<(), Fail> {
         self.json_text(value.to_string().as_bytes())?;
         self.bytes(b"\n")
     }
 
     /// Writes the buffered bytes to standard output.
-    pub(crate) fn flush(&mut self) -> Result<(), Fail> {
+    pub fn flush(&mut self) -> Result<(), Fail> {
         self.out.flush().map_err(Fail::output)
     }
 }

@@ -4,6 +4,7 @@
 //! sorted by the bytes of their names. So there is only one way to print a piece as canonical lines.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_client::RowStream;
 use quorate_protocol::{batch::Column, point::text};
 
@@ -14,18 +15,18 @@ use super::{
 
 /// Some rows of one series.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Series {
+pub struct Series {
     /// The canonical series key.
-    pub(crate) key: Bytes,
+    pub key: Bytes,
     /// Nanoseconds since the Unix epoch.
-    pub(crate) times: Vec<i64>,
+    pub times: Vec<i64>,
     /// The fields; their names are set.
-    pub(crate) columns: Vec<Column>,
+    pub columns: Vec<Column>,
 }
 
 impl Series {
     /// Gives rows, as they come from a query or of windows, their fields' names.
-    pub(crate) fn new(
+    pub fn new(
         key: Bytes,
         times: Vec<i64>,
         mut columns: Vec<Column>,
@@ -45,7 +46,7 @@ impl Series {
     }
 
     /// Forgets all rows behind the first `count`.
-    pub(crate) fn truncate(&mut self, count: usize) {
+    pub fn truncate(&mut self, count: usize) {
         if count < self.times.len() {
             self.times.truncate(count);
             for column in &mut self.columns {
@@ -55,7 +56,7 @@ impl Series {
     }
 
     /// Reverses the order of the rows.
-    pub(crate) fn reverse(&mut self) {
+    pub fn reverse(&mut self) {
         self.times.reverse();
         for column in &mut self.columns {
             let mut reversed = Column::new(column.field, column.name.clone(), column.kind());
@@ -65,7 +66,7 @@ impl Series {
     }
 
     /// Appends the canonical line of each row, each ended by a newline.
-    pub(crate) fn write_lines(&self, out: &mut Vec<u8>) {
+    pub fn write_lines(&self, out: &mut Vec<u8>) {
         for (row, time) in self.times.iter().enumerate() {
             let fields = self
                 .columns
@@ -78,13 +79,12 @@ impl Series {
 }
 
 /// The next piece of a query's answer; none at its end.
-pub(crate) async fn next(
-    stream: &mut RowStream,
-    names: &mut FieldNames,
-) -> Result<Option<Series>, Fail> {
-    match stream.next().await {
-        None => Ok(None),
-        Some(Err(error)) => Err(error.into()),
-        Some(Ok((key, rows))) => Series::new(key, rows.times, rows.columns, names).map(Some),
-    }
+pub fn next<'a>(
+    stream: &'a mut RowStream,
+    names: &'a mut FieldNames,
+) -> BoxFuture<'a, Result<Option<Series>, Fail>> {
+    Box::pin(async move {
+        let Some((key, rows)) = stream.next().await.transpose()? else { return Ok(None) };
+        Series::new(key, rows.times, rows.columns, names).map(Some)
+    })
 }

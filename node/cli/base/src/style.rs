@@ -6,13 +6,13 @@
 use anstream::{AutoStream, ColorChoice, stream::RawStream};
 use anstyle::{AnsiColor, Style};
 
-pub(crate) const PLAIN: Style = Style::new();
-pub(crate) const HEADING: Style = Style::new().bold();
-pub(crate) const GOOD: Style = AnsiColor::Green.on_default().bold();
-pub(crate) const WARNING: Style = AnsiColor::Yellow.on_default();
-pub(crate) const ERROR: Style = AnsiColor::Red.on_default();
+pub const PLAIN: Style = Style::new();
+pub const HEADING: Style = Style::new().bold();
+pub const GOOD: Style = AnsiColor::Green.on_default().bold();
+pub const WARNING: Style = AnsiColor::Yellow.on_default();
+pub const ERROR: Style = AnsiColor::Red.on_default();
 /// A command that the user can type.
-pub(crate) const COMMAND: Style = AnsiColor::Cyan.on_default();
+pub const COMMAND: Style = AnsiColor::Cyan.on_default();
 
 /// The labels with which messages on standard error begin.
 const LABELS: [(&str, Style); 3] =
@@ -24,7 +24,7 @@ pub(crate) fn has_colour(stream: &impl RawStream) -> bool {
 }
 
 /// The text between the escape sequences of a style.
-pub(crate) fn paint(style: Style, text: &str) -> String {
+pub fn paint(style: Style, text: &str) -> String {
     format!("{style}{text}{style:#}")
 }
 

@@ -5,16 +5,16 @@
 
 use std::borrow::Cow;
 
-pub(crate) use quorate_status::words::{count, first_few, grouped};
+pub use quorate_status::words::{count, first_few, grouped};
 
 /// The width that every terminal is assumed to have.
-pub(crate) const WIDTH: usize = 80;
+pub const WIDTH: usize = 80;
 /// A column is never cut to less than this.
 const MIN_WIDTH: usize = 8;
 
 /// A table being filled.
 #[derive(Debug)]
-pub(crate) struct Table {
+pub struct Table {
     rows: Vec<Vec<String>>,
     /// Whether each column is aligned to the right.
     right: Vec<bool>,
@@ -23,7 +23,7 @@ pub(crate) struct Table {
 
 impl Table {
     /// A table with this header. A leading `>` aligns a column to the right, as suits numbers.
-    pub(crate) fn new<S: AsRef<str>>(header: &[S]) -> Self {
+    pub fn new<S: AsRef<str>>(header: &[S]) -> Self {
         let split = |name: &S| match name.as_ref().strip_prefix('>') {
             Some(name) => (name.to_owned(), true),
             None => (name.as_ref().to_owned(), false),
@@ -39,13 +39,13 @@ impl Table {
     }
 
     /// Allows wider lines, for a table whose columns cannot fit into [`WIDTH`].
-    pub(crate) const fn with_max_width(mut self, max_width: usize) -> Self {
+    pub const fn with_max_width(mut self, max_width: usize) -> Self {
         self.max_width = max_width;
         self
     }
 
     /// Adds a row with as many cells as the header has.
-    pub(crate) fn row<S: Into<String>>(&mut self, cells: impl IntoIterator<Item = S>) {
+    pub fn row<S: Into<String>>(&mut self, cells: impl IntoIterator<Item = S>) {
         self.rows
             .push(cells.into_iter().map(|cell| printable(&cell.into()).into_owned()).collect());
     }
@@ -64,7 +64,7 @@ impl Table {
     }
 
     /// The table as text. The header comes first, and every line ends with a newline.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let mut widths = self.widths();
         let gaps = 2 * widths.len().saturating_sub(1);
         while widths.iter().sum::<usize>() + gaps > self.max_width {
@@ -95,12 +95,12 @@ impl Table {
 }
 
 /// The text on one line, with control characters written as `\n` or `\u{1b}`.
-pub(crate) fn printable(text: &str) -> Cow<'_, str> {
+pub fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, &[])
 }
 
 /// As [`printable`], for a message that may have several lines.
-pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
+pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n', '\t'])
 }
 
@@ -125,7 +125,7 @@ fn replace_controls<'t>(text: &'t str, kept: &[char], escape: fn(char) -> String
 }
 
 /// Shortens the text to `width` characters, and marks a cut with an ellipsis.
-pub(crate) fn cut(text: &str, width: usize) -> String {
+pub fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
@@ -135,7 +135,7 @@ pub(crate) fn cut(text: &str, width: usize) -> String {
 }
 
 /// Words packed into lines of at most [`WIDTH`] characters, each behind `indent`.
-pub(crate) fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> String {
+pub fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> String {
     let mut out = String::new();
     let mut line = String::new();
     for word in words {
@@ -160,7 +160,7 @@ pub(crate) fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> Str
 }
 
 /// A number of bytes, in the largest unit in which it is at least 1.
-pub(crate) fn bytes(count: u64) -> String {
+pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut unit = 0;
     let mut value = count as f64;
@@ -169,6 +169,12 @@ pub(crate) fn bytes(count: u64) -> String {
         unit += 1;
     }
     if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+}
+
+/// Rounds a number to `digits` decimal places.
+pub fn round(value: f64, digits: i32) -> f64 {
+    let factor = 10f64.powi(digits);
+    (value * factor).round() / factor
 }
 
 #[cfg(test)]

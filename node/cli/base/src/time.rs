@@ -22,7 +22,7 @@ const UNITS: [(&str, u64); 9] = [
 
 /// A point in time, perhaps relative to the moment the command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Time {
+pub enum Time {
     /// Nanoseconds since the Unix epoch.
     At(i64),
     /// Nanoseconds before (negative) or after now.
@@ -31,7 +31,7 @@ pub(crate) enum Time {
 
 impl Time {
     /// The time in ns, cut to what can be said.
-    pub(crate) fn resolve(self, now_ns: u64) -> i64 {
+    pub fn resolve(self, now_ns: u64) -> i64 {
         match self {
             Self::At(time) => time,
             Self::FromNow(offset) => {
@@ -42,7 +42,7 @@ impl Time {
 }
 
 /// Reads integer nanoseconds, RFC 3339, a date (its midnight in UTC), `now`, `now-1h` or `now+5m`.
-pub(crate) fn parse_time(text: &str) -> Result<Time, String> {
+pub fn parse_time(text: &str) -> Result<Time, String> {
     let wrong = || {
         format!(
             "{text:?} is not a time: use nanoseconds, a date (2024-05-01), RFC 3339 (2024-05-01T12:00:00Z) or now-1h"
@@ -69,7 +69,7 @@ pub(crate) fn parse_time(text: &str) -> Result<Time, String> {
 }
 
 /// As [`parse_time`], for a time that must be the same whenever the command runs.
-pub(crate) fn parse_fixed_time(text: &str) -> Result<i64, String> {
+pub fn parse_fixed_time(text: &str) -> Result<i64, String> {
     match parse_time(text)? {
         Time::At(time) => Ok(time),
         Time::FromNow(_) => {
@@ -79,7 +79,7 @@ pub(crate) fn parse_fixed_time(text: &str) -> Result<i64, String> {
 }
 
 /// Reads `1y`, `30d`, `1d12h`, `5m`, `250ms`; 0 needs no unit.
-pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
+pub fn parse_duration(text: &str) -> Result<u64, String> {
     let wrong = || {
         format!(
             "{text:?} is not a duration: use numbers with y, w, d, h, m (minutes), s, ms, us or ns"
@@ -106,7 +106,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
 }
 
 /// As [`parse_duration`], but not 0.
-pub(crate) fn parse_positive(text: &str) -> Result<u64, String> {
+pub fn parse_positive(text: &str) -> Result<u64, String> {
     match parse_duration(text)? {
         0 => Err("must be longer than 0".to_owned()),
         duration => Ok(duration),
@@ -114,7 +114,7 @@ pub(crate) fn parse_positive(text: &str) -> Result<u64, String> {
 }
 
 /// As [`parse_duration`]; a number without a unit is seconds.
-pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
+pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
         Ok(seconds) => Ok(Duration::from_secs(seconds.into())),
         Err(_) => parse_duration(text).map(Duration::from_nanos),
@@ -122,17 +122,17 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
 }
 
 /// As [`parse_duration`]; `inf` or 0 is for ever.
-pub(crate) fn parse_retention(text: &str) -> Result<u64, String> {
+pub fn parse_retention(text: &str) -> Result<u64, String> {
     if matches!(text, "inf" | "INF" | "forever") { Ok(0) } else { parse_duration(text) }
 }
 
 /// RFC 3339 in UTC, with as many digits as needed.
-pub(crate) fn format_time(ns: i64) -> String {
+pub fn format_time(ns: i64) -> String {
     DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }
 
 /// The shortest form of a duration, which [`parse_duration`] reads back.
-pub(crate) fn format_duration(ns: u64) -> String {
+pub fn format_duration(ns: u64) -> String {
     if ns == 0 {
         return "0".to_owned();
     }
@@ -149,7 +149,7 @@ pub(crate) fn format_duration(ns: u64) -> String {
 }
 
 /// As [`format_duration`]; 0 is for ever.
-pub(crate) fn format_retention(ns: u64) -> String {
+pub fn format_retention(ns: u64) -> String {
     if ns == 0 { "forever".to_owned() } else { format_duration(ns) }
 }
 
@@ -196,21 +196,6 @@ mod tests {
         for bad in ["", "1", "h", "6mo", "1.5h", "-1h", "1 h", "99999999999w", "h1"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn every_timeout_of_every_command_takes_a_duration() {
-        use clap::{Command, CommandFactory};
-        fn check(command: &Command) -> usize {
-            let timeouts = command.get_arguments().filter(|arg| arg.get_long() == Some("timeout"));
-            let own = timeouts.inspect(|arg| {
-                let parser = arg.get_value_parser().clone();
-                let alone = Command::new("c").arg(clap::Arg::new("value").value_parser(parser));
-                assert!(alone.try_get_matches_from(["c", "5m"]).is_ok(), "{}", command.get_name());
-            });
-            own.count() + command.get_subcommands().map(check).sum::<usize>()
-        }
-        assert!(check(&crate::Cli::command()) >= 7);
     }
 
     proptest! {

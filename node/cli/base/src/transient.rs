@@ -19,8 +19,6 @@ use metrics_exporter_prometheus::{
     formatting::{sanitize_description, sanitize_label_value},
 };
 
-use super::help;
-
 /// The labels that name something which can go.
 const LABELS: [&str; 3] = ["database", "shard", "target"];
 
@@ -35,7 +33,7 @@ type Lines = BTreeMap<(String, Vec<Label>), (Kind, Arc<AtomicU64>)>;
 
 /// The counters and gauges that have one of [`LABELS`]. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Transient(Arc<Mutex<Lines>>);
+pub struct Transient(Arc<Mutex<Lines>>);
 
 impl Transient {
     fn lines(&self) -> MutexGuard<'_, Lines> {
@@ -50,7 +48,7 @@ impl Transient {
     }
 
     /// Forgets the lines that have ended. `is_gone` gets the name and the value of a label.
-    pub(super) fn forget(&self, is_gone: impl Fn(&str, &str) -> bool) {
+    pub fn forget(&self, is_gone: &dyn Fn(&str, &str) -> bool) {
         self.lines().retain(|(_, labels), (kind, value)| {
             let is_nan =
                 *kind == Kind::Gauge && f64::from_bits(value.load(Ordering::Acquire)).is_nan();
@@ -58,8 +56,8 @@ impl Transient {
         });
     }
 
-    /// The lines, as Prometheus reads them.
-    pub(super) fn page(&self) -> String {
+    /// The lines, as Prometheus reads them. `meaning` gives the help text for the name of a metric.
+    pub fn page(&self, meaning: fn(&str) -> &'static str) -> String {
         let lines = self.lines();
         let (mut page, mut last) = (String::new(), None);
         for ((name, labels), (kind, value)) in lines.iter() {
@@ -69,7 +67,7 @@ impl Transient {
                 Kind::Gauge => ("gauge", f64::from_bits(bits).to_string()),
             };
             if last.replace(name) != Some(name) {
-                let help = sanitize_description(help::meaning(name));
+                let help = sanitize_description(meaning(name));
                 page += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
             }
             let pair =
@@ -84,9 +82,9 @@ impl Transient {
 }
 
 /// The recorder of the process, which gives all other metrics to the exporter.
-pub(super) struct Router {
-    pub(super) transient: Transient,
-    pub(super) exporter: PrometheusRecorder,
+pub struct Router {
+    pub transient: Transient,
+    pub exporter: PrometheusRecorder,
 }
 
 impl Recorder for Router {

@@ -20,7 +20,12 @@ use super::{
     quic::{self, Link},
     samples::Samples,
 };
-use crate::{block_on, fail::Fail, output::Output, table::Table, write::round};
+use crate::{
+    block_on,
+    fail::Fail,
+    output::Output,
+    table::{Table, round},
+};
 
 const ABOUT: &str = "\
 Measures what this machine can do at best, without Quorate, as a scale for Quorate's figures. Run it

@@ -5,26 +5,24 @@
 //! MTU and opens its windows. [`super::peer`] is the other side.
 
 use std::{
-    cell::Cell,
     path::{Path, PathBuf},
     process::Stdio,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_certs::{
     Authority, Config, Credentials, Existing, IssueError, Role, SERVER_NAME, UnixTime,
 };
+use quorate_cli_base::bench::flow;
 use quorate_client::{Env, config::TransportConfig, connection::client_config};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
-    sync::mpsc,
     time::timeout,
 };
 
-use super::{peer::ANSWER, samples::Samples};
+use super::samples::Samples;
 use crate::{connect::unix_time, fail::Fail};
 
 /// The names and sizes of the measured messages.
@@ -81,7 +79,7 @@ impl Link {
         in_flight: usize,
         time: Duration,
     ) -> Result<Samples, Fail> {
-        let flow = flow(&self.connection, size, in_flight, time);
+        let flow = flow::measure(&self.connection, size, in_flight, time);
         let ended = timeout(time * 2 + TIMEOUT, flow).await;
         ended
             .map_err(|_| Fail::failed("the other process does not answer"))?
@@ -121,66 +119,4 @@ async fn ready_line(child: &mut Child) -> Option<String> {
     let line = lines.next_line().await.ok().flatten()?;
     let line: Value = serde_json::from_str(&line).ok()?;
     line["addr"].as_str().map(str::to_owned)
-}
-
-/// Why a measurement stopped.
-#[derive(Debug, thiserror::Error)]
-enum FlowError {
-    #[error("{0}")]
-    Connection(#[from] quinn::ConnectionError),
-    #[error("{0}")]
-    Write(#[from] quinn::WriteError),
-    #[error("{0}")]
-    Read(#[from] quinn::ReadError),
-    #[error("an answer came that nothing asked for")]
-    Surplus,
-}
-
-async fn flow(
-    connection: &quinn::Connection,
-    size: usize,
-    in_flight: usize,
-    time: Duration,
-) -> Result<Samples, FlowError> {
-    let (mut send, mut recv) = connection.open_bi().await?;
-    let message = Bytes::from((0..size).map(|at| (at * 167 % 251) as u8).collect::<Vec<u8>>());
-    // The channel holds the send times of unanswered messages, so its capacity limits their number.
-    let (tx, mut rx) = mpsc::channel::<Instant>(in_flight);
-    let begun = Instant::now();
-    let (from, to) = (begun + time / 4, begun + time / 4 + time);
-    // The first answer that counts sets this, so even the shortest measurement has one sample.
-    let last = Cell::new(None);
-    let write = async {
-        send.write_all(&u32::try_from(size).unwrap_or(0).to_le_bytes()).await?;
-        while let Ok(place) = tx.reserve().await {
-            let now = Instant::now();
-            if now >= to && last.get().is_some() {
-                break;
-            }
-            place.send(now);
-            send.write_chunk(message.clone()).await?;
-        }
-        // All messages are sent. `finish` fails only for a stream that is finished already, which this one is not.
-        let _ = send.finish();
-        Ok::<(), FlowError>(())
-    };
-    let read = async {
-        let (mut samples, mut held) = (Samples::of(size), 0);
-        while let Some(chunk) = recv.read_chunk(usize::MAX, true).await? {
-            held += chunk.bytes.len();
-            while held >= ANSWER {
-                held -= ANSWER;
-                let sent = rx.try_recv().map_err(|_| FlowError::Surplus)?;
-                let now = Instant::now();
-                if now >= from {
-                    samples.add(now.duration_since(sent));
-                    last.set(Some(now));
-                }
-            }
-        }
-        Ok::<Samples, FlowError>(samples)
-    };
-    let ((), samples) = tokio::try_join!(write, read)?;
-    let took = last.get().map_or(Duration::ZERO, |last| last.duration_since(from));
-    Ok(samples.finish(took))
 }

@@ -5,18 +5,16 @@
 //! always removed.
 
 mod cluster;
-mod drive;
 mod fault;
 mod figures;
 mod limit;
-mod submit;
-mod verify;
 mod watch;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget};
+use quorate_cli_base::bench::{drive, submit, verify};
 use quorate_client::{Env, WriteOptions};
 use quorate_protocol::consistency::Level;
 
@@ -294,8 +292,11 @@ async fn measure(
         tokio::time::sleep(Duration::from_nanos(rest)).await;
     }
     bar.set_message("reading back");
+    let are_all_up = scene.client.admin().connected_nodes().len() == scene.nodes();
+    let most = [if are_all_up { Level::All } else { Level::Quorum }];
+    let levels = if args.read_consistency.is_empty() { &most } else { &args.read_consistency[..] };
     let checked =
-        verify::verify(scene, &table, &plan, &driven, &args.read_consistency, bar).await?;
+        verify::verify(&scene.client, &scene.database, &table, &plan, &driven, levels, bar).await?;
     let disk_bytes = scene.disk_bytes();
     Ok(Figures {
         plan,

@@ -10,7 +10,7 @@ use super::{
     scenario::{Drama, Replica},
     writers::{Acks, percentile_ms},
 };
-use crate::{table::grouped, write::round};
+use crate::table::{grouped, round};
 
 /// Everything that was found out.
 #[derive(Clone, Debug)]

@@ -6,17 +6,14 @@
 
 use std::{io, path::PathBuf};
 
-use bytes::Bytes;
 use clap::Args;
+use quorate_cli_base::hints::Lines;
 use quorate_client::{Client, Env};
-use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch},
-    message::{HintBatch, HintInfo, Hints},
-};
+use quorate_protocol::message::Hints;
 use quorate_status::STATUS_TIMEOUT;
 
-use super::holders::{Holders, hint_name, policy_names, stopped, stopped_target};
-use crate::{connect::Connect, fail::Fail, output::Output, piece::Series, table::count};
+use super::holders::{Holders, policy_names, stopped, stopped_target};
+use crate::{connect::Connect, fail::Fail};
 use quorate_node::tools::info_of;
 
 const ABOUT: &str = "\
@@ -104,77 +101,4 @@ async fn offline(args: &ExportArgs) -> Result<(), Fail> {
         }
     }
     lines.finish()
-}
-
-/// Writes hints to standard output as line protocol, and counts the damaged ones.
-struct Lines {
-    out: Output,
-    buffer: Vec<u8>,
-    /// The last comment that named a database and policy.
-    heading: String,
-    damaged: usize,
-}
-
-impl Lines {
-    fn new() -> Self {
-        Self { out: Output::new(), buffer: Vec::new(), heading: String::new(), damaged: 0 }
-    }
-
-    fn add(
-        &mut self,
-        info: &HintInfo,
-        bytes: Bytes,
-        named: Option<(String, String)>,
-        origin: &str,
-    ) -> Result<(), Fail> {
-        let Some(batch) = &info.batch else {
-            return self.damaged(info, origin);
-        };
-        let heading = comment(batch, named);
-        if self.heading != heading {
-            self.out.line(&heading)?;
-            self.heading = heading;
-        }
-        self.buffer.clear();
-        if write_lines(bytes, &mut self.buffer).is_err() {
-            return self.damaged(info, origin);
-        }
-        self.out.data(&self.buffer)
-    }
-
-    fn damaged(&mut self, info: &HintInfo, origin: &str) -> Result<(), Fail> {
-        let count = usize::try_from(info.count.max(1)).unwrap_or(usize::MAX);
-        self.damaged = self.damaged.saturating_add(count);
-        self.out.line(&format!("# damaged: {} {origin}, shard {}", hint_name(info), info.shard))
-    }
-
-    fn finish(mut self) -> Result<(), Fail> {
-        self.out.flush()?;
-        match self.damaged {
-            0 => Ok(()),
-            damaged => Err(Fail::failed(format!(
-                "{} damaged; 'quorate shard digest' tells whether owners differ",
-                count(damaged, "hint is", "hints are")
-            ))),
-        }
-    }
-}
-
-/// The comment that names the database and policy of the following lines.
-fn comment(batch: &HintBatch, named: Option<(String, String)>) -> String {
-    match named {
-        Some((database, policy)) => format!("# db={database} rp={policy}"),
-        None => format!("# db_id={} rp_id={}", batch.database, batch.policy),
-    }
-}
-
-/// Appends the canonical line of every row.
-fn write_lines(bytes: Bytes, out: &mut Vec<u8>) -> Result<(), DecodeError> {
-    let decoded = EncodedBatch::parse(bytes)?.decode()?;
-    for (key, _, rows) in decoded.into_rows() {
-        let mut columns = rows.columns;
-        columns.sort_by(|a, b| a.name.cmp(&b.name));
-        Series { key, times: rows.times, columns }.write_lines(out);
-    }
-    Ok(())
 }

@@ -8,7 +8,7 @@ use quorate_client::{Client, Error};
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::ClusterMap,
-    message::{HintAction, HintBatch, HintInfo, HintsDo, HintsDone},
+    message::{HintAction, HintBatch, HintsDo, HintsDone},
 };
 use quorate_status::Survey;
 
@@ -122,16 +122,6 @@ pub(super) fn stopped(data: &Path) -> Result<(Stopped, DataDir), Fail> {
     let found =
         found.map_err(|error| Fail::failed(format!("cannot read {}: {error}", root.display())))?;
     Ok((found, locked))
-}
-
-/// Names hints for people: `hint 7`, `hints 7 to 9`, or `a hint` if the sequence number is unknown.
-pub(super) fn hint_name(info: &HintInfo) -> String {
-    match (info.sequence.0, info.count) {
-        (0, 1) => "a hint".to_owned(),
-        (0, count) => format!("{count} hints"),
-        (first, 0 | 1) => format!("hint {first}"),
-        (first, count) => format!("hints {first} to {}", first + (count - 1)),
-    }
 }
 
 /// The names of a batch's database and policy, if the map still has them.

@@ -3,6 +3,7 @@
 //! Invariant: memory does not grow with the number of hints, and no hint leaves its queue.
 
 use clap::Args;
+use quorate_cli_base::hints::hint_name;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     id::NodeId,
@@ -11,7 +12,7 @@ use quorate_protocol::{
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
 
-use super::holders::{Holders, hint_name, policy_names};
+use super::holders::{Holders, policy_names};
 use crate::{
     connect::Connect,
     fail::Fail,

@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 use crate::{
     fail::{Fail, advice, with_advice},
     output::Output,
-    table::{Table, count, grouped},
+    table::{Table, count, grouped, round},
     tell,
-    write::round,
 };
 
 pub(super) const RESUMES: &str = "the same command continues the import";

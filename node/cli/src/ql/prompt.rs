@@ -6,9 +6,10 @@
 use std::{env, fs, path::PathBuf};
 
 use clap::ValueEnum;
+use quorate_cli_base::query::printer::Format;
 use rustyline::{CompletionType, Config, error::ReadlineError, history::FileHistory};
 
-use super::{Session, complete::Words, printer::Format, read};
+use super::{Session, complete::Words, read};
 use crate::{
     confirm::{check_answer, question},
     connect::map_with,

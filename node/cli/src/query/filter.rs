@@ -3,6 +3,7 @@
 //! Invariant: all these commands select the same series for the same options.
 
 use clap::Args;
+use quorate_cli_base::query::zone::{Moment, Zone, parse_moment, parse_zone};
 use quorate_client::{Query, read::Condition};
 use quorate_protocol::{
     consistency::Level,
@@ -11,10 +12,7 @@ use quorate_protocol::{
     name::shell_word,
 };
 
-use super::{
-    tags::parse_tag,
-    zone::{Moment, Zone, parse_moment, parse_zone},
-};
+use super::tags::parse_tag;
 use crate::{connect::database, export::node_id, fail::Fail, tell};
 
 pub(crate) const NO_NEGATION: &str =

@@ -1,14 +1,19 @@
 //! What the command prints reads back as the same values.
 
+use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_cli_base::query::{
+    csv::Csv,
+    format::{json_value, table},
+    zone::{Zone, parse_zone},
+};
 use quorate_protocol::{
     batch::Column,
     id::FieldId,
-    point::{Point, Value as Stored},
+    point::{Point, Value as Stored, ValueRef},
 };
 
-use super::*;
-use crate::{query::zone::parse_zone, write::canonical_lines as loaded};
+use crate::{piece::Series, write::canonical_lines as loaded};
 
 const CSV: [&str; 2] = ["--format", "csv"];
 

@@ -4,12 +4,12 @@
 
 use std::path::Path;
 
-use quorate_loader::{Error, LoadError, Precision, Report, Tally};
+use quorate_loader::{Precision, Report, Tally};
 use serde_json::{Value, json};
 
 use crate::{
     fail::Fail,
-    table::{count, grouped},
+    table::{count, grouped, round},
     time::format_time,
 };
 
@@ -61,12 +61,6 @@ pub(crate) fn sentence(tally: &Tally, seconds: f64) -> String {
 
 fn rate(tally: &Tally, seconds: f64) -> u64 {
     if seconds > 0.0 { (tally.points as f64 / seconds).round() as u64 } else { 0 }
-}
-
-/// Rounds a number to `digits` decimal places.
-pub(crate) fn round(value: f64, digits: i32) -> f64 {
-    let factor = 10f64.powi(digits);
-    (value * factor).round() / factor
 }
 
 /// The JSON object of `quorate write`.
@@ -140,37 +134,6 @@ pub(crate) fn verdict(tally: &Tally, rejects: Option<&Path>) -> Result<(), Fail>
         None => "--rejects FILE keeps lines and reasons".to_owned(),
     };
     Err(Fail::failed(format!("{lost} not written; {advice}")))
-}
-
-impl From<Error> for Fail {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Options(text) => Self::Usage(text),
-            Error::Output(error) => Self::output(error),
-            Error::Client(error) => (*error).into(),
-            other => Self::failed(other),
-        }
-    }
-}
-
-impl From<LoadError> for Fail {
-    /// Adds how far the load came, or how to continue it.
-    fn from(LoadError { cause, report, .. }: LoadError) -> Self {
-        let advice = match cause {
-            Error::Content { .. } if report.tally.points == 0 => return cause.into(),
-            Error::Content { .. } | Error::Read { .. } => {
-                &format!("what is before line {} was read and sent", report.next_line)
-            }
-            Error::Interrupted { .. } if report.state.is_none() => {
-                "with --state FILE a load can go on where it was interrupted"
-            }
-            Error::Interrupted { .. } | Error::Stopped { .. } => {
-                "the same command line goes on there"
-            }
-            _ => return cause.into(),
-        };
-        Self::failed(format!("{cause}; {advice}"))
-    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use quorate_client::{Client, WriteOptions};
@@ -21,10 +22,10 @@ use tokio::{
 };
 
 use super::submit::{Feed, Input};
-use crate::{fail::Fail, tell};
+use crate::{fail::Fail, logging::tell};
 
 /// Of the time line.
-pub(super) const STEP: Duration = Duration::from_millis(500);
+pub const STEP: Duration = Duration::from_millis(500);
 /// As long as the time line may be; what comes later counts in its last step.
 const STEPS: usize = 4 * 60 * 60 * 2;
 /// Failures that are told.
@@ -34,30 +35,30 @@ const HIGHEST: u64 = 3_600_000_000;
 
 /// What to write.
 #[derive(Clone, Debug)]
-pub(super) struct BenchPlan {
-    pub(super) rows: u64,
+pub struct BenchPlan {
+    pub rows: u64,
     /// After so many, whole batches, they begin again from the first.
-    pub(super) distinct: u64,
-    pub(super) batch: u64,
-    pub(super) tasks: usize,
+    pub distinct: u64,
+    pub batch: u64,
+    pub tasks: usize,
     /// Rows per second, in an open loop.
-    pub(super) rate: Option<u64>,
-    pub(super) input: Input,
-    pub(super) options: WriteOptions,
+    pub rate: Option<u64>,
+    pub input: Input,
+    pub options: WriteOptions,
 }
 
 impl BenchPlan {
-    pub(super) const fn batches(&self) -> u64 {
+    pub const fn batches(&self) -> u64 {
         self.rows.div_ceil(self.batch)
     }
 
     /// The batches until the rows begin again.
-    pub(super) fn turn(&self) -> u64 {
+    pub fn turn(&self) -> u64 {
         self.distinct.div_ceil(self.batch).max(1)
     }
 
     /// The rows of a batch, as the table counts them.
-    pub(super) fn range(&self, number: u64) -> Range<u64> {
+    pub fn range(&self, number: u64) -> Range<u64> {
         let start = number * self.batch;
         let end = (start + self.batch).min(self.rows);
         let at = start % self.distinct.max(1);
@@ -94,35 +95,35 @@ struct Moment {
 }
 
 /// A load that is under way.
-pub(super) struct Driving {
+pub struct Driving {
     shared: Arc<Shared>,
     tasks: JoinSet<Result<Histogram<u64>, Fail>>,
 }
 
 /// What came of it.
-pub(super) struct Driven {
-    pub(super) took: Duration,
+pub struct Driven {
+    pub took: Duration,
     /// Rows of batches that were acknowledged.
-    pub(super) rows: u64,
+    pub rows: u64,
     /// Rows of batches that were not.
-    pub(super) failed: u64,
+    pub failed: u64,
     /// Parts that acknowledged batches were cut into.
-    pub(super) parts: u64,
+    pub parts: u64,
     /// Latencies of acknowledged batches, in µs.
-    pub(super) latencies: Histogram<u64>,
+    pub latencies: Histogram<u64>,
     /// Rows and the longest latency, in ms, of each step.
-    pub(super) line: Vec<(u64, f64)>,
+    pub line: Vec<(u64, f64)>,
     acked: Vec<bool>,
 }
 
 impl Driven {
     /// Whether a row of the table was acknowledged, at least once.
-    pub(super) fn acked(&self, plan: &BenchPlan, row: u64) -> bool {
+    pub fn acked(&self, plan: &BenchPlan, row: u64) -> bool {
         self.turns(plan, row / plan.batch).any(|rows| rows.contains(&row))
     }
 
     /// How many rows of the table were acknowledged.
-    pub(super) fn distinct(&self, plan: &BenchPlan) -> u64 {
+    pub fn distinct(&self, plan: &BenchPlan) -> u64 {
         let most = |first| self.turns(plan, first).map(|rows| rows.end - rows.start).max();
         (0..plan.turn()).filter_map(most).sum()
     }
@@ -144,7 +145,7 @@ impl Driven {
 }
 
 /// Starts a task for each feed.
-pub(super) fn start(
+pub fn start(
     plan: &BenchPlan,
     client: &Client,
     database: &str,
@@ -227,7 +228,7 @@ impl Shared {
 
 impl Driving {
     /// Waits until this share of the rows has been acknowledged, or has failed.
-    pub(super) async fn reached(&self, share: f64) {
+    pub async fn reached(&self, share: f64) {
         let goal = (self.shared.plan.rows as f64 * share) as u64;
         let done = || {
             self.shared.rows.load(Ordering::Relaxed) + self.shared.failed.load(Ordering::Relaxed)
@@ -238,7 +239,11 @@ impl Driving {
     }
 
     /// Waits for the end.
-    pub(super) async fn ended(mut self) -> Result<Driven, Fail> {
+    pub fn ended(self) -> BoxFuture<'static, Result<Driven, Fail>> {
+        Box::pin(self.join())
+    }
+
+    async fn join(mut self) -> Result<Driven, Fail> {
         let mut latencies = Histogram::new_with_max(HIGHEST, 3).map_err(Fail::failed)?;
         while let Some(ended) = self.tasks.join_next().await {
             latencies.add(ended.map_err(Fail::failed)??).map_err(Fail::failed)?;

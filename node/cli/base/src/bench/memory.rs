@@ -14,15 +14,15 @@ const CACHE: usize = 64 << 10;
 
 /// What is measured, in bytes/s.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Memory {
-    pub(super) copy: f64,
-    pub(super) copy_cached: f64,
-    pub(super) crc32: f64,
-    pub(super) crc32_cached: f64,
+pub struct Memory {
+    pub copy: f64,
+    pub copy_cached: f64,
+    pub crc32: f64,
+    pub crc32_cached: f64,
 }
 
 /// Measures each for about `time`.
-pub(super) fn measure(time: Duration) -> Memory {
+pub fn measure(time: Duration) -> Memory {
     let from: Vec<u8> = (0..MEMORY).map(|at| (at * 167 % 251) as u8).collect();
     let mut to = vec![1; MEMORY];
     let (some, mut room) = (&from[..CACHE], vec![1; CACHE]);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::write::round;
+use crate::table::round;
 
 /// What was done over and over, and how long each time took.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Samples {
+pub struct Samples {
     nanos: Vec<u64>,
     /// Bytes each time.
     bytes: usize,
@@ -20,38 +20,38 @@ pub(super) struct Samples {
 
 impl Samples {
     /// None yet; each will be of `bytes` bytes.
-    pub(super) fn of(bytes: usize) -> Self {
+    pub fn of(bytes: usize) -> Self {
         Self { bytes, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, latency: Duration) {
+    pub fn add(&mut self, latency: Duration) {
         self.nanos.push(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
     }
 
     /// No more will come. One after the other they took this long.
-    pub(super) fn finish(mut self, took: Duration) -> Self {
+    pub fn finish(mut self, took: Duration) -> Self {
         self.took = took;
         self.nanos.sort_unstable();
         self
     }
 
     /// The latency that `percent` of all do not exceed, in µs; 0 if nothing was measured.
-    pub(super) fn percentile_us(&self, percent: usize) -> f64 {
+    pub fn percentile_us(&self, percent: usize) -> f64 {
         let rank = (self.nanos.len() * percent).div_ceil(100).max(1);
         self.nanos.get(rank - 1).map_or(0.0, |nanos| *nanos as f64 / 1e3)
     }
 
-    pub(super) fn per_second(&self) -> f64 {
+    pub fn per_second(&self) -> f64 {
         let seconds = self.took.as_secs_f64();
         if seconds > 0.0 { self.nanos.len() as f64 / seconds } else { 0.0 }
     }
 
-    pub(super) fn bytes_per_second(&self) -> f64 {
+    pub fn bytes_per_second(&self) -> f64 {
         self.per_second() * self.bytes as f64
     }
 
     /// The object of `--json`.
-    pub(super) fn describe(&self) -> Value {
+    pub fn describe(&self) -> Value {
         json!({
             "bytes": self.bytes,
             "count": self.nanos.len(),

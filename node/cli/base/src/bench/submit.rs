@@ -19,7 +19,7 @@ use crate::{
 
 /// How points are handed to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Input {
+pub enum Input {
     /// Points, built one by one
     Api,
     /// Points, pushed one by one into a Writer that all tasks share
@@ -31,7 +31,7 @@ pub(super) enum Input {
 }
 
 impl Input {
-    pub(super) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Api => "api",
             Self::Writer => "writer",
@@ -42,7 +42,7 @@ impl Input {
 }
 
 /// Fills batches and writes them.
-pub(super) struct Feed {
+pub struct Feed {
     table: Arc<Table>,
     kind: Kind,
     batch: Batch,
@@ -62,7 +62,7 @@ enum Kind {
 }
 
 /// One for each task.
-pub(super) fn feeds(
+pub fn feeds(
     plan: &BenchPlan,
     table: &Arc<Table>,
     client: &Client,
@@ -114,7 +114,7 @@ fn lines(plan: &BenchPlan, table: &Table) -> Vec<Vec<u8>> {
 }
 
 /// The step and the host of a row.
-pub(super) fn place(table: &Table, row: u64) -> (usize, usize) {
+pub fn place(table: &Table, row: u64) -> (usize, usize) {
     let hosts = table.shape().hosts as u64;
     // Rows are counted before they are made, so both fit.
     ((row / hosts) as usize, (row % hosts) as usize)

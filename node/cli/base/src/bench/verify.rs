@@ -5,8 +5,9 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use indicatif::ProgressBar;
-use quorate_client::Query;
+use quorate_client::{Client, Query};
 use quorate_protocol::{
     consistency::Level,
     point::key::series_key,
@@ -14,10 +15,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{
-    cluster::Scene,
-    drive::{BenchPlan, Driven},
-};
+use super::drive::{BenchPlan, Driven};
 use crate::{
     fail::Fail,
     fleet::{FIELDS, INTERVAL, MEASUREMENT, Table, tags},
@@ -25,52 +23,53 @@ use crate::{
 
 /// The result of reading the rows back.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Checked {
+pub struct Checked {
     /// Acknowledged rows that were read back unchanged, in the worst of the reads.
-    pub(super) verified: u64,
+    pub verified: u64,
     /// Acknowledged rows that were missing or changed.
-    pub(super) missing: u64,
+    pub missing: u64,
     /// The rate at which rows were read and compared at each level, in rows per second.
-    pub(super) rates: Vec<(Level, f64)>,
+    pub rates: Vec<(Level, f64)>,
 }
 
-/// Reads once for each level. Without levels it reads from every owner, or from a quorum if one is down.
-pub(super) async fn verify(
-    scene: &Scene,
-    table: &Table,
-    plan: &BenchPlan,
-    driven: &Driven,
-    levels: &[Level],
-    bar: &ProgressBar,
-) -> Result<Checked, Fail> {
-    let shape = table.shape();
-    let mut hosts = HashMap::new();
-    for host in 0..shape.hosts {
-        let key = series_key(MEASUREMENT.as_bytes(), &tags(shape.seed, host));
-        hosts.insert(Bytes::from(key.map_err(Fail::failed)?), host);
-    }
-    let all = scene.client.admin().connected_nodes().len() == scene.nodes();
-    let most = [if all { Level::All } else { Level::Quorum }];
-    let wanted = driven.distinct(plan);
-    let is_acked = |row| wanted == plan.distinct || driven.acked(plan, row);
-    let mut checked = Checked { verified: u64::MAX, ..Checked::default() };
-    for &level in if levels.is_empty() { &most } else { levels } {
-        bar.reset();
-        let begun = Instant::now();
-        let mut stream = scene.client.query(Query { level, ..Query::all(&scene.database) }).await?;
-        let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
-        while let Some(next) = stream.next().await {
-            let (key, rows) = next?;
-            let Some(host) = hosts.get(&key) else { continue };
-            advance(&mut seen[*host], &rows.times)?;
-            let good = good(table, plan.distinct, &is_acked, *host, &rows);
-            verified += good;
-            bar.inc(good);
+/// Reads the database once for each level.
+pub fn verify<'a>(
+    client: &'a Client,
+    database: &'a str,
+    table: &'a Table,
+    plan: &'a BenchPlan,
+    driven: &'a Driven,
+    levels: &'a [Level],
+    bar: &'a ProgressBar,
+) -> LocalBoxFuture<'a, Result<Checked, Fail>> {
+    Box::pin(async move {
+        let shape = table.shape();
+        let mut hosts = HashMap::new();
+        for host in 0..shape.hosts {
+            let key = series_key(MEASUREMENT.as_bytes(), &tags(shape.seed, host));
+            hosts.insert(Bytes::from(key.map_err(Fail::failed)?), host);
         }
-        checked.verified = checked.verified.min(verified);
-        checked.rates.push((level, verified as f64 / begun.elapsed().as_secs_f64()));
-    }
-    Ok(Checked { missing: wanted.saturating_sub(checked.verified), ..checked })
+        let wanted = driven.distinct(plan);
+        let is_acked = |row| wanted == plan.distinct || driven.acked(plan, row);
+        let mut checked = Checked { verified: u64::MAX, ..Checked::default() };
+        for &level in levels {
+            bar.reset();
+            let begun = Instant::now();
+            let mut stream = client.query(Query { level, ..Query::all(database) }).await?;
+            let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
+            while let Some(next) = stream.next().await {
+                let (key, rows) = next?;
+                let Some(host) = hosts.get(&key) else { continue };
+                advance(&mut seen[*host], &rows.times)?;
+                let good = good(table, plan.distinct, &is_acked, *host, &rows);
+                verified += good;
+                bar.inc(good);
+            }
+            checked.verified = checked.verified.min(verified);
+            checked.rates.push((level, verified as f64 / begun.elapsed().as_secs_f64()));
+        }
+        Ok(Checked { missing: wanted.saturating_sub(checked.verified), ..checked })
+    })
 }
 
 /// Advances `seen` to the last of these times. Fails unless all of them come after `seen`.

@@ -14,26 +14,26 @@ use quorate_protocol::{
 use crate::fleet::{FIELDS, INTERVAL, MEASUREMENT, Rows, Shape, Walk, tags};
 
 /// Hosts, which is rows per tick.
-pub(super) const HOSTS: usize = 1000;
+pub const HOSTS: usize = 1000;
 /// Ticks in a batch.
-pub(super) const TICKS: usize = 5;
+pub const TICKS: usize = 5;
 
 /// Which fleet it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fleet {
-    pub(super) seed: u64,
+pub struct Fleet {
+    pub seed: u64,
     /// Time of the first tick, ns since the Unix epoch.
-    pub(super) start: i64,
+    pub start: i64,
 }
 
 impl Fleet {
     /// The time of a tick.
-    pub(super) const fn time(&self, tick: usize) -> i64 {
+    pub const fn time(&self, tick: usize) -> i64 {
         self.start + INTERVAL * tick as i64
     }
 
     /// The tick of a time, if it is one's.
-    pub(super) fn tick(&self, time: i64) -> Option<usize> {
+    pub fn tick(&self, time: i64) -> Option<usize> {
         let since = time.checked_sub(self.start)?;
         if since % INTERVAL == 0 { usize::try_from(since / INTERVAL).ok() } else { None }
     }
@@ -43,7 +43,7 @@ impl Fleet {
     }
 
     /// The series keys of all hosts, by host.
-    pub(super) fn keys(&self) -> Result<Vec<Vec<u8>>, PointError> {
+    pub fn keys(&self) -> Result<Vec<Vec<u8>>, PointError> {
         (0..HOSTS).map(|host| series_key(MEASUREMENT.as_bytes(), &tags(self.seed, host))).collect()
     }
 
@@ -54,21 +54,21 @@ impl Fleet {
 }
 
 /// All hosts, tick by tick.
-pub(super) struct Generator {
-    pub(super) fleet: Fleet,
+pub struct Generator {
+    pub fleet: Fleet,
     rows: Rows,
     tick: usize,
 }
 
 /// A batch that can be filled with tick after tick: its series are found once.
-pub(super) struct Slot {
-    pub(super) batch: Batch,
+pub struct Slot {
+    pub batch: Batch,
     series: Vec<SeriesRef>,
     columns: Vec<ColumnRef>,
 }
 
 impl Slot {
-    pub(super) fn new(fleet: Fleet) -> Result<Self, PointError> {
+    pub fn new(fleet: Fleet) -> Result<Self, PointError> {
         let mut batch = Batch::new();
         let measurement = batch.measurement(MEASUREMENT)?;
         let series = (0..HOSTS).map(|host| measurement.series(&tags(fleet.seed, host)));
@@ -81,28 +81,24 @@ impl Slot {
 }
 
 impl Generator {
-    pub(super) fn new(fleet: Fleet) -> Self {
+    pub fn new(fleet: Fleet) -> Self {
         Self { fleet, rows: Rows::new(fleet.shape()), tick: 0 }
     }
 
     /// A generator that continues after this many ticks.
-    pub(super) fn resume(fleet: Fleet, ticks: usize) -> Self {
+    pub fn resume(fleet: Fleet, ticks: usize) -> Self {
         let mut generator = Self { tick: ticks, ..Self::new(fleet) };
         generator.rows.by_ref().take(ticks * HOSTS).for_each(drop);
         generator
     }
 
     /// How many of the next ticks are not later than this time, up to a batch of them.
-    pub(super) fn due(&self, now: i64) -> usize {
+    pub fn due(&self, now: i64) -> usize {
         (self.tick..self.tick + TICKS).take_while(|tick| self.fleet.time(*tick) <= now).count()
     }
 
     /// Fills a slot with the next `count` ticks and says which they are.
-    pub(super) fn fill(
-        &mut self,
-        slot: &mut Slot,
-        count: usize,
-    ) -> Result<Range<usize>, PointError> {
+    pub fn fill(&mut self, slot: &mut Slot, count: usize) -> Result<Range<usize>, PointError> {
         slot.batch.clear_rows();
         let measurement = slot.batch.measurement(MEASUREMENT)?;
         let ticks = self.tick..self.tick + count;

@@ -23,25 +23,25 @@ pub(super) enum Fate {
 
 /// The fleet's part: the fate of each tick.
 #[derive(Clone, Debug)]
-pub(super) struct FleetLedger {
-    pub(super) fleet: Fleet,
+pub struct FleetLedger {
+    pub fleet: Fleet,
     ticks: Vec<Fate>,
 }
 
 impl FleetLedger {
-    pub(super) const fn new(fleet: Fleet) -> Self {
+    pub const fn new(fleet: Fleet) -> Self {
         Self { fleet, ticks: Vec::new() }
     }
 
     /// Ticks are about to be sent.
-    pub(super) fn sent(&mut self, ticks: Range<usize>) {
+    pub fn sent(&mut self, ticks: Range<usize>) {
         if ticks.end > self.ticks.len() {
             self.ticks.resize(ticks.end, Fate::Sent);
         }
     }
 
     /// Ticks were acknowledged.
-    pub(super) fn acked(&mut self, ticks: Range<usize>) {
+    pub fn acked(&mut self, ticks: Range<usize>) {
         for fate in self.ticks.get_mut(ticks).into_iter().flatten() {
             *fate = Fate::Acked;
         }
@@ -53,7 +53,7 @@ impl FleetLedger {
     }
 
     /// Ticks that were sent.
-    pub(super) const fn ticks(&self) -> usize {
+    pub const fn ticks(&self) -> usize {
         self.ticks.len()
     }
 
@@ -71,21 +71,21 @@ impl FleetLedger {
 /// A point of live metrics.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct LivePoint {
-    pub(super) time: i64,
+    pub time: i64,
     /// By name, sorted.
-    pub(super) fields: Vec<(Bytes, Value)>,
+    pub fields: Vec<(Bytes, Value)>,
     pub(super) fate: Fate,
 }
 
 /// The live metrics' part: every point by series, in order of time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LiveLedger {
+pub struct LiveLedger {
     series: BTreeMap<Bytes, Vec<LivePoint>>,
 }
 
 impl LiveLedger {
     /// Points are about to be sent; times only grow.
-    pub(super) fn sent(&mut self, points: &[Point]) {
+    pub fn sent(&mut self, points: &[Point]) {
         for point in points {
             let (time, fields) = (point.time(), point.fields().to_vec());
             let series = self.series.entry(point.key().clone()).or_default();
@@ -94,7 +94,7 @@ impl LiveLedger {
     }
 
     /// Points were acknowledged.
-    pub(super) fn acked(&mut self, points: &[Point]) {
+    pub fn acked(&mut self, points: &[Point]) {
         for point in points {
             let Some(series) = self.series.get_mut(point.key()) else {
                 continue;
@@ -113,7 +113,7 @@ impl LiveLedger {
     }
 
     /// All series.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.series.keys()
     }
 }
@@ -125,14 +125,14 @@ pub(super) fn acked(points: &[LivePoint]) -> u64 {
 
 /// Both parts.
 #[derive(Clone, Debug)]
-pub(super) struct Ledger {
-    pub(super) fleet: FleetLedger,
-    pub(super) live: LiveLedger,
+pub struct Ledger {
+    pub fleet: FleetLedger,
+    pub live: LiveLedger,
 }
 
 impl Ledger {
     /// Points that were acknowledged.
-    pub(super) fn points(&self) -> u64 {
+    pub fn points(&self) -> u64 {
         self.fleet.points() + self.live.series.values().map(|points| acked(points)).sum::<u64>()
     }
 }

@@ -22,17 +22,17 @@ use crate::{
 
 /// What the comparison of one replica found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Found {
+pub struct Found {
     /// Acknowledged points that are there with every value.
-    pub(super) verified: u64,
+    pub verified: u64,
     /// Field values compared and found equal.
-    pub(super) values: u64,
+    pub values: u64,
     /// Acknowledged points that are not there.
-    pub(super) missing: u64,
+    pub missing: u64,
     /// Points that are there with another value than was sent.
-    pub(super) wrong: u64,
+    pub wrong: u64,
     /// Points that were never sent.
-    pub(super) unexpected: u64,
+    pub unexpected: u64,
 }
 
 /// Where the comparison of a series is.
@@ -43,7 +43,7 @@ enum SeriesPlace<'a> {
 }
 
 /// Compares one replica.
-pub(super) struct Verifier<'a> {
+pub struct Verifier<'a> {
     ledger: &'a Ledger,
     hosts: &'a HashMap<Vec<u8>, usize>,
     key: Vec<u8>,
@@ -54,7 +54,7 @@ pub(super) struct Verifier<'a> {
 
 impl<'a> Verifier<'a> {
     /// `hosts` are the fleet's series.
-    pub(super) fn new(ledger: &'a Ledger, hosts: &'a HashMap<Vec<u8>, usize>) -> Self {
+    pub fn new(ledger: &'a Ledger, hosts: &'a HashMap<Vec<u8>, usize>) -> Self {
         Self {
             ledger,
             hosts,
@@ -66,7 +66,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// The next piece of the replica.
-    pub(super) fn feed(&mut self, piece: &Series) {
+    pub fn feed(&mut self, piece: &Series) {
         if piece.key != self.key {
             self.end_series();
             self.key = piece.key.to_vec();
@@ -112,7 +112,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// The result, when the replica's export has ended.
-    pub(super) fn finish(mut self) -> Found {
+    pub fn finish(mut self) -> Found {
         self.end_series();
         let hosts = self.hosts.keys().filter(|key| !self.seen.contains(*key)).count() as u64;
         self.found.missing += hosts * self.ledger.fleet.acked_from(0);
@@ -198,7 +198,7 @@ fn judge(found: &mut Found, same: bool, fate: Option<Fate>, values: usize) {
 }
 
 /// The fleet's series with their hosts.
-pub(super) fn hosts(fleet: Fleet) -> Result<HashMap<Vec<u8>, usize>, PointError> {
+pub fn hosts(fleet: Fleet) -> Result<HashMap<Vec<u8>, usize>, PointError> {
     let keys = fleet.keys()?;
     Ok(keys.into_iter().enumerate().map(|(host, key)| (key, host)).collect())
 }

@@ -10,32 +10,32 @@ use std::{
 
 /// A segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct File {
-    pub(crate) number: u64,
-    pub(crate) path: PathBuf,
-    pub(crate) bytes: u64,
+pub struct File {
+    pub number: u64,
+    pub path: PathBuf,
+    pub bytes: u64,
 }
 
 /// The queue of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Queue {
+pub struct Queue {
     /// The id that InfluxDB gave the node; none if the name of the directory is not a number.
-    pub(crate) node: Option<u64>,
+    pub node: Option<u64>,
     /// The segments, in ascending order of their numbers.
-    pub(crate) files: Vec<File>,
+    pub files: Vec<File>,
 }
 
 /// The contents of a directory of hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub struct Found {
     /// The queues, in ascending order of their nodes.
-    pub(crate) queues: Vec<Queue>,
+    pub queues: Vec<Queue>,
     /// Paths that are neither a segment nor a queue.
-    pub(crate) strangers: Vec<PathBuf>,
+    pub strangers: Vec<PathBuf>,
 }
 
 /// Scans `hh`, or the directory of one node in it.
-pub(crate) fn find(directory: &Path) -> io::Result<Found> {
+pub fn find(directory: &Path) -> io::Result<Found> {
     let mut found = Found::default();
     // The canonical path has a name even if the directory was given as `.`.
     let name = directory.canonicalize()?.file_name().and_then(|name| number(name.to_str()?));

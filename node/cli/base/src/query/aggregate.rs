@@ -12,7 +12,7 @@ use crate::{fail::Fail, fields::FieldNames, piece::Series};
 
 /// What to compute per window and field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Aggregate {
+pub enum Aggregate {
     Count,
     Sum,
     Min,
@@ -36,13 +36,13 @@ impl Aggregate {
     }
 
     /// The type of the result; none if values of this type have no such aggregate.
-    pub(crate) const fn result(self, kind: FieldType) -> Option<FieldType> {
+    pub const fn result(self, kind: FieldType) -> Option<FieldType> {
         self.function().result(kind)
     }
 }
 
 /// The next windows that have a result, as rows; none at the end.
-pub(crate) async fn next(
+pub async fn next(
     stream: &mut WindowStream,
     aggregate: Aggregate,
     names: &mut FieldNames,

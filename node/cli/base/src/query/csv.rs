@@ -16,22 +16,22 @@ use super::format::plain;
 use crate::piece::Series;
 
 /// The writer of one table.
-pub(super) struct Csv {
+pub struct Csv {
     /// The names of the fields that a row has, sorted.
     fields: Vec<Bytes>,
     /// Whether formulas are guarded.
     guards: bool,
     /// The first text that was written as it is, although it looks like a formula.
-    pub(super) formula: Option<String>,
+    pub formula: Option<String>,
 }
 
 impl Csv {
-    pub(super) const fn new(fields: Vec<Bytes>, guards: bool) -> Self {
+    pub const fn new(fields: Vec<Bytes>, guards: bool) -> Self {
         Self { fields, guards, formula: None }
     }
 
     /// The header, with its newline.
-    pub(super) fn header(&mut self) -> String {
+    pub fn header(&mut self) -> String {
         let names = self.fields.clone().into_iter();
         let names: String =
             names.map(|name| format!(",{}", self.cell(&name, query_output::name_cell))).collect();
@@ -39,7 +39,7 @@ impl Csv {
     }
 
     /// The rows of a part of a series, each with its newline.
-    pub(super) fn rows(&mut self, series: &Series) -> String {
+    pub fn rows(&mut self, series: &Series) -> String {
         let escaped = measurement_of(&series.key);
         let measurement = self.cell(&unescape_measurement(escaped), query_output::key_cell);
         let tags = series.key.get(escaped.len() + 1..).unwrap_or_default();

@@ -10,15 +10,15 @@ use serde_json::{Map, Number, Value, json};
 use super::{csv::Csv, zone::Zone};
 use crate::{
     fail::Fail,
+    logging::tell,
     output::Output,
     piece::Series,
     table::{Table, WIDTH, cut, pack, printable},
-    tell,
 };
 
 /// How to show rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// One table per series
     Table,
     /// Comma-separated values with one header line
@@ -30,7 +30,7 @@ pub(crate) enum Format {
 }
 
 /// Prints series, one part at a time.
-pub(crate) struct Formatter {
+pub struct Formatter {
     format: Format,
     out: Output,
     csv: Csv,
@@ -44,12 +44,7 @@ pub(crate) struct Formatter {
 impl Formatter {
     /// `fields` lists all fields that can occur, sorted bytewise. `guards` says whether CSV guards formulas. Tables show
     /// times in `zone`.
-    pub(crate) fn new(
-        format: Format,
-        fields: Vec<Bytes>,
-        guards: bool,
-        zone: Zone,
-    ) -> Result<Self, Fail> {
+    pub fn new(format: Format, fields: Vec<Bytes>, guards: bool, zone: Zone) -> Result<Self, Fail> {
         let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
         if format == Format::Csv {
             out.data(csv.header().as_bytes())?;
@@ -66,7 +61,7 @@ impl Formatter {
     }
 
     /// Prints one part of a series.
-    pub(crate) fn show(&mut self, series: &Series) -> Result<(), Fail> {
+    pub fn show(&mut self, series: &Series) -> Result<(), Fail> {
         match self.format {
             Format::Lp => {
                 self.buffer.clear();
@@ -84,7 +79,7 @@ impl Formatter {
     }
 
     /// Prints any buffered output. No rows may follow.
-    pub(crate) fn finish(mut self) -> Result<(), Fail> {
+    pub fn finish(mut self) -> Result<(), Fail> {
         self.warn();
         self.out.flush()
     }
@@ -132,7 +127,7 @@ impl Formatter {
 }
 
 /// The rows of one part of a series, as a table.
-fn table(series: &Series, zone: Zone) -> String {
+pub fn table(series: &Series, zone: Zone) -> String {
     let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
     let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
     let mut table = Table::new(&header);
@@ -155,7 +150,7 @@ fn table(series: &Series, zone: Zone) -> String {
 }
 
 /// A value without type suffix or quotes.
-pub(crate) fn plain(value: ValueRef<'_>) -> String {
+pub fn plain(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Float(value) => value.to_string(),
         ValueRef::Integer(value) => value.to_string(),
@@ -165,7 +160,8 @@ pub(crate) fn plain(value: ValueRef<'_>) -> String {
     }
 }
 
-fn json_value(value: ValueRef<'_>) -> Value {
+/// A value as JSON that keeps its type.
+pub fn json_value(value: ValueRef<'_>) -> Value {
     match value {
         // Stored floats are finite.
         ValueRef::Float(value) => Number::from_f64(value).map_or(Value::Null, Value::Number),
@@ -175,6 +171,3 @@ fn json_value(value: ValueRef<'_>) -> Value {
         ValueRef::String(value) => String::from_utf8_lossy(value).into_owned().into(),
     }
 }
-
-#[cfg(test)]
-mod tests;

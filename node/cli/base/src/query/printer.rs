@@ -13,12 +13,12 @@ use quorate_influxql::{
 use quorate_loader::query_output::is_formula;
 use quorate_protocol::batch::Values;
 
+use super::format::plain;
 use crate::{
     fail::Fail,
+    logging::tell,
     output::Output,
-    query::plain,
     table::{Table, cut, printable},
-    tell,
 };
 
 /// The rows after which a long series continues in a new table.
@@ -26,7 +26,7 @@ const TABLE_ROWS: usize = 10_000;
 
 /// How to show rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
+pub enum Format {
     /// One table per series
     Table,
     /// Comma-separated values
@@ -37,15 +37,15 @@ pub(super) enum Format {
 
 /// How answers look.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
-    pub(super) format: Format,
-    pub(super) epoch: Option<Epoch>,
+pub struct Look {
+    pub format: Format,
+    pub epoch: Option<Epoch>,
     /// Whether CSV guards formulas.
-    pub(super) guards: bool,
+    pub guards: bool,
 }
 
 /// Prints the answers to the statements of one text.
-pub(super) struct Printer {
+pub struct Printer {
     look: Look,
     out: Output,
     /// `None` for tables.
@@ -59,7 +59,7 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    pub(super) fn new(look: Look) -> Self {
+    pub fn new(look: Look) -> Self {
         let format = match look.format {
             Format::Table => None,
             Format::Csv if look.guards => Some(format::Format::Spreadsheet),
@@ -80,7 +80,7 @@ impl Printer {
     }
 
     /// Prints a chunk of the current statement.
-    pub(super) fn show(&mut self, chunk: Chunk) -> Result<(), Fail> {
+    pub fn show(&mut self, chunk: Chunk) -> Result<(), Fail> {
         self.has_rows = true;
         if self.look.format == Format::Csv && !self.look.guards && !self.has_warned {
             self.warn_of_formula(&chunk);
@@ -94,7 +94,7 @@ impl Printer {
     }
 
     /// Ends the current statement, and returns whether anything of it was printed.
-    pub(super) fn end_statement(&mut self, error: Option<&Error>) -> Result<bool, Fail> {
+    pub fn end_statement(&mut self, error: Option<&Error>) -> Result<bool, Fail> {
         if let Some(encoder) = &mut self.encoder {
             encoder.end_statement(None, error.map(Error::to_string).as_deref());
         }
@@ -104,7 +104,7 @@ impl Printer {
     }
 
     /// Ends the answer.
-    pub(super) fn finish(mut self) -> Result<(), Fail> {
+    pub fn finish(mut self) -> Result<(), Fail> {
         if let Some(text) = self.encoder.as_mut().map(Encoder::finish) {
             self.print_text(&text)?;
         }

@@ -12,29 +12,29 @@ use crate::time::{Time, parse_time};
 
 /// A time zone of the IANA database.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Zone(Tz);
+pub struct Zone(Tz);
 
 /// A time on the command line. The start of a date depends on the zone.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub struct Moment {
     in_utc: Time,
     date: Option<NaiveDate>,
     /// The number, if the time was given as one.
-    pub(super) number: Option<i64>,
+    pub number: Option<i64>,
 }
 
-pub(super) fn parse_zone(text: &str) -> Result<Zone, String> {
+pub fn parse_zone(text: &str) -> Result<Zone, String> {
     let wrong = |_| format!("{text:?} is not a time zone: use a name such as Europe/Berlin or UTC");
     text.parse().map(Zone).map_err(wrong)
 }
 
-pub(super) fn parse_moment(text: &str) -> Result<Moment, String> {
+pub fn parse_moment(text: &str) -> Result<Moment, String> {
     Ok(Moment { in_utc: parse_time(text)?, date: text.parse().ok(), number: text.parse().ok() })
 }
 
 impl Zone {
     /// The time in ns that a moment stands for.
-    pub(super) fn resolve(self, moment: Moment, now: u64) -> i64 {
+    pub fn resolve(self, moment: Moment, now: u64) -> i64 {
         let local = moment.date.and_then(|date| self.start_of(date));
         local.unwrap_or_else(|| moment.in_utc.resolve(now))
     }
@@ -49,7 +49,7 @@ impl Zone {
     }
 
     /// Windows of `every` ns for these times. They are aligned like shard groups, but on the local clock.
-    pub(super) fn grid(self, every: u64, times: Range<i64>) -> Grid {
+    pub fn grid(self, every: u64, times: Range<i64>) -> Grid {
         let grid = Grid::from(Windows::new(every));
         if self.0 == Tz::UTC {
             return grid;
@@ -58,7 +58,7 @@ impl Zone {
     }
 
     /// RFC 3339 with the zone's offset, and with as many digits as needed.
-    pub(super) fn format(self, time: i64) -> String {
+    pub fn format(self, time: i64) -> String {
         self.at(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
     }
 

@@ -13,7 +13,11 @@ use super::{
     verify::Checked,
     watch::{Line, Load},
 };
-use crate::{fail::Fail, fleet::FIELDS, table::grouped, write::round};
+use crate::{
+    fail::Fail,
+    fleet::FIELDS,
+    table::{grouped, round},
+};
 
 /// All of a run.
 pub(super) struct Figures {
