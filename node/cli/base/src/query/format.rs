@@ -1,0 +1,173 @@
+//! The output formats of rows: table, CSV, JSON and line protocol.
+//!
+//! Invariant: rows are printed as they come, in their order, and memory does not grow with them.
+
+use bytes::Bytes;
+use clap::ValueEnum;
+use quorate_protocol::point::{ValueRef, key::SeriesName};
+use serde_json::{Map, Number, Value, json};
+
+use super::{csv::Csv, zone::Zone};
+use crate::{
+    fail::Fail,
+    logging::tell,
+    output::Output,
+    piece::Series,
+    table::{Table, WIDTH, cut, pack, printable},
+};
+
+/// How to show rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// One table per series
+    Table,
+    /// Comma-separated values with one header line
+    Csv,
+    /// One JSON object per line
+    Json,
+    /// Line protocol
+    Lp,
+}
+
+/// Prints series, one part at a time.
+pub struct Formatter {
+    format: Format,
+    out: Output,
+    csv: Csv,
+    zone: Zone,
+    /// Whether the warning about formulas has been given.
+    has_warned: bool,
+    last_key: Bytes,
+    buffer: Vec<u8>,
+}
+
+impl Formatter {
+    /// `fields` lists all fields that can occur, sorted bytewise. `guards` says whether CSV guards formulas. Tables show
+    /// times in `zone`.
+    pub fn new(format: Format, fields: Vec<Bytes>, guards: bool, zone: Zone) -> Result<Self, Fail> {
+        let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
+        if format == Format::Csv {
+            out.data(csv.header().as_bytes())?;
+        }
+        Ok(Self {
+            format,
+            out,
+            csv,
+            zone,
+            has_warned: false,
+            last_key: Bytes::new(),
+            buffer: Vec::new(),
+        })
+    }
+
+    /// Prints one part of a series.
+    pub fn show(&mut self, series: &Series) -> Result<(), Fail> {
+        match self.format {
+            Format::Lp => {
+                self.buffer.clear();
+                series.write_lines(&mut self.buffer);
+                self.out.data(&self.buffer)
+            }
+            Format::Json => self.json(series),
+            Format::Csv => {
+                let rows = self.csv.rows(series);
+                self.warn();
+                self.out.data(rows.as_bytes())
+            }
+            Format::Table => self.table(series),
+        }
+    }
+
+    /// Prints any buffered output. No rows may follow.
+    pub fn finish(mut self) -> Result<(), Fail> {
+        self.warn();
+        self.out.flush()
+    }
+
+    /// Warns of the first formula at once, because the query may still fail after it has written it.
+    fn warn(&mut self) {
+        if let Some(text) = self.csv.formula.as_ref().filter(|_| !self.has_warned) {
+            tell(&format!(
+                "warning: a spreadsheet may run text such as {:?} as a formula; --spreadsheet \
+                 guards it",
+                cut(text, 40)
+            ));
+            self.has_warned = true;
+        }
+    }
+
+    fn json(&mut self, series: &Series) -> Result<(), Fail> {
+        let name = SeriesName::parse(&series.key);
+        let measurement = String::from_utf8_lossy(&name.measurement).into_owned();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let tags: Map<String, Value> =
+            name.tags.iter().map(|(key, value)| (text(key), text(value).into())).collect();
+        for (row, time) in series.times.iter().enumerate() {
+            let columns = series.columns.iter();
+            let fields: Map<String, Value> = columns
+                .filter_map(|column| Some((text(&column.name), json_value(column.get(row)?))))
+                .collect();
+            self.out.json(&json!({
+                "time": time, "measurement": measurement, "tags": tags, "fields": fields,
+            }))?;
+        }
+        Ok(())
+    }
+
+    fn table(&mut self, series: &Series) -> Result<(), Fail> {
+        if series.key != self.last_key {
+            if !self.last_key.is_empty() {
+                self.out.line("")?;
+            }
+            self.out.line(&printable(&String::from_utf8_lossy(&series.key)))?;
+            self.last_key = series.key.clone();
+        }
+        self.out.bytes(table(series, self.zone).as_bytes())
+    }
+}
+
+/// The rows of one part of a series, as a table.
+pub fn table(series: &Series, zone: Zone) -> String {
+    let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
+    let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
+    let mut table = Table::new(&header);
+    for (row, time) in series.times.iter().enumerate() {
+        let values = series.columns.iter().map(|c| c.get(row).map(plain).unwrap_or_default());
+        table.row(std::iter::once(zone.format(*time)).chain(values));
+    }
+    if table.natural_width() <= WIDTH {
+        return table.render();
+    }
+    // There are too many fields for columns, so each row becomes a paragraph.
+    let paragraphs = series.times.iter().enumerate().map(|(row, time)| {
+        let fields = series.columns.iter().filter_map(|column| {
+            let name = String::from_utf8_lossy(&column.name);
+            column.get(row).map(|value| format!("{name}={}", plain(value)))
+        });
+        format!("{}\n{}", zone.format(*time), pack(fields, "  "))
+    });
+    paragraphs.collect()
+}
+
+/// A value without type suffix or quotes.
+pub fn plain(value: ValueRef<'_>) -> String {
+    match value {
+        ValueRef::Float(value) => value.to_string(),
+        ValueRef::Integer(value) => value.to_string(),
+        ValueRef::Unsigned(value) => value.to_string(),
+        ValueRef::Boolean(value) => value.to_string(),
+        ValueRef::String(value) => String::from_utf8_lossy(value).into_owned(),
+    }
+}
+
+/// A value as JSON that keeps its type.
+pub fn json_value(value: ValueRef<'_>) -> Value {
+    match value {
+        // Stored floats are finite.
+        ValueRef::Float(value) => Number::from_f64(value).map_or(Value::Null, Value::Number),
+        ValueRef::Integer(value) => value.into(),
+        ValueRef::Unsigned(value) => value.into(),
+        ValueRef::Boolean(value) => value.into(),
+        ValueRef::String(value) => String::from_utf8_lossy(value).into_owned().into(),
+    }
+}
