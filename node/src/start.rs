@@ -37,7 +37,7 @@ use quorate_protocol::{
 };
 use quorate_transport::{
     connection::{Dialer, Local},
-    env::{BoxFuture, Env},
+    env::Env,
     pool::{PeerHandle, Pool},
 };
 use tokio::{

@@ -166,7 +166,7 @@ impl<const N: usize> Opened<N> {
 }
 
 /// Opens or creates the LMDB files in the directory `path`.
-pub(crate) fn open(
+pub fn open(
     path: &Path,
     map: usize,
     dbs: u32,
