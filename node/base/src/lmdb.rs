@@ -166,12 +166,7 @@ impl<const N: usize> Opened<N> {
 }
 
 /// Opens or creates the LMDB files in the directory `path`.
-pub fn open(
-    path: &Path,
-    map: usize,
-    dbs: u32,
-    readers: u32,
-) -> heed::Result<Env<WithoutTls>> {
+pub fn open(path: &Path, map: usize, dbs: u32, readers: u32) -> heed::Result<Env<WithoutTls>> {
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(map).max_dbs(dbs).max_readers(readers);
     // SAFETY: a map is undefined behaviour only if something other than LMDB writes to the file
