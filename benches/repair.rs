@@ -183,6 +183,10 @@ async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
         (Instant::now(), memory.stop().await?, world.source.rows());
     world.lose_disk().await?;
     let (memory, refilling) = (world.watch_memory(), Instant::now());
+    if plan.scale == Scale::Quick {
+        // Beside other programs, as in CI, an unoptimised refill may never catch up with a flood.
+        live.end_after(Duration::from_secs(2));
+    }
     world.wait_whole().await?;
     let (whole, memory) = (Instant::now(), memory.stop().await?);
     let written = live.stop().await?;

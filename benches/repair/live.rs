@@ -113,6 +113,15 @@ impl Live {
         Self { stop, tasks }
     }
 
+    /// Begins no batch after this time.
+    pub(crate) fn end_after(&self, time: Duration) {
+        let stop = self.stop.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(time).await;
+            stop.cancel();
+        });
+    }
+
     /// Lets the batches under way end.
     pub(crate) async fn stop(self) -> Outcome<Written> {
         self.stop.cancel();

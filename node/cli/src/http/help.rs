@@ -85,7 +85,8 @@ mod tests {
         let mut counted = BTreeSet::new();
         let (client, gateway) = ("../../client/src", "../../client/gateway/src");
         let (memory, transport) = ("../../protocol/memory/src", "../../protocol/transport/src");
-        for sources in ["src", "../src", client, gateway, memory, transport] {
+        // The directory above this crate has all crates of the node and of the command.
+        for sources in ["..", client, gateway, memory, transport] {
             names(&root.join(sources), &mut counted);
         }
         let table: BTreeSet<String> =
