@@ -7,7 +7,7 @@
 //!
 //! Invariants: a job that heals gets normal priority if earlier ones have run for less than their share of the time in
 //! which they could have run. While healing has a [`Claim`] on a shard, the shard's folds leave it its share of the time,
-//! and its merges rank with folds. Live writes then slow down to the rate of the folds ([`super::write::throttle`]). A
+//! and its merges rank with folds. Live writes then slow down to the rate of the folds (`write::throttle`). A
 //! node with time to spare notices none of this.
 
 use std::{

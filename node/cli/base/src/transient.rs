@@ -31,7 +31,7 @@ enum Kind {
 
 type Lines = BTreeMap<(String, Vec<Label>), (Kind, Arc<AtomicU64>)>;
 
-/// The counters and gauges that have one of [`LABELS`]. Clones share them.
+/// The counters and gauges that have one of `LABELS`. Clones share them.
 #[derive(Clone, Default)]
 pub struct Transient(Arc<Mutex<Lines>>);
 
