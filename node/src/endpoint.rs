@@ -3,6 +3,7 @@
 //! Invariant: TLS 1.3 with certificates of the cluster's CA on both sides, without early data. If the port is
 //! not available, the error names the address and what to do.
 
+mod ids;
 mod port;
 mod reset;
 

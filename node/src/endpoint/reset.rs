@@ -15,9 +15,9 @@ use std::{
 };
 
 use aws_lc_rs::hmac;
-use quinn_proto::HashedConnectionIdGenerator;
 use quorate_transport::env::Entropy;
 
+use super::ids::ConnectionIds;
 use crate::disk::{self, SystemDisk};
 
 /// The file in the data directory.
@@ -61,13 +61,12 @@ impl ResetKey {
 
     /// Makes an endpoint send resets that are valid for the connections of earlier endpoints with this key.
     pub(super) fn configure(&self, endpoint: &mut quinn::EndpointConfig) {
-        let (ids, _) = self.0.split_at(8);
-        let ids = ids.iter().fold(0, |all: u64, byte| all << 8 | u64::from(*byte));
+        let ids = ConnectionIds::new(&self.0);
         endpoint
             .reset_key(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &self.0)))
             .min_reset_interval(INTERVAL)
             // Only packets with ids of this key are answered.
-            .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
+            .cid_generator(move || Box::new(ids.clone()));
     }
 }
 

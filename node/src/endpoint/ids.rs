@@ -1,0 +1,95 @@
+//! The ids by which a node finds the connection of a packet.
+//!
+//! Invariant: a node recognises the ids that were made with its key, also by an earlier process.
+//!
+//! quinn does not check whether the id in a Retry packet is in use. If it is, the new peer's packets go to the other connection,
+//! and its handshake hangs. With the three random bytes of quinn's own ids, a node with 4,096 connections would do that to about one
+//! retry in a thousand.
+
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use quinn_proto::{
+    ConnectionId, ConnectionIdGenerator, HashedConnectionIdGenerator, InvalidCid,
+    RandomConnectionIdGenerator,
+};
+
+const RANDOM_BYTES: usize = 5;
+/// The rest of an id is a signature. The length is that of quinn's ids, because a packet does not state it.
+const LENGTH: usize = 8;
+
+/// Makes and recognises the ids of one key.
+#[derive(Clone)]
+pub(super) struct ConnectionIds {
+    key: hmac::Key,
+    /// The key of the ids that 0.1.5 and earlier releases make. Peers still use those just after an upgrade.
+    older_key: u64,
+}
+
+impl ConnectionIds {
+    pub(super) fn new(key: &[u8]) -> Self {
+        let older_key = key.iter().take(8).fold(0, |all: u64, byte| all << 8 | u64::from(*byte));
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), older_key }
+    }
+
+    /// The tokens of resets sign whole ids with the same key, so a signature of fewer bytes reveals nothing about them.
+    fn signed(&self, random: &[u8]) -> ConnectionId {
+        let mut id = [0; LENGTH];
+        let signature = hmac::sign(&self.key, random);
+        id.iter_mut()
+            .zip(random.iter().chain(signature.as_ref()))
+            .for_each(|(to, byte)| *to = *byte);
+        ConnectionId::new(&id)
+    }
+}
+
+impl ConnectionIdGenerator for ConnectionIds {
+    fn generate_cid(&mut self) -> ConnectionId {
+        self.signed(&RandomConnectionIdGenerator::new(RANDOM_BYTES).generate_cid())
+    }
+
+    fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
+        if id.len() != LENGTH {
+            return Err(InvalidCid);
+        }
+        if self.signed(&id[..RANDOM_BYTES]) == *id {
+            return Ok(());
+        }
+        HashedConnectionIdGenerator::from_key(self.older_key).validate(id)
+    }
+
+    fn cid_len(&self) -> usize {
+        LENGTH
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    const KEY: [u8; 64] = [7; 64];
+
+    /// quinn's own ids repeat about 75 times here. These repeat three times in fewer than one of a billion runs.
+    #[test]
+    fn ids_hardly_ever_repeat() {
+        let (mut ids, count) = (ConnectionIds::new(&KEY), 50_000);
+        let distinct = HashSet::<ConnectionId>::from_iter((0..count).map(|_| ids.generate_cid()));
+        assert!(count - distinct.len() < 3, "{}", distinct.len());
+    }
+
+    #[test]
+    fn the_ids_of_earlier_processes_and_releases_are_recognised_and_no_others() {
+        let ids = ConnectionIds::new(&KEY);
+        let mut older = HashedConnectionIdGenerator::from_key(0x0707_0707_0707_0707);
+        assert!(ids.validate(&ConnectionIds::new(&KEY).generate_cid()).is_ok());
+        assert!(ids.validate(&older.generate_cid()).is_ok());
+        assert!(ids.validate(&ConnectionIds::new(&[8; 64]).signed(b"12345")).is_err());
+        assert!(ids.validate(&ConnectionId::new(b"12")).is_err());
+    }
+}
