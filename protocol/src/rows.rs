@@ -13,6 +13,8 @@ pub use crate::{
 };
 
 mod block;
+#[doc(hidden)]
+pub mod cut;
 pub mod digest;
 mod merge;
 #[doc(hidden)]
