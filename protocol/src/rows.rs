@@ -154,20 +154,12 @@ impl Rows {
     /// The rows whose flag is set. There is one flag for each row.
     #[must_use]
     pub fn filter(&self, flags: &[bool]) -> Self {
-        let empty = |column: &Column| Column::new(column.field, column.name.clone(), column.kind());
-        let mut out = Self { columns: self.columns.iter().map(empty).collect(), ..Self::default() };
         let mut end = 0;
-        for run in flags.chunk_by(|one, next| one == next) {
-            let rows = end..end + run.len();
-            end = rows.end;
-            if run[0] {
-                out.times.extend_from_slice(&self.times[rows.clone()]);
-                out.versions.extend_from_slice(&self.versions[rows.clone()]);
-                for (to, from) in out.columns.iter_mut().zip(&self.columns) {
-                    to.extend(from, rows.clone());
-                }
-            }
-        }
+        let runs = flags.chunk_by(|one, next| one == next).filter_map(|run| {
+            end += run.len();
+            run[0].then_some(end - run.len()..end)
+        });
+        let mut out = self.gather(&Vec::from_iter(&self.columns), runs);
         out.columns.retain(|column| column.present.any());
         out
     }
@@ -177,26 +169,26 @@ impl Rows {
     pub fn select(&self, fields: &[FieldId]) -> Self {
         let mut fields = fields.to_vec();
         fields.sort_unstable();
-        let kept: Vec<&Column> =
-            self.columns.iter().filter(|it| fields.binary_search(&it.field).is_ok()).collect();
-        let mut out = Self {
-            columns: kept.iter().map(|c| Column::new(c.field, c.name.clone(), c.kind())).collect(),
-            ..Self::default()
-        };
-        if kept.iter().any(|column| column.present.is_all()) {
-            return Self {
-                times: self.times.clone(),
-                versions: self.versions.clone(),
-                columns: kept.into_iter().cloned().collect(),
-            };
-        }
-        for row in 0..self.len() {
-            if kept.iter().any(|column| column.present.get(row)) {
-                out.times.push(self.times[row]);
-                out.versions.push(self.versions[row]);
-                for (to, from) in out.columns.iter_mut().zip(&kept) {
-                    to.extend(from, row..row + 1);
-                }
+        let kept = self.columns.iter().filter(|it| fields.binary_search(&it.field).is_ok());
+        self.with_columns(&Vec::from_iter(kept))
+    }
+
+    /// Copies some of the columns, with the rows that have a value in one of them.
+    fn with_columns(&self, columns: &[&Column]) -> Self {
+        let mut used = Presence::none(self.len());
+        columns.iter().for_each(|column| used.union(&column.present));
+        self.gather(columns, used.runs())
+    }
+
+    /// Copies some ranges of the rows, with some of the columns.
+    fn gather(&self, columns: &[&Column], runs: impl Iterator<Item = Range<usize>>) -> Self {
+        let empty = |it: &&Column| Column::new(it.field, it.name.clone(), it.kind());
+        let mut out = Self { columns: columns.iter().map(empty).collect(), ..Self::default() };
+        for run in runs {
+            out.times.extend_from_slice(&self.times[run.clone()]);
+            out.versions.extend_from_slice(&self.versions[run.clone()]);
+            for (to, from) in out.columns.iter_mut().zip(columns) {
+                to.extend(from, run.clone());
             }
         }
         out

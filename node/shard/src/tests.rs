@@ -37,6 +37,7 @@ mod slices;
 mod small_merges;
 pub(super) mod support;
 mod transfer;
+mod uneven_reads;
 mod unread;
 mod unreadable;
 mod usage;

@@ -12,6 +12,7 @@ use quorate_protocol::{
     hash::Slice,
     id::{NodeId, ShardId},
     message::{DescribeImage, Ingest, Repaired, Spanned},
+    rows::cut::Size,
 };
 use quorate_transport::image::exchange_patiently;
 use tokio::{sync::watch, time::sleep};
@@ -113,12 +114,13 @@ async fn send(target: &Source<'_>, Region { from, to, slice }: Region) -> Result
         if entries.is_empty() {
             return ingest(target, frame.freeze()).await;
         }
-        for entry in entries {
-            let entry = entry.map_err(failed)?;
-            if frame.len() + entry.len() > MAX_PAYLOAD {
-                ingest(target, frame.split().freeze()).await?;
+        for item in entries {
+            for entry in item.map_err(failed)? {
+                if frame.len() + entry.len() > MAX_PAYLOAD {
+                    ingest(target, frame.split().freeze()).await?;
+                }
+                frame.put_slice(&entry);
             }
-            frame.put_slice(&entry);
         }
     }
 }
@@ -131,14 +133,17 @@ async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), AgreeError> {
     Ok(())
 }
 
-/// An entry of the payload of [`Ingest`].
-fn encode(item: ScanItem) -> Result<Vec<u8>, ScanError> {
-    let SeriesRows { key, rows } = item?;
-    let (mut block, mut entry) = (Vec::new(), Vec::new());
-    rows.encode(&mut block);
-    for piece in [&key[..], &block] {
-        entry.put_u32_le(piece.len() as u32);
-        entry.put_slice(piece);
-    }
-    Ok(entry)
+/// Entries of the payload of [`Ingest`], each of which fits into a frame.
+fn encode(item: ScanItem) -> Result<Vec<Vec<u8>>, ScanError> {
+    let (SeriesRows { key, rows }, mut entries) = (item?, Vec::new());
+    rows.for_each_piece(Size::FRAME, |rows| {
+        let (mut block, mut entry) = (Vec::new(), Vec::new());
+        rows.encode(&mut block);
+        for piece in [&key[..], &block] {
+            entry.put_u32_le(piece.len() as u32);
+            entry.put_slice(piece);
+        }
+        entries.push(entry);
+    });
+    Ok(entries)
 }

@@ -139,30 +139,38 @@ impl Presence {
 
     /// The ranges of present rows, ascending, none empty, none next to another.
     pub fn runs(&self) -> impl Iterator<Item = Range<usize>> {
-        let mut end = 0;
+        self.runs_in(0..self.len)
+    }
+
+    /// The parts of [`Self::runs`] within a range. This looks at no other row, so that many short ranges cost no more than a long one.
+    #[doc(hidden)]
+    #[inline]
+    pub fn runs_in(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+        let (mut at, end) = (range.start, range.end.min(self.len));
         std::iter::from_fn(move || {
-            let start = self.next(end, true);
-            if start == self.len {
-                return None;
-            }
-            end = self.next(start, false);
-            Some(start..end)
+            let start = self.find(at..end, true);
+            at = self.find(start..end, false);
+            (start < at).then_some(start..at)
         })
     }
 
-    /// The first row at or behind `from` that is present (or absent), or the number of rows.
-    fn next(&self, from: usize, present: bool) -> usize {
-        let Some(words) = &self.bits else { return if present { from } else { self.len } };
+    /// The first row of a range that is present (or absent), or the end of the range.
+    fn find(&self, Range { start, end }: Range<usize>, present: bool) -> usize {
+        let Some(words) = self.bits.as_ref().filter(|_| start < end) else {
+            return if present { start.min(end) } else { end };
+        };
         let flip = if present { 0 } else { u64::MAX };
-        let mut skip = from % 64;
-        for (at, word) in words.iter().enumerate().skip(from / 64) {
+        let mut skip = start % 64;
+        for (at, word) in (start / 64..).zip(&words[start / 64..end.div_ceil(64)]) {
+            #[cfg(test)]
+            tests::SEARCHED_WORDS.set(tests::SEARCHED_WORDS.get() + 1);
             let wanted = (word ^ flip) >> skip << skip;
             if wanted != 0 {
-                return (at * 64 + wanted.trailing_zeros() as usize).min(self.len);
+                return (at * 64 + wanted.trailing_zeros() as usize).min(end);
             }
             skip = 0;
         }
-        self.len
+        end
     }
 
     /// Adds rows that are all present, or all absent.
@@ -197,13 +205,12 @@ impl Presence {
             return;
         }
         let mut at = range.start;
-        while at < range.end {
-            let start = other.next(at, true).min(range.end);
-            let end = other.next(start, false).min(range.end);
-            self.extend_with(false, start - at);
-            self.extend_with(true, end - start);
-            at = end;
+        for run in other.runs_in(range.clone()) {
+            self.extend_with(false, run.start - at);
+            self.extend_with(true, run.len());
+            at = run.end;
         }
+        self.extend_with(false, range.end.saturating_sub(at));
     }
 
     /// The rows of a range.
@@ -231,14 +238,51 @@ fn ones(len: usize) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use proptest::prelude::*;
 
     use super::*;
+    use crate::{
+        id::{FieldId, Version},
+        rows::{Column, Rows, Values},
+    };
+
+    thread_local! {
+        pub(super) static SEARCHED_WORDS: Cell<usize> = const { Cell::new(0) };
+    }
 
     fn presence(bits: &[bool]) -> Presence {
         let mut presence = Presence::all(0);
         bits.iter().for_each(|bit| presence.push(*bit));
         presence
+    }
+
+    #[test]
+    fn a_renamed_field_costs_work_in_proportion_to_the_rows() {
+        const ROWS: usize = 20_000;
+        let column = |field: u32, is_old: bool| Column {
+            field: FieldId(field),
+            name: format!("f{field}").into(),
+            present: presence(&Vec::from_iter((0..ROWS).map(|row| (row < ROWS - 10) == is_old))),
+            values: Values::Integer(vec![0; ROWS]),
+        };
+        let rows = Rows {
+            times: (0..ROWS as i64).collect(),
+            versions: vec![Version(1); ROWS],
+            columns: vec![column(1, true), column(2, false)],
+        };
+        let searched = |work: &dyn Fn() -> usize, len: usize| {
+            SEARCHED_WORDS.set(0);
+            assert_eq!(work(), len);
+            SEARCHED_WORDS.get()
+        };
+        assert!(searched(&|| Rows::merge(vec![rows.clone()]).len(), ROWS) < ROWS / 8);
+        assert!(searched(&|| rows.select(&[FieldId(1)]).len(), ROWS - 10) < ROWS / 8);
+        let flags = Vec::from_iter((0..ROWS).map(|row| row % 2 == 0));
+        assert!(searched(&|| rows.filter(&flags).len(), ROWS / 2) < 4 * ROWS);
+        let one_by_one = || (0..ROWS).map(|row| rows.range(row..row + 1).len()).sum();
+        assert!(searched(&one_by_one, ROWS) < 4 * ROWS);
     }
 
     proptest! {
@@ -257,6 +301,8 @@ mod tests {
             prop_assert_eq!(&seen, &bits);
             let range = from.min(to).min(bits.len())..to.max(from).min(bits.len());
             prop_assert_eq!(whole.any_in(&range), bits[range.clone()].contains(&true));
+            let present = range.clone().filter(|row| bits[*row]);
+            prop_assert!(whole.runs_in(range.clone()).flatten().eq(present));
             for start in [0, 1, 63, 64, 100] {
                 for first in [true, false] {
                     let mut built = presence(&vec![first; start]);

@@ -5,7 +5,14 @@
 
 use std::ops::{Add, Range};
 
-use super::{RowsRef, Values};
+use super::{Column, Rows, RowsRef, Values};
+use crate::{
+    batch::{MAX_CELLS, MAX_ROWS},
+    frame::MAX_PAYLOAD,
+};
+
+/// The bytes that a column takes in a block besides its name and its values, at most.
+const HEAD_BYTES: usize = 16;
 
 /// The size of some data, or the limit for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,13 +21,17 @@ pub struct Size {
     pub rows: usize,
     /// The number of slots in all columns, with or without a value.
     pub cells: usize,
-    /// The bytes in memory, which are not fewer than the encoded ones.
+    /// The bytes of times, versions and values in memory. Their encoding is at most a fifth larger.
     pub bytes: usize,
 }
 
 impl Size {
     /// The limit that everything meets.
     pub const UNLIMITED: Self = Self { rows: usize::MAX, cells: usize::MAX, bytes: usize::MAX };
+
+    /// The limit of rows that travel as one block. The rest of a frame is for the names of their fields, their series key, and the small
+    /// entries before them.
+    pub const FRAME: Self = Self { rows: MAX_ROWS, cells: MAX_CELLS, bytes: MAX_PAYLOAD / 2 };
 
     /// Whether no part of this size exceeds the limit.
     #[must_use]
@@ -74,12 +85,22 @@ impl RowsRef<'_> {
     /// Cuts the rows at these positions, which belong to one series. Rows with the same time stay together.
     #[must_use]
     pub fn cuts(&self, range: Range<usize>, limit: Size) -> Vec<Range<usize>> {
+        self.cuts_between(range, limit, |one, next| one == next)
+    }
+
+    /// Like [`Self::cuts`]. Neighbouring rows stay together if their times `are_joined`.
+    fn cuts_between(
+        &self,
+        range: Range<usize>,
+        limit: Size,
+        are_joined: impl Fn(&i64, &i64) -> bool,
+    ) -> Vec<Range<usize>> {
         if self.size(range.clone()).fits(limit) {
             return Vec::from_iter((!range.is_empty()).then_some(range));
         }
         let (strings, mut cutter) = (Vec::from_iter(self.strings()), Cutter::new(limit));
         let (mut pieces, mut start, mut at) = (Vec::new(), range.start, range.start);
-        for point in self.times[range].chunk_by(|a, b| a == b) {
+        for point in self.times[range].chunk_by(are_joined) {
             if cutter.cuts_before(self.size_with(strings.iter().copied(), at..at + point.len())) {
                 pieces.push(start..at);
                 start = at;
@@ -108,3 +129,62 @@ impl RowsRef<'_> {
         Size { rows, cells, bytes: 16 * rows + 8 * cells + text }
     }
 }
+
+impl Rows {
+    /// Cuts the rows into pieces that ascend by their first times, or returns `None` if they fit as they are. Unlike
+    /// [`RowsRef::cuts`], this also divides a time that is too large, first by version and then by field. So only a single value exceeds the
+    /// limit. With the names of its fields, a piece of several fields exceeds the limit of bytes by at most a quarter.
+    #[must_use]
+    pub fn split(&self, limit: Size) -> Option<Vec<Self>> {
+        if self.fits(limit) {
+            return None;
+        }
+        let (rows, mut pieces) = (self.borrowed(), Vec::new());
+        let times = rows.cuts(0..self.len(), limit).into_iter();
+        for range in times.flat_map(|range| rows.cuts_between(range, limit, |_, _| false)) {
+            match self.range(range) {
+                piece if piece.fits(limit) => pieces.push(piece),
+                piece => pieces.append(&mut piece.split_by_field(limit)),
+            }
+        }
+        Some(pieces)
+    }
+
+    /// Visits the pieces of [`Self::split`], or the rows themselves if they fit.
+    pub fn for_each_piece(&self, limit: Size, mut visit: impl FnMut(&Self)) {
+        match self.split(limit) {
+            Some(pieces) => pieces.iter().for_each(visit),
+            None => visit(self),
+        }
+    }
+
+    fn fits(&self, limit: Size) -> bool {
+        self.borrowed().size(0..self.len()).fits(limit)
+            && self.columns.iter().map(head_bytes).sum::<usize>() <= limit.bytes / 4
+    }
+
+    fn split_by_field(&self, limit: Size) -> Vec<Self> {
+        let (all, mut groups) = (0..self.len(), vec![Vec::new()]);
+        let shared = RowsRef { columns: &[], ..self.borrowed() }.size(all.clone()).bytes;
+        let mut cutter = Cutter::new(Size { bytes: limit.bytes.saturating_sub(shared), ..limit });
+        for column in &self.columns {
+            let alone = RowsRef { columns: std::slice::from_ref(column), ..self.borrowed() };
+            let Size { cells, bytes, .. } = alone.size(all.clone());
+            let bytes = bytes - shared + head_bytes(column);
+            match (cutter.cuts_before(Size { rows: 0, cells, bytes }), groups.last_mut()) {
+                (false, Some(group)) => group.push(column),
+                _ => groups.push(vec![column]),
+            }
+        }
+        let mut pieces = Vec::from_iter(groups.iter().map(|group| self.with_columns(group)));
+        pieces.sort_by_key(|piece| piece.times.first().copied());
+        pieces
+    }
+}
+
+fn head_bytes(column: &Column) -> usize {
+    HEAD_BYTES + column.name.len()
+}
+
+#[cfg(test)]
+mod tests;

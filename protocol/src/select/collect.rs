@@ -7,7 +7,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Content, Grid, Output, Pick, Selector};
+use super::{ANSWER_BYTES, Content, Grid, Output, Pick, Selector};
 use crate::{
     aggregate::{FieldWindows, Partial, value_cmp},
     id::FieldId,
@@ -63,6 +63,8 @@ pub(super) struct Collector {
     pieces: Vec<Rows>,
     /// The start of the window that may still get rows.
     open: Option<i64>,
+    /// The start of a window that was read, and then left to the next answer because its picks were too wide.
+    pub(super) put_off: Option<i64>,
     /// Both lists ascend by field. They are vectors because most reads have few fields and very many series.
     picks: Vec<Picked>,
     fields: Vec<Field>,
@@ -110,13 +112,15 @@ impl Collector {
         while stop.is_none() && !left.is_empty() {
             let times = &rows.times[left.clone()];
             let time = if newest_first { times[times.len() - 1] } else { times[0] };
-            if !self.size.is_below(self.most_bytes) || (limit > 0 && self.times == limit) {
+            let (taken, rest) = split(rows.times, left.clone(), 1, newest_first);
+            if !self.size.is_below(self.most_bytes)
+                || (limit > 0 && self.times == limit)
+                || !self.size.add_unless_too_wide(rows, taken, self.most_bytes)
+            {
                 stop = Some(Stop { edge: time + i64::from(newest_first), is_cut: true });
                 break;
             }
-            let (taken, rest) = split(rows.times, left, 1, newest_first);
             left = rest;
-            self.size.add(rows, taken);
             self.times += 1;
             if self.times == limit && !limit_cuts {
                 stop = Some(Stop { edge: time + i64::from(!newest_first), is_cut: false });
@@ -231,7 +235,8 @@ impl Collector {
     fn enter_window(&mut self, start: i64) -> bool {
         if self.open != Some(start) {
             self.close_window();
-            self.open = self.size.is_below(self.most_bytes).then_some(start);
+            let has_room = self.size.is_below(self.most_bytes) && self.put_off.is_none();
+            self.open = has_room.then_some(start);
         }
         self.open.is_some()
     }
@@ -248,8 +253,10 @@ impl Collector {
             // Only the last field that has picked a row gets it.
             let rows = self.picks.drain(..).filter_map(|picked| Arc::into_inner(picked.row));
             let rows = Rows::merge(rows.collect());
-            self.size.add(rows.borrowed(), 0..rows.len());
-            self.pieces.push(rows);
+            match self.size.add_unless_too_wide(rows.borrowed(), 0..rows.len(), self.most_bytes) {
+                true => self.pieces.push(rows),
+                false => self.put_off = Some(open),
+            }
         }
     }
 
@@ -356,6 +363,15 @@ impl Size {
                 self.fields.insert(at, column.field);
             }
         }
+    }
+
+    /// Like [`Self::add`], and returns true unless the rows must begin the next answer. A single wide row gives every earlier row a slot for
+    /// each of its fields, which could be more cells than a block may have. The size is of no use after a refusal.
+    fn add_unless_too_wide(&mut self, rows: RowsRef<'_>, range: Range<usize>, most: usize) -> bool {
+        let is_first = self.rows == 0;
+        self.add(rows, range);
+        let most_cells = most.max(ANSWER_BYTES).saturating_mul(2);
+        is_first || self.rows.saturating_mul(self.fields.len()) <= most_cells
     }
 
     /// Rows hold a slot for every field, so a sparse series is also limited by its cells.

@@ -16,7 +16,7 @@ use crate::{
     aggregate::Partial,
     id::{FieldId, Version},
     point::key::{escape_measurement, measurement_of},
-    rows::{Column, Rows, RowsRef},
+    rows::{Column, Rows, RowsRef, cut::Size},
 };
 
 /// The approximate size in bytes after which the answer for one series is cut.
@@ -155,33 +155,23 @@ impl Evaluator {
     /// caller can yield or stop between them. Only a large condition or much text makes more than one portion.
     pub fn portions(&self, rows: Rows) -> impl Iterator<Item = Rows> + use<> {
         let (tests, patterns) = self.compiled.tests;
-        let mut cost = tests.saturating_mul(rows.len());
-        if patterns > 0 {
+        let limit = Size {
+            rows: TESTS_AT_ONCE / tests.max(1),
             // A pattern may take as long for one byte as some simple tests do.
-            cost = cost.saturating_add(rows.approximate_bytes().saturating_mul(8 * patterns));
+            bytes: TESTS_AT_ONCE.checked_div(8 * patterns).unwrap_or(usize::MAX),
+            ..Size::UNLIMITED
+        };
+        let mut cuts = Vec::new();
+        if patterns > 0 || rows.len() > limit.rows {
+            cuts = rows.borrowed().cuts(0..rows.len(), limit);
         }
-        let size = rows.len().div_ceil(cost.div_ceil(TESTS_AT_ONCE).max(1));
-        let (newest_first, mut left, mut whole) =
-            (self.reads_newest_first(), 0..rows.len(), Some(rows));
-        std::iter::from_fn(move || {
-            let rows = whole.as_ref()?;
-            if size >= rows.len() {
-                return whole.take();
-            }
-            // Rows of one time stay together.
-            let times = &rows.times;
-            let portion = if left.is_empty() {
-                return None;
-            } else if newest_first {
-                let first = times[left.end.saturating_sub(size)];
-                let start = times.partition_point(|time| *time < first);
-                start..std::mem::replace(&mut left.end, start)
-            } else {
-                let last = times[left.end.min(left.start + size) - 1];
-                let end = times.partition_point(|time| *time <= last);
-                std::mem::replace(&mut left.start, end)..end
-            };
-            Some(rows.range(portion))
+        if !self.reads_newest_first() {
+            cuts.reverse();
+        }
+        let (is_whole, mut whole) = (cuts.len() <= 1, Some(rows));
+        std::iter::from_fn(move || match is_whole {
+            true => whole.take(),
+            false => Some(whole.as_ref()?.range(cuts.pop()?)),
         })
     }
 
@@ -373,9 +363,11 @@ impl SeriesEvaluator {
         self.collector.close_window();
         let content = self.drain();
         let Selection { from, to, .. } = *self.evaluator.selection();
-        let rest = self.stop.filter(|stop| stop.is_cut).map(|Stop { edge, .. }| {
-            if self.evaluator.reads_newest_first() { from..edge } else { edge..to }
-        });
+        let cut = self.stop.filter(|stop| stop.is_cut).map(|stop| stop.edge);
+        let rest =
+            self.collector.put_off.or(cut).map(|edge| {
+                if self.evaluator.reads_newest_first() { from..edge } else { edge..to }
+            });
         let is_reported = !content.is_empty() || self.digest.is_some() || rest.is_some();
         is_reported.then_some(SeriesAnswer { key: self.key, content, digest: self.digest, rest })
     }

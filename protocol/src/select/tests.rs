@@ -15,6 +15,7 @@ use crate::{
 
 mod grid;
 mod tables;
+mod uneven;
 
 const KEY: &[u8] = br"cpu,host=a\,b,rack=r1";
 const FIELDS: [(&str, FieldType); 3] =

@@ -14,6 +14,7 @@ use quorate_protocol::{
     id::Version,
     rows::{
         Rows,
+        cut::Size,
         digest::{Cells, Hasher, Sum},
     },
 };
@@ -50,7 +51,12 @@ impl Encoder {
             *bucket = bucket.plus(self.hasher.sum(cells, first..next));
             first = next;
         }
-        put_blocks(key, rows, out);
+        rows.for_each_piece(Size { bytes: BLOCK_BYTES, ..Size::FRAME }, |rows| {
+            if !rows.is_empty() {
+                put(out, |out| out.extend(key));
+                put(out, |out| rows.encode(out));
+            }
+        });
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -65,20 +71,6 @@ impl Encoder {
             values,
             bucket: self.grid.every(),
             buckets: self.buckets.into_iter().collect(),
-        }
-    }
-}
-
-fn put_blocks(key: &[u8], rows: &Rows, out: &mut Vec<u8>) {
-    let blocks = rows.approximate_bytes().div_ceil(BLOCK_BYTES).min(rows.len());
-    if blocks == 1 {
-        put(out, |out| out.extend(key));
-        put(out, |out| rows.encode(out));
-    } else if blocks > 1 {
-        // Strings differ in length, so a part may have to be split again.
-        let step = rows.len().div_ceil(blocks);
-        for first in (0..rows.len()).step_by(step) {
-            put_blocks(key, &rows.range(first..rows.len().min(first + step)), out);
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{collections::VecDeque, mem::replace, sync::Arc, time::Duration};
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 use quorate_protocol::{id::NodeId, message::Request};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -74,7 +74,13 @@ pub(crate) fn piece(payload: &mut Bytes) -> Option<Bytes> {
 
 /// What was left of earlier frames, followed by the payload of the next.
 pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
-    if unread.is_empty() { payload } else { [unread, payload].concat().into() }
+    if unread.is_empty() {
+        return payload;
+    }
+    // The buffer grows in place, so an entry of many frames is not copied again for each of them.
+    let mut all = BytesMut::from(unread);
+    all.extend_from_slice(&payload);
+    all.freeze()
 }
 
 /// Consecutive entries of a page.

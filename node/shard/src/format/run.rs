@@ -5,10 +5,9 @@
 //! others has no second block in the run. Series 0 has what the blocks of the run share. A run that is not in the
 //! state record is garbage, whatever its blocks say.
 
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 
 use heed::{RoTxn, RwTxn};
-use quorate_protocol::rows::Rows;
 
 use super::{
     block::{Entries, RowGroup, Shared, View},
@@ -134,23 +133,6 @@ pub(crate) fn block_after(
     }))
 }
 
-/// Splits rows into ranges that are not much larger than the limits. Rows with the same time stay together.
-pub(crate) fn cuts(rows: &Rows, max_rows: usize, max_bytes: usize) -> Vec<Range<usize>> {
-    let per_row = rows.approximate_bytes().div_ceil(rows.len().max(1)).max(1);
-    let step = (max_bytes / per_row).clamp(1, max_rows.max(1));
-    let mut ranges = Vec::new();
-    let mut start = 0;
-    while start < rows.len() {
-        let mut end = (start + step).min(rows.len());
-        while end < rows.len() && rows.times.get(end) == rows.times.get(end - 1) {
-            end += 1;
-        }
-        ranges.push(start..end);
-        start = end;
-    }
-    ranges
-}
-
 /// Deletes blocks of runs that are not kept, up to about `max_bytes` of them. Returns the change of the checksum.
 pub(crate) fn delete_dead(
     txn: &mut RwTxn<'_>,
@@ -218,7 +200,6 @@ pub(crate) fn has_dead(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use quorate_protocol::id::Version;
 
     use super::*;
 
@@ -231,22 +212,6 @@ mod tests {
             let (a, b) = (key(a), key(if same { (a.0, a.1, b.2) } else { b }));
             prop_assert_eq!(a.encode().cmp(&b.encode()), a.cmp(&b));
             prop_assert_eq!(BlockKey::decode(&a.encode()), Some(a));
-        }
-
-        #[test]
-        fn cuts_cover_all_rows_and_never_split_a_time(
-            mut times in prop::collection::vec(0_i64..40, 0..60), max_rows in 1_usize..9,
-        ) {
-            times.sort_unstable();
-            let versions = (0..times.len() as u64).map(Version).collect();
-            let rows = Rows { times, versions, columns: Vec::new() };
-            let cuts = cuts(&rows, max_rows, 1 << 20);
-            prop_assert_eq!(cuts.iter().flat_map(Clone::clone).collect::<Vec<_>>(),
-                (0..rows.len()).collect::<Vec<_>>());
-            for two in cuts.windows(2) {
-                prop_assert!(rows.times[two[0].end - 1] < rows.times[two[1].start]);
-                prop_assert!(two[0].len() >= max_rows);
-            }
         }
     }
 }

@@ -3,14 +3,20 @@
 //! Invariants: the result is the summary, as [`Partial`]s, of exactly what a scan with the same filter would
 //! return. Items come in the order of (series key, field). A series with more windows than fit into memory comes
 //! in several rounds. Each round is later in time than the one before and has its fields in order, and no window
-//! is in two items of a field.
+//! is in two items of a field. Every item fits into a frame.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial, Windows},
     boxed,
     id::ShardId,
-    rows::Rows,
+    point::Value,
+    rows::{
+        Rows,
+        cut::{Cutter, Size},
+    },
     select::{Content, Evaluator, Grid, Output, Selection},
 };
 
@@ -128,18 +134,36 @@ impl Rounds {
     fn end_round(&mut self, is_last: bool, ready: &mut Ready<FieldWindows>) {
         self.partials = 0;
         let Some(series) = &mut self.evaluating.series else { return };
-        let Content::Windows(fields) = series.drain() else { return };
+        let Content::Windows(mut fields) = series.drain() else { return };
         let open = fields.iter().filter_map(|field| Some(field.windows.last()?.0)).max();
-        for mut field in fields {
+        // Long strings divide the round further, at the same times for all fields.
+        let mut ends = BTreeSet::from([i64::MAX]);
+        for field in &mut fields {
             if let Some((_, partial)) = field.windows.pop_if(|it| !is_last && Some(it.0) == open) {
                 series.push_summary(field.field, &field.name, partial);
             }
-            if !field.windows.is_empty() {
-                let bytes = field.windows.len() * size_of::<(i64, Partial)>();
-                ready.push(field.key.len() + bytes, Ok(field));
+            let mut cutter = Cutter::new(Size::FRAME);
+            let cuts = field.windows.iter().filter(|window| cutter.cuts_before(size(window)));
+            ends.extend(cuts.map(|(start, _)| *start));
+        }
+        for end in ends {
+            for field in &mut fields {
+                let count = field.windows.partition_point(|(start, _)| *start < end);
+                let windows = Vec::from_iter(field.windows.drain(..count));
+                if !windows.is_empty() {
+                    let (key, name) = (field.key.clone(), field.name.clone());
+                    let bytes = key.len() + windows.iter().map(|it| size(it).bytes).sum::<usize>();
+                    ready.push(bytes, Ok(FieldWindows { key, name, windows, ..*field }));
+                }
             }
         }
     }
+}
+
+fn size(window: &(i64, Partial)) -> Size {
+    let text = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
+    let bytes = size_of_val(window) + text(&window.1.first.1) + text(&window.1.last.1);
+    Size { bytes, ..Size::default() }
 }
 
 impl Consumer for Rounds {

@@ -1,12 +1,16 @@
 //! Scans: the rows of a shard in the order of (series key, time), with their versions.
 //!
-//! Invariant: an item is not much larger than a block, and has all rows of each of its times. Only a scan that
-//! takes bundles gets those in several items.
+//! Invariant: an item is within the limits of a new block, however its rows are stored, unless it has only one time. It has all rows
+//! of each of its times. Only a scan that takes bundles gets those in several items, each of which fits into a frame.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{boxed, frame::MAX_PAYLOAD, id::ShardId, rows::Rows};
+use quorate_protocol::{
+    boxed,
+    id::ShardId,
+    rows::{Rows, cut::Size},
+};
 
 use super::{
     access::Access,
@@ -19,7 +23,6 @@ use super::{
 use crate::{
     ShardStore,
     error::{ScanError, ShardError},
-    format::run::cuts,
 };
 
 /// The minor version from which peers take sparse rows as bundles.
@@ -91,9 +94,12 @@ impl Scan {
     }
 
     fn seated(start: Start) -> Self {
-        let (rows, bytes) = (start.config().block_rows, start.config().block_bytes);
-        let cutter =
-            Cutter { key: Bytes::new(), rows, bytes, takes_bundles: start.scope.takes_bundles };
+        let limit = Size {
+            rows: start.config().block_rows.min(Size::FRAME.rows),
+            bytes: start.config().block_bytes.min(Size::FRAME.bytes),
+            ..Size::FRAME
+        };
+        let cutter = Cutter { key: Bytes::new(), limit, takes_bundles: start.scope.takes_bundles };
         Self(start.feed(cutter), VecDeque::new())
     }
 
@@ -135,23 +141,25 @@ impl Iterator for Scan {
     }
 }
 
-/// Cuts rows into items of about this many rows and bytes at most.
+/// Cuts rows into items.
 struct Cutter {
     key: Bytes,
-    rows: usize,
-    bytes: usize,
+    limit: Size,
     takes_bundles: bool,
 }
 
 impl Cutter {
-    /// Splits rows by field if the writes of one point are too large for a frame together, and the reader takes that.
-    fn split(&self, rows: Rows) -> Vec<Rows> {
-        if !self.takes_bundles || rows.approximate_bytes() <= MAX_PAYLOAD / 2 {
-            return vec![rows];
+    /// Cuts rows between their times.
+    fn cut(&self, rows: Rows) -> Vec<Rows> {
+        match &rows.borrowed().cuts(0..rows.len(), self.limit)[..] {
+            [_] => vec![rows],
+            cuts => cuts.iter().map(|range| rows.range(range.clone())).collect(),
         }
-        let mut parts = Vec::from_iter(rows.columns.iter().map(|it| rows.select(&[it.field])));
-        parts.sort_by_key(|part| part.times.first().copied());
-        parts
+    }
+
+    /// Splits what is still too large for a frame, if the reader takes that.
+    fn split(&self, rows: Rows) -> Vec<Rows> {
+        self.takes_bundles.then(|| rows.split(Size::FRAME)).flatten().unwrap_or_else(|| vec![rows])
     }
 
     fn push(&self, parts: Vec<Rows>, ready: &mut Ready<SeriesParts>) {
@@ -170,32 +178,23 @@ impl Consumer for Cutter {
 
     fn take(&mut self, piece: Piece, ready: &mut Ready<SeriesParts>) -> bool {
         let Piece::Rows(rows) = piece else { return true };
-        let mut push = |rows| self.push(self.split(rows), ready);
-        match cuts(&rows, self.rows, self.bytes) {
-            cuts if cuts.len() == 1 => push(rows),
-            cuts => cuts.into_iter().for_each(|range| push(rows.range(range))),
-        }
+        self.cut(rows).into_iter().for_each(|rows| self.push(self.split(rows), ready));
         true
     }
 
-    fn take_bundles(
-        &mut self,
-        bundles: Vec<Rows>,
-        ready: &mut Ready<SeriesParts>,
-    ) -> Option<Vec<Rows>> {
-        if !self.takes_bundles {
-            return Some(bundles);
-        }
-        let cut = |rows: &Rows| {
-            Vec::from_iter(cuts(rows, self.rows, self.bytes).into_iter().map(|it| rows.range(it)))
-        };
-        let mut parts = Vec::from_iter(bundles.iter().flat_map(cut));
+    fn takes_bundles(&self) -> bool {
+        self.takes_bundles
+    }
+
+    fn take_bundles(&mut self, bundles: Vec<Rows>, ready: &mut Ready<SeriesParts>) -> bool {
+        let pieces = bundles.into_iter().flat_map(|rows| self.cut(rows));
+        let mut parts = Vec::from_iter(pieces.flat_map(|rows| self.split(rows)));
         // A repair that stops within a series goes on from the first time of its last part.
         parts.sort_by_key(|part| part.times.first().copied());
         if !parts.is_empty() {
             self.push(parts, ready);
         }
-        None
+        true
     }
 
     fn end(&mut self, _: &mut Ready<SeriesParts>) {}

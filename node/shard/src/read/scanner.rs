@@ -58,9 +58,14 @@ pub(super) trait Consumer {
     /// Takes the next piece of the series, and returns whether it wants more of them.
     fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
 
-    /// Takes the bundles of sparse rows as they are, and wants more. A consumer that needs whole rows returns them instead.
-    fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut Ready<Self::Item>) -> Option<Vec<Rows>> {
-        Some(bundles)
+    /// Whether the next piece may come as bundles if it is sparse. Otherwise those are joined into whole rows.
+    fn takes_bundles(&self) -> bool {
+        false
+    }
+
+    /// Like [`Self::take`], for the bundles of a sparse piece.
+    fn take_bundles(&mut self, _bundles: Vec<Rows>, _: &mut Ready<Self::Item>) -> bool {
+        true
     }
 
     /// Like [`Self::take`], for rows that are still in the columns of their block. Returns `None` if they must be copied out.
@@ -439,7 +444,9 @@ impl<C: Consumer> Merger<C> {
         if let Some(cover) = cover {
             bundles.retain_mut(|rows| !cover.apply(rows) || !rows.is_empty());
         }
-        let Some(bundles) = self.consumer.take_bundles(bundles, ready) else { return true };
+        if self.consumer.takes_bundles() {
+            return self.consumer.take_bundles(bundles, ready);
+        }
         let (mut steps, newest_first) =
             (sparse::join(bundles, self.needs_versions), self.newest_first);
         let feed = |rows: Option<Rows>| {

@@ -27,6 +27,7 @@ impl PageEntry for FieldWindows {
 
     fn put(&self, page: &mut Page) {
         page.encoded(|bytes| self.encode(bytes));
+        page.end_entry();
     }
 
     fn answer(entries: u32, complete: bool) -> Aggregated {

@@ -31,6 +31,7 @@ impl PageEntry for Bytes {
 
     fn put(&self, page: &mut Page) {
         page.piece(self);
+        page.end_entry();
     }
 
     fn answer(_: u32, complete: bool) -> Names {

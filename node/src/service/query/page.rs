@@ -1,7 +1,8 @@
 //! Encodes the results of a read into the frames of one page.
 //!
 //! Invariant: a page ends between two series, never within one, so that the next page can continue after a key. The
-//! exception is an asker that wants no more rows.
+//! exception is an asker that wants no more rows. No frame exceeds the protocol's limit: rows are split into blocks that fit, and
+//! joined entries may continue in the next frame.
 
 use std::mem::take;
 
@@ -56,7 +57,7 @@ pub(super) trait PageEntry {
         true
     }
 
-    /// Appends its pieces.
+    /// Appends its pieces, and calls [`Page::end_entry`] wherever a frame may end.
     fn put(&self, page: &mut Page);
 
     /// Keeps at most the first `most` rows, if this kind of entry can be cut. Returns the number kept. Rows of one time
@@ -147,7 +148,6 @@ impl Page {
             self.rows -= entry.cut(self.rows);
             self.last_time = entry.last_time();
             entry.put(self);
-            self.end_entry();
         }
         // The last entry may have been cut.
         if self.rows == 0 {
@@ -238,10 +238,31 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{id::Version, rows::Rows};
+    use quorate_protocol::{
+        id::{FieldId, Version},
+        point::MAX_STRING_LEN,
+        rows::{Column, Presence, Rows, Values},
+    };
 
     use super::*;
     use crate::shard::SeriesParts;
+
+    #[test]
+    fn a_point_that_is_larger_than_a_frame_is_split() {
+        let column = |field: u32| Column {
+            field: FieldId(field),
+            name: format!("f{field}").into(),
+            present: Presence::all(1),
+            values: Values::String(vec![vec![b'x'; MAX_STRING_LEN].into()]),
+        };
+        let columns = (1..=5).map(column).collect();
+        let parts = vec![Rows { times: vec![1], versions: vec![Version(1)], columns }];
+        let mut page = Page::new(None, 0, 0);
+        page.add(vec![Ok(SeriesParts { key: "a".into(), parts })], true).unwrap();
+        let frames = page.frames::<SeriesParts>(true);
+        assert_eq!(frames.iter().map(|(head, _)| head.entries).sum::<u32>(), 5);
+        assert!(frames.iter().all(|(_, payload)| payload.len() <= MAX_PAYLOAD));
+    }
 
     #[test]
     fn a_scan_that_begins_again_repeats_no_row() {

@@ -4,7 +4,10 @@
 //! Damaged data ends the answer, as in a scan.
 
 use bytes::Bytes;
-use quorate_protocol::message::{Failure, Pull, Pulled};
+use quorate_protocol::{
+    message::{Failure, Pull, Pulled},
+    rows::cut::Size,
+};
 
 use super::page::{Page, PageEntry};
 use crate::{
@@ -13,17 +16,21 @@ use crate::{
     shard::{BUNDLES_MINOR, RepairScan, ScanFilter, SeriesRows},
 };
 
-/// Some rows of a series, encoded.
+/// Some rows of a series, encoded as blocks that fit into frames.
 pub(super) struct Piece {
     key: Bytes,
-    block: Vec<u8>,
+    blocks: Vec<Vec<u8>>,
 }
 
 impl Piece {
     fn of(SeriesRows { key, rows }: SeriesRows) -> Self {
-        let mut block = Vec::new();
-        rows.encode(&mut block);
-        Self { key, block }
+        let mut blocks = Vec::new();
+        rows.for_each_piece(Size::FRAME, |rows| {
+            let mut block = Vec::new();
+            rows.encode(&mut block);
+            blocks.push(block);
+        });
+        Self { key, blocks }
     }
 }
 
@@ -35,8 +42,11 @@ impl PageEntry for Piece {
     }
 
     fn put(&self, page: &mut Page) {
-        page.piece(&self.key);
-        page.piece(&self.block);
+        for block in &self.blocks {
+            page.piece(&self.key);
+            page.piece(block);
+            page.end_entry();
+        }
     }
 
     fn answer(entries: u32, complete: bool) -> Pulled {

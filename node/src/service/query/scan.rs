@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     id::Epoch,
     message::{Rows, Scan},
+    rows::cut::Size,
 };
 
 use super::{
@@ -35,12 +36,12 @@ impl PageEntry for SeriesParts {
     }
 
     fn put(&self, page: &mut Page) {
-        for (at, part) in self.parts.iter().enumerate() {
-            if at > 0 {
+        for part in &self.parts {
+            part.for_each_piece(Size::FRAME, |rows| {
+                page.piece(&self.key);
+                page.encoded(|block| rows.encode(block));
                 page.end_entry();
-            }
-            page.piece(&self.key);
-            page.encoded(|block| part.encode(block));
+            });
         }
     }
 

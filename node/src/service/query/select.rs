@@ -50,6 +50,7 @@ impl PageEntry for Answer {
 
     fn put(&self, page: &mut Page) {
         page.piece(&self.0);
+        page.end_entry();
     }
 
     fn answer(_: u32, complete: bool) -> Selected {
