@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{ANSWER_BYTES, Content, Grid, Output, Pick, Selector};
 use crate::{
     aggregate::{FieldWindows, Partial, value_cmp},
-    id::FieldId,
+    id::{FieldId, Version},
     point::Value,
     rows::{Column, Rows, RowsRef, Values},
     schema::FieldType,
@@ -63,6 +63,8 @@ pub(super) struct Collector {
     pieces: Vec<Rows>,
     /// The start of the window that may still get rows.
     open: Option<i64>,
+    /// The size of its partial aggregates.
+    open_bytes: usize,
     /// The start of a window that was read, and then left to the next answer because its picks were too wide.
     pub(super) put_off: Option<i64>,
     /// Both lists ascend by field. They are vectors because most reads have few fields and very many series.
@@ -82,8 +84,11 @@ impl Collector {
             Output::Versions { newest_first, limit } => {
                 self.add_rows(rows, newest_first, limit, true)
             }
-            Output::Picked(ref pick) => self.add_picked(rows, pick),
-            Output::Windows(ref grid) => self.add_windows(rows, grid),
+            Output::Picked(ref pick) => {
+                let all = rows.0;
+                self.add_picked(windows(&pick.grid, rows), pick, |row, _| all.copy(row..row + 1))
+            }
+            Output::Windows(ref grid) => self.add_windows(windows(grid, rows)),
         }
     }
 
@@ -134,19 +139,48 @@ impl Collector {
         stop
     }
 
-    fn add_picked(&mut self, (rows, all): Piece<'_>, pick: &Pick) -> Option<Stop> {
+    /// Like [`Self::add`] for the bundles of a piece, if the output is picks or windows.
+    pub(super) fn add_bundles(&mut self, output: &Output, bundles: &[Rows]) -> Option<Stop> {
+        let (Output::Picked(Pick { grid, .. }) | Output::Windows(grid)) = output else {
+            return None;
+        };
+        let mut parts = Vec::new();
+        for rows in bundles {
+            parts.extend(windows(grid, (rows.borrowed(), 0..rows.len())));
+        }
+        // Windows then ascend, and each begins with its first time.
+        parts.sort_by_key(|(_, (rows, range))| rows.times[range.start]);
+        let Output::Picked(pick) = output else { return self.add_windows(parts) };
+        let joiner = Joiner::new(bundles);
+        self.add_picked(parts, pick, |_, time| joiner.row(time))
+    }
+
+    /// Picks from the parts of ascending windows. `copy` gives the whole row for a position in a part, which has this time.
+    fn add_picked<'a>(
+        &mut self,
+        parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
+        pick: &Pick,
+        copy: impl Fn(usize, i64) -> Rows,
+    ) -> Option<Stop> {
         let mut names = Vec::from_iter(&pick.fields);
         names.sort_unstable();
         names.dedup();
-        for (start, range) in windows(&pick.grid, rows.times, all) {
+        let mut copies = BTreeMap::new();
+        for (start, (rows, range)) in parts {
+            if self.open != Some(start) {
+                copies.clear();
+            }
             if !self.enter_window(start) {
                 return Some(Stop { edge: rows.times[range.start], is_cut: true });
             }
-            let mut copies = BTreeMap::new();
+            let mut shared = |row: usize| {
+                let time = rows.times[row];
+                Arc::clone(copies.entry(time).or_insert_with(|| Arc::new(copy(row, time))))
+            };
             for column in rows.columns {
                 let named = names.binary_search(&&column.name).ok();
                 if names.is_empty() || named.is_some() {
-                    self.pick((rows, &mut copies), (column, named), range.clone(), pick.selector);
+                    self.pick((rows, &mut shared), (column, named), range.clone(), pick.selector);
                 }
             }
         }
@@ -164,10 +198,10 @@ impl Collector {
         Some(Stop { edge, is_cut: false })
     }
 
-    /// Lets one field pick from some rows of the open window. `copies` has those that other fields have picked.
+    /// Lets one field pick from some rows of the open window. `shared` gives the copy of a row that all fields share.
     fn pick(
         &mut self,
-        (rows, copies): (RowsRef<'_>, &mut BTreeMap<usize, Arc<Rows>>),
+        (rows, shared): (RowsRef<'_>, &mut impl FnMut(usize) -> Arc<Rows>),
         (column, named): (&Column, Option<usize>),
         range: Range<usize>,
         selector: Selector,
@@ -181,10 +215,7 @@ impl Collector {
             Selector::Last => rows.times[row] > best.row.times[0],
         };
         let field = column.field;
-        let mut picked = || {
-            let copy = copies.entry(row).or_insert_with(|| Arc::new(rows.copy(row..row + 1)));
-            Picked { field, named, value: value.to_value(), row: Arc::clone(copy) }
-        };
+        let mut picked = || Picked { field, named, value: value.to_value(), row: shared(row) };
         match self.picks.binary_search_by_key(&field, |picked| picked.field) {
             Ok(at) if beats(&self.picks[at]) => self.picks[at] = picked(),
             Ok(_) => {}
@@ -192,8 +223,11 @@ impl Collector {
         }
     }
 
-    fn add_windows(&mut self, (rows, all): Piece<'_>, grid: &Grid) -> Option<Stop> {
-        for (start, range) in windows(grid, rows.times, all) {
+    fn add_windows<'a>(
+        &mut self,
+        parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
+    ) -> Option<Stop> {
+        for (start, (rows, range)) in parts {
             if !self.enter_window(start) {
                 return Some(Stop { edge: rows.times[range.start], is_cut: true });
             }
@@ -225,8 +259,15 @@ impl Collector {
         });
         let windows = &mut self.fields[at].windows;
         match windows.last_mut() {
-            Some((last, known)) if *last == start => known.merge(&partial),
-            _ => windows.push((start, partial)),
+            Some((last, known)) if *last == start => {
+                self.open_bytes -= bytes_of(known);
+                known.merge(&partial);
+                self.open_bytes += bytes_of(known);
+            }
+            _ => {
+                self.open_bytes += bytes_of(&partial);
+                windows.push((start, partial));
+            }
         }
         None
     }
@@ -244,11 +285,7 @@ impl Collector {
     /// Makes the open window a part of the result.
     pub(super) fn close_window(&mut self) {
         let Some(open) = self.open.take() else { return };
-        let length = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
-        let lasts = self.fields.iter().filter_map(|field| field.windows.last());
-        for (_, partial) in lasts.filter(|(start, _)| *start == open) {
-            self.size.bytes += PARTIAL_BYTES + length(&partial.first.1) + length(&partial.last.1);
-        }
+        self.size.bytes += std::mem::take(&mut self.open_bytes);
         if !self.picks.is_empty() {
             // Only the last field that has picked a row gets it.
             let rows = self.picks.drain(..).filter_map(|picked| Arc::into_inner(picked.row));
@@ -265,6 +302,7 @@ impl Collector {
         if !matches!(output, Output::Windows(_)) {
             return Content::Rows(Rows::merge(std::mem::take(&mut self.pieces)));
         }
+        self.open_bytes = 0;
         let fields = std::mem::take(&mut self.fields).into_iter();
         let fields = fields.map(|Field { id: (field, kind), name, windows }| FieldWindows {
             key: key.clone(),
@@ -275,6 +313,11 @@ impl Collector {
         });
         Content::Windows(fields.collect())
     }
+}
+
+fn bytes_of(partial: &Partial) -> usize {
+    let length = |value: &Value| if let Value::String(text) = value { text.len() } else { 0 };
+    PARTIAL_BYTES + length(&partial.first.1) + length(&partial.last.1)
 }
 
 /// Takes `count` rows off one end of some rows, and with them all rows of their times. Returns them and the rest.
@@ -294,14 +337,38 @@ fn split(
     }
 }
 
-/// Like [`Grid::split`], for the times at some positions.
-fn windows<'a>(
-    grid: &'a Grid,
-    times: &'a [i64],
-    all: Range<usize>,
-) -> impl Iterator<Item = (i64, Range<usize>)> + 'a {
+/// Divides a piece by window. Returns the start of each window with its rows.
+fn windows<'a>(grid: &'a Grid, (rows, all): Piece<'a>) -> impl Iterator<Item = (i64, Piece<'a>)> {
     let first = all.start;
-    grid.split(&times[all]).map(move |(start, rows)| (start, first + rows.start..first + rows.end))
+    let parts = grid.split(&rows.times[all]);
+    parts.map(move |(start, range)| (start, (rows, first + range.start..first + range.end)))
+}
+
+/// Puts single rows together from bundles.
+struct Joiner<'a> {
+    bundles: &'a [Rows],
+    /// The time, the bundle and the position of every row, ascending.
+    places: Vec<(i64, u32, u32)>,
+}
+
+impl<'a> Joiner<'a> {
+    fn new(bundles: &'a [Rows]) -> Self {
+        let mut places = Vec::with_capacity(bundles.iter().map(Rows::len).sum());
+        for (bundle, rows) in (0..).zip(bundles) {
+            places.extend((0..).zip(&rows.times).map(|(row, time)| (*time, bundle, row)));
+        }
+        places.sort_unstable();
+        Self { bundles, places }
+    }
+
+    fn row(&self, time: i64) -> Rows {
+        let later = &self.places[self.places.partition_point(|place| place.0 < time)..];
+        let columns =
+            later.iter().take_while(|place| place.0 == time).flat_map(|(_, bundle, row)| {
+                self.bundles[*bundle as usize].range(*row as usize..*row as usize + 1).columns
+            });
+        Rows { times: vec![time], versions: vec![Version(0)], columns: columns.collect() }
+    }
 }
 
 /// The row that a selector picks among some rows of a column.
@@ -352,7 +419,7 @@ impl Size {
         self.rows += range.len();
         self.bytes += ROW_BYTES * range.len();
         for column in rows.columns {
-            let present = range.clone().filter(|row| column.present.get(*row));
+            let present = column.present.runs_in(range.clone()).flatten();
             let bytes = match &column.values {
                 Values::String(slots) => present.map(|row| VALUE_BYTES + slots[row].len()).sum(),
                 _ if column.present.is_all() => VALUE_BYTES * range.len(),
@@ -383,7 +450,6 @@ impl Size {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::Version;
 
     #[test]
     fn a_row_that_many_fields_pick_is_copied_once() {

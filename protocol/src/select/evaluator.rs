@@ -192,6 +192,11 @@ impl Evaluator {
         rows
     }
 
+    /// Like [`Self::selected`], for each bundle. Those that are then empty are left out.
+    pub(super) fn selected_bundles(&self, bundles: Vec<Rows>) -> Vec<Rows> {
+        bundles.into_iter().map(|it| self.selected(it)).filter(|it| !it.is_empty()).collect()
+    }
+
     /// Whether the rows at some positions have no versions and no gaps, and need not be merged or narrowed.
     pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
@@ -313,6 +318,26 @@ impl SeriesEvaluator {
             self.add_digest((rows, range));
         }
         fits
+    }
+
+    /// Whether [`Self::push_bundles`] may stand in for the next piece: the output reduces fields, and no row has to be tested.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn takes_bundles(&self) -> bool {
+        let Compiled { selection, answered, read, .. } = &*self.evaluator.compiled;
+        let reduces = matches!(selection.output, Output::Windows(_) | Output::Picked(_));
+        reduces && !self.filters && answered.len() == read.len()
+    }
+
+    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, at the cost of their values. [`Self::takes_bundles`] must hold.
+    #[doc(hidden)]
+    pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
+        if self.stop.is_some() {
+            return;
+        }
+        let bundles = self.evaluator.selected_bundles(bundles);
+        self.stop = self.collector.add_bundles(&self.evaluator.selection().output, &bundles);
+        bundles.iter().for_each(|it| self.add_digest((it.borrowed(), 0..it.len())));
     }
 
     /// Digests the rows of the last piece, as far as the answer has needed them.

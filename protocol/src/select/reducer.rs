@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The rows of an average table. A read that is interrupted repeats at most the work for one table.
-const TABLE_ROWS: usize = 1 << 20;
+pub(super) const TABLE_ROWS: usize = 1 << 20;
 /// Finding a series is as much work as adding this many rows.
 const SERIES_ROWS: usize = 64;
 
@@ -165,6 +165,29 @@ impl Reducer {
             self.add((rows.borrowed(), range), true, false);
         }
         self.add((kept.borrowed(), 0..kept.len()), false, true);
+    }
+
+    /// Whether [`Self::push_bundles`] may stand in for the next piece, because nothing depends on which values share a row.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn takes_bundles(&self) -> bool {
+        self.end.is_none() && self.series.as_ref().is_none_or(|series| !series.filters)
+    }
+
+    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, at the cost of their values. [`Self::takes_bundles`] must hold.
+    #[doc(hidden)]
+    pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
+        let Some(series) = self.series.as_mut().filter(|_| !self.has_declined) else { return };
+        let bundles = self.evaluator.selected_bundles(bundles);
+        // Where a table ends depends on the number of rows, and on the order in which its cells were added. Both must be those of the
+        // joined rows, because other owners may have the same values in that form.
+        let mut times = Vec::from_iter(bundles.iter().flat_map(|it| it.times.iter().copied()));
+        times.sort_unstable();
+        times.dedup();
+        series.rows += times.len();
+        if !times.is_empty() && self.locate(&times, 0..times.len()) {
+            bundles.iter().for_each(|it| self.add((it.borrowed(), 0..it.len()), true, true));
+        }
     }
 
     /// Like [`Self::push`] for the rows at some positions, without copying them. Returns false, and takes nothing, if they

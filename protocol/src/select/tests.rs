@@ -13,6 +13,7 @@ use crate::{
     schema::FieldType,
 };
 
+mod bundles;
 mod grid;
 mod tables;
 mod uneven;

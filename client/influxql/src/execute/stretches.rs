@@ -55,9 +55,12 @@ impl Lack {
         match self {
             Self::Rows(count) => *count = count.saturating_sub(rows.len()),
             Self::Values(fields) => {
-                for column in rows.columns.iter().filter(|column| column.present.any()) {
-                    fields.retain(|field| *field != (column.field, column.kind()));
-                }
+                // Columns ascend by field and type.
+                let has_value = |field: &(FieldId, FieldType)| {
+                    let at = rows.columns.binary_search_by_key(field, |it| (it.field, it.kind()));
+                    at.is_ok_and(|at| rows.columns[at].present.any())
+                };
+                fields.retain(|field| !has_value(field));
             }
         }
     }

@@ -1,13 +1,14 @@
 //! Copies the rows of one series together, out of the decoded columns of many fresh batches.
 //!
-//! Invariant: the rows keep the order of their pieces, and each has the version of its batch.
+//! Invariants: joined rows keep the order of their pieces, and each has the version of its batch. Pieces that would be mostly empty
+//! cells become bundles instead, which cost only their values.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use quorate_protocol::{
     batch::{Column, Presence, Values},
     id::Version,
-    rows::Rows,
+    rows::{Rows, sparse},
 };
 
 use super::{fresh_index::Shared, fresh_pieces::of};
@@ -23,6 +24,8 @@ pub(super) struct Source {
     pub(super) version: Version,
     pub(super) times: Arc<Shared<Vec<i64>>>,
     pub(super) columns: Vec<Arc<Shared<Column>>>,
+    /// Whether some column lacks a value.
+    has_gaps: bool,
 }
 
 impl Source {
@@ -33,7 +36,26 @@ impl Source {
         columns: impl Iterator<Item = Column>,
     ) -> Self {
         let columns = columns.map(|column| Shared::column(column, None)).collect();
-        Self { version, times: Shared::times(times, None), columns }
+        Self::shared(version, Shared::times(times, None), columns)
+    }
+
+    /// A source whose times and columns other reads may hold too.
+    pub(super) fn shared(
+        version: Version,
+        times: Arc<Shared<Vec<i64>>>,
+        columns: Vec<Arc<Shared<Column>>>,
+    ) -> Self {
+        let has_gaps = columns.iter().any(|column| !column.present.is_all());
+        Self { version, times, columns, has_gaps }
+    }
+
+    /// The ranges of some rows in which a column has values, each with its column.
+    fn runs(&self, rows: &Range<u32>) -> impl Iterator<Item = (&Column, Range<usize>)> {
+        let rows = rows.start as usize..rows.end as usize;
+        self.columns.iter().flat_map(move |column| {
+            let column: &Column = column;
+            column.present.runs_in(rows.clone()).map(move |run| (column, run))
+        })
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -52,11 +74,40 @@ pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone
         least = source.columns.first().map_or(least, |first| least.min(first.field.0));
         greatest = source.columns.last().map_or(greatest, |last| greatest.max(last.field.0));
     }
-    let exceeds = |fields: usize| len.saturating_mul(fields) > CELLS.max(GROWTH * cells);
-    let fields = pieces.flat_map(|(source, _)| source.columns.iter().map(|column| column.field));
+    let width = greatest.saturating_sub(least) as usize + 1;
+    let values = |(source, rows): SourceRows<'_>| match source.has_gaps {
+        true => source.runs(rows).map(|(_, run)| run.len()).sum(),
+        false => rows.len() * source.columns.len(),
+    };
+    let values = if width > sparse::FEW_FIELDS { pieces.clone().map(values).sum() } else { cells };
+    let exceeds = |fields: usize| {
+        sparse::is_sparse(len, fields, values)
+            || len.saturating_mul(fields) > CELLS.max(GROWTH * cells)
+    };
     // The ids of a measurement mostly lie close together, and then the fields need not be counted.
-    exceeds(greatest.saturating_sub(least) as usize + 1)
-        && exceeds(BTreeSet::from_iter(fields).len())
+    if !exceeds(width) {
+        return false;
+    }
+    let (mut fields, mut last) = (BTreeSet::new(), &[][..]);
+    let id = |column: &Arc<Shared<Column>>| column.field;
+    for (source, _) in pieces {
+        if !source.columns.iter().map(id).eq(last.iter().map(id)) {
+            fields.extend(source.columns.iter().map(id));
+            last = &source.columns;
+        }
+    }
+    exceeds(fields.len())
+}
+
+/// Merges the values of some pieces into bundles.
+pub(super) fn bundles<'a>(pieces: impl Iterator<Item = SourceRows<'a>>) -> Vec<Rows> {
+    let mut fields = sparse::Fields::default();
+    for (source, rows) in pieces {
+        for (column, run) in source.runs(rows) {
+            fields.add_values(column, run, |row| (source.times[row], source.version));
+        }
+    }
+    fields.into_bundles()
 }
 
 /// Concatenates rows of some sources. The result may have rows and columns without values.
@@ -164,6 +215,16 @@ mod tests {
             column
         };
         Source::new(Version(1), vec![1, 2], columns.iter().map(column))
+    }
+
+    #[test]
+    fn pieces_with_a_field_each_become_bundles_without_empty_cells() {
+        let values = [Some(Value::Integer(1)), Some(Value::Integer(2))];
+        let sources = Vec::from_iter((1..=40).map(|field| source(&[(field, values.clone())])));
+        let rows = [0..1, 1..2];
+        let pieces = sources.iter().zip(rows.iter().cycle());
+        assert!(is_sparse(pieces.clone()) && !is_sparse(pieces.clone().take(sparse::FEW_FIELDS)));
+        assert_eq!(bundles(pieces).iter().map(|it| it.len() * it.columns.len()).sum::<usize>(), 40);
     }
 
     #[test]

@@ -27,7 +27,7 @@ use super::{
     access::Access,
     fold_first::{fold_for_read, fold_overdue, is_decoded_too_often},
     fresh_index::{Found, FreshIndex, Round, Series, rows_of},
-    fresh_join::{Source, is_sparse, join},
+    fresh_join::{Source, bundles, is_sparse, join},
     fresh_pieces::{Piece, Pieces, time_range, within},
     fresh_search::Search,
     memory::{CACHE_BYTES, Lease},
@@ -97,25 +97,16 @@ impl FreshRows {
         let near = series.pieces.near(times);
         let mut pieces = Vec::with_capacity(near.len());
         pieces.extend(near.iter().filter_map(piece));
-        // Usually the pieces do not overlap, so there is one part.
-        let apart = pieces.chunk_by(|((_, last), ..), ((first, _), ..)| last < first);
-        let mut parts = Vec::new();
-        for mut rest in apart {
-            let mut count = rest.len();
-            while !rest.is_empty() {
-                let taken = rest[..count].iter().map(|(_, source, rows)| (*source, rows));
-                if count > 1 && is_sparse(taken.clone()) {
-                    count /= 2;
-                    continue;
-                }
-                let mut rows = join(taken);
-                if let Some(deletions) = &self.deletions {
-                    deletions.apply(&series.key, &mut rows);
-                }
-                parts.push(rows);
-                rest = &rest[count..];
-                count = rest.len().min(2 * count);
-            }
+        let all = pieces.iter().map(|(_, source, rows)| (*source, rows));
+        let mut parts = if is_sparse(all.clone()) {
+            bundles(all)
+        } else {
+            // Usually the pieces do not overlap, so there is one part.
+            let apart = pieces.chunk_by(|((_, last), ..), ((first, _), ..)| last < first);
+            apart.map(|some| join(some.iter().map(|(_, source, rows)| (*source, rows)))).collect()
+        };
+        if let Some(deletions) = &self.deletions {
+            parts.iter_mut().for_each(|rows| _ = deletions.apply(&series.key, rows));
         }
         parts
     }
@@ -300,7 +291,9 @@ impl Attempt {
                 let (version, times) =
                     (part.entry.batch.header().part.version, Arc::clone(&part.times));
                 match part.columns(scope, &access.store.reads().indexed) {
-                    Some(columns) => sources[number] = Some(Source { version, times, columns }),
+                    Some(columns) => {
+                        sources[number] = Some(Source::shared(version, times, columns))
+                    }
                     None => others.push(Arc::clone(&part.entry)),
                 }
                 left -= 1;

@@ -233,6 +233,29 @@ impl Consumer for Encoding {
         true
     }
 
+    fn takes_bundles(&self) -> bool {
+        let Evaluating { reducer, series, .. } = &self.evaluating;
+        self.backlog.is_empty()
+            && match reducer {
+                Some(reducer) => reducer.takes_bundles(),
+                None => series.as_ref().is_none_or(SeriesEvaluator::takes_bundles),
+            }
+    }
+
+    fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut Ready<Bytes>) -> bool {
+        match &mut self.evaluating {
+            Evaluating { reducer: Some(reducer), .. } => {
+                reducer.push_bundles(bundles);
+                reducer.wants_rows()
+            }
+            Evaluating { series: Some(series), .. } => {
+                series.push_bundles(bundles);
+                !series.is_done()
+            }
+            Evaluating { .. } => false,
+        }
+    }
+
     fn take_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> Option<bool> {
         match &mut self.evaluating {
             _ if !self.backlog.is_empty() => None,

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{Config, ScanError, Selecting, ShardStore, TimeSlice};
 
-type Model = BTreeMap<Bytes, Rows>;
+pub(super) type Model = BTreeMap<Bytes, Rows>;
 
 fn model(batches: impl Iterator<Item = EncodedBatch>) -> Model {
     let mut parts: BTreeMap<Bytes, Vec<Rows>> = BTreeMap::new();
@@ -83,7 +83,11 @@ fn in_spent_time_slices(store: &ShardStore, evaluator: &Evaluator) -> (Vec<Serie
 }
 
 /// The entries of a selection by group, as the store gives them in such turns.
-fn tables(store: &ShardStore, evaluator: &Evaluator, time_slice: fn() -> TimeSlice) -> Vec<Bytes> {
+pub(super) fn tables(
+    store: &ShardStore,
+    evaluator: &Evaluator,
+    time_slice: fn() -> TimeSlice,
+) -> Vec<Bytes> {
     let access = store.access(SHARD).unwrap();
     let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
     let mut entries = Vec::new();
@@ -93,7 +97,7 @@ fn tables(store: &ShardStore, evaluator: &Evaluator, time_slice: fn() -> TimeSli
     entries
 }
 
-fn expected_tables(model: &Model, evaluator: &Evaluator) -> Vec<u8> {
+pub(super) fn expected_tables(model: &Model, evaluator: &Evaluator) -> Vec<u8> {
     let (mut reducer, mut entries) = (Reducer::new(evaluator).unwrap(), Vec::new());
     for (key, rows) in model {
         reducer.begin(key.clone());

@@ -6,10 +6,16 @@ use quorate_protocol::{
     frame::MAX_PAYLOAD,
     id::{FieldId, Version},
     point::{MAX_STRING_LEN, Point},
+    select::{Evaluator, Grid, Grouping, Output, Pick, Selection, Selector},
 };
 
-use super::support::{Content, Journal, SHARD, add_rows, assert_content, fold, open, scratch};
-use crate::{AggregateFilter, Config, ScanFilter};
+use super::{
+    select::{answers, expected, expected_tables, model_of, tables},
+    support::{
+        Content, Journal, SHARD, add_rows, assert_content, batch, cell, fold, open, scratch,
+    },
+};
+use crate::{AggregateFilter, Config, ScanFilter, TimeSlice};
 
 /// A string for each time, field and length.
 fn texts(version: u64, values: impl IntoIterator<Item = (i64, u32, usize)>) -> EncodedBatch {
@@ -59,6 +65,49 @@ fn long_strings_among_short_ones_are_read_in_items_that_fit_into_frames() {
             }
             assert_eq!(windows, 1_005);
             fold(&store, SHARD).unwrap();
+        }
+    }
+}
+
+#[test]
+fn sparse_fields_are_reduced_alike_in_fresh_rows_and_in_runs() {
+    let dir = scratch();
+    let config = Config { block_rows: 32, ..Config::default() };
+    let (store, mut journal) = (open(config, dir.path()), Journal::default());
+    let selections = [Grid::WHOLE, Grid::new(70, 3)].into_iter().flat_map(|grid| {
+        let named = Vec::from_iter((0..60).map(|n| format!("f{n}").into()));
+        let picks =
+            [(Selector::Last, named), (Selector::Max, Vec::new())].map(|(selector, fields)| {
+                Output::Picked(Pick { selector, fields, grid: grid.clone() })
+            });
+        let outputs = picks.into_iter().chain([Output::Windows(grid.clone())]);
+        let by_series =
+            outputs.map(|output| Selection { output, from: 20, ..Selection::default() });
+        let grouping = Grouping { sums: true, ..Grouping::new(grid, Vec::new()) };
+        by_series.chain([Selection::default().grouped(grouping)])
+    });
+    let evaluators =
+        Vec::from_iter(selections.map(|it| Evaluator::new(it).unwrap().with_digest(Some(5))));
+    for version in 1..5_i64 {
+        // Each write overlaps the earlier ones, shares some times with them, and replaces some of their values.
+        let one =
+            |n: i64| cell((n % 2) as u16, n * version % 401, (n / 2 * 7 % 60) as u8, n + version);
+        let cells = Vec::from_iter((0..300).map(one));
+        journal.append(&store, SHARD, batch(SHARD, version.cast_unsigned(), &cells));
+        if version % 2 == 0 {
+            fold(&store, SHARD).unwrap();
+        }
+        let model = model_of(&journal);
+        for evaluator in &evaluators {
+            if evaluator.selection().grouping.is_some() {
+                let found = tables(&store, evaluator, TimeSlice::default).concat();
+                assert!(found == expected_tables(&model, evaluator), "{evaluator:?}");
+            } else {
+                assert!(
+                    answers(&store, evaluator, None) == expected(&model, evaluator),
+                    "{evaluator:?}"
+                );
+            }
         }
     }
 }

@@ -367,15 +367,7 @@ fn spread(values: Values, present: &Presence) -> Values {
 /// The present values only, ready to encode.
 pub(crate) fn squeeze(column: &Column) -> Values {
     let mut values = Values::with_capacity(column.kind(), column.present.count());
-    let mut row = 0;
-    while row < column.present.len() {
-        let start = row;
-        while row < column.present.len() && column.present.get(row) {
-            row += 1;
-        }
-        values.extend(&column.values, start..row);
-        row += 1;
-    }
+    column.present.runs().for_each(|run| values.extend(&column.values, run));
     values
 }
 

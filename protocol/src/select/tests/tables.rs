@@ -72,7 +72,7 @@ fn merge(known: &mut Partial, other: &Partial) {
     }
 }
 
-fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
+pub(super) fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
     let tags = prop::sample::subsequence(vec!["zone", "host", "rack"], 0..3);
     let selectors =
         prop_oneof![Just(Vec::new()), prop::sample::subsequence(SELECTORS.to_vec(), 1..5)];
