@@ -279,7 +279,7 @@ mod tests {
         };
         assert!(searched(&|| Rows::merge(vec![rows.clone()]).len(), ROWS) < ROWS / 8);
         assert!(searched(&|| rows.select(&[FieldId(1)]).len(), ROWS - 10) < ROWS / 8);
-        let flags = Vec::from_iter((0..ROWS).map(|row| row % 2 == 0));
+        let flags = Vec::from_iter((0..ROWS).map(|row| row % 2 == 1));
         assert!(searched(&|| rows.filter(&flags).len(), ROWS / 2) < 4 * ROWS);
         let one_by_one = || (0..ROWS).map(|row| rows.range(row..row + 1).len()).sum();
         assert!(searched(&one_by_one, ROWS) < 4 * ROWS);
