@@ -3,19 +3,19 @@
 //! Invariant: the result is a function of the set of winners (per time and field the highest
 //! (version, canonical value)) and of nothing else, which makes merging associative, commutative
 //! and idempotent. Rows exist for the (time, version) pairs among the winners.
+//! Beside its result, a merge takes memory only in proportion to the cells of its parts.
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    collections::{BTreeSet, BinaryHeap},
     ops::Range,
 };
 
 use super::Rows;
 use crate::{
     batch::{Column, Presence, Values},
-    id::{FieldId, Version},
+    id::Version,
     point::ValueRef,
-    schema::FieldType,
 };
 
 /// The cells of one step of a merge, unless the rows of a single time have more.
@@ -23,12 +23,21 @@ pub(super) const STEP_CELLS: usize = 1 << 20;
 /// A merge takes several steps only if its result would have this many times the cells of its parts.
 const GROWTH: usize = 4;
 
-/// Where rows of the result come from.
-enum Source {
-    /// Whole rows of one part. Parts mostly overlap in a few rows only, so these are many.
-    Rows { part: u32, rows: Range<usize> },
-    /// One row, each column from a place of its own: `cells[at..at + columns]`.
-    Cells { at: usize },
+/// Whole rows of one part. Parts mostly overlap in a few rows only, so these are many.
+struct Taken {
+    part: u32,
+    rows: Range<usize>,
+    /// The position of the first row in the result.
+    at: usize,
+}
+
+/// A value that has won its field among several rows of one time.
+#[derive(Clone, Copy)]
+struct Winner<'a> {
+    column: &'a Column,
+    row: u32,
+    /// The position of its row in the result.
+    at: u32,
 }
 
 /// A row of a part that takes part in the general merge; orders by (time, version).
@@ -67,11 +76,13 @@ pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
         (Some(last), Some(first)) => last < first,
         _ => true,
     };
-    if parts.windows(2).all(apart) && parts.iter().all(once) {
-        return concat(parts);
+    let is_in_order = parts.windows(2).all(apart) && parts.iter().all(once);
+    if is_in_order && let [only] = &mut parts[..] {
+        return tidy(std::mem::take(only));
     }
     let columns = Columns::of(&parts);
-    columns.gather(&parts, Plan::of(&parts, &columns))
+    let plan = if is_in_order { Plan::in_order(&parts) } else { Plan::of(&parts, &columns) };
+    columns.gather(plan)
 }
 
 /// The times at which the second and the later steps of a merge begin.
@@ -94,29 +105,6 @@ pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
     cuts
 }
 
-/// Joins parts that follow each other in time, and have every time once.
-fn concat(mut parts: Vec<Rows>) -> Rows {
-    if parts.len() == 1
-        && let Some(only) = parts.pop()
-    {
-        return tidy(only);
-    }
-    let columns = Columns::of(&parts);
-    let len = parts.iter().map(Rows::len).sum();
-    let mut out = columns.empty(len);
-    for (index, part) in parts.iter().enumerate() {
-        out.times.extend_from_slice(&part.times);
-        out.versions.extend_from_slice(&part.versions);
-        for (column, from) in out.columns.iter_mut().zip(&columns.index[index]) {
-            match from.map(|from| &part.columns[from]) {
-                Some(from) => column.extend(from, 0..part.len()),
-                None => (0..part.len()).for_each(|_| column.push_absent()),
-            }
-        }
-    }
-    tidy(out)
-}
-
 /// Drops columns without values and rows without fields.
 fn tidy(mut rows: Rows) -> Rows {
     rows.columns.retain(|column| column.present.any());
@@ -127,94 +115,106 @@ fn tidy(mut rows: Rows) -> Rows {
     if rows.columns.iter().any(|column| column.present.is_all()) {
         return rows;
     }
-    let fields: Vec<FieldId> = rows.columns.iter().map(|column| column.field).collect();
-    rows.select(&fields)
+    let mut has_field = Presence::none(rows.len());
+    rows.columns.iter().for_each(|column| has_field.union(&column.present));
+    if has_field.is_all() {
+        return rows;
+    }
+    rows.filter(&Vec::from_iter((0..rows.len()).map(|row| has_field.get(row))))
 }
 
 /// The columns of the result and where each part has them.
-struct Columns {
-    heads: Vec<(FieldId, FieldType, bytes::Bytes)>,
-    /// Per part, per column of the result: the column of the part.
-    index: Vec<Vec<Option<usize>>>,
+struct Columns<'a> {
+    /// Per column of the result: the parts that have it, each with its own column.
+    holders: Vec<Vec<(u32, &'a Column)>>,
+    /// Per part, per column of the part: the column of the result.
+    places: Vec<Vec<usize>>,
 }
 
-impl Columns {
-    fn of(parts: &[Rows]) -> Self {
-        let mut heads: BTreeMap<(FieldId, FieldType), &bytes::Bytes> = BTreeMap::new();
-        for column in parts.iter().flat_map(|part| &part.columns) {
-            let name = heads.entry((column.field, column.kind())).or_insert(&column.name);
-            // One field has one name; this only keeps the result independent of the order.
-            *name = (*name).min(&column.name);
-        }
-        let heads: Vec<_> =
-            heads.into_iter().map(|((id, kind), name)| (id, kind, name.clone())).collect();
-        let index = |part: &Rows| {
-            let mut index = vec![None; heads.len()];
-            for (at, column) in part.columns.iter().enumerate() {
-                let key = (column.field, column.kind());
-                index[heads.partition_point(|(id, kind, _)| (*id, *kind) < key)].get_or_insert(at);
-            }
-            index
-        };
-        let index = parts.iter().map(index).collect();
-        Self { heads, index }
-    }
-
-    fn empty(&self, rows: usize) -> Rows {
-        let column = |(field, kind, name): &(FieldId, FieldType, bytes::Bytes)| Column {
-            field: *field,
-            name: name.clone(),
-            present: Presence::all(0),
-            values: Values::with_capacity(*kind, rows),
-        };
-        Rows {
-            times: Vec::with_capacity(rows),
-            versions: Vec::with_capacity(rows),
-            columns: self.heads.iter().map(column).collect(),
-        }
+impl<'a> Columns<'a> {
+    fn of(parts: &'a [Rows]) -> Self {
+        let key = |column: &Column| (column.field, column.kind());
+        let mut keys = BTreeSet::new();
+        keys.extend(parts.iter().flat_map(|part| &part.columns).map(key));
+        let keys = Vec::from_iter(keys);
+        let mut holders = vec![Vec::new(); keys.len()];
+        let places = (0_u32..).zip(parts).map(|(part, rows)| {
+            let place = |column| {
+                let at = keys.partition_point(|other| *other < key(column));
+                holders[at].push((part, column));
+                at
+            };
+            rows.columns.iter().map(place).collect()
+        });
+        let places = places.collect();
+        Self { holders, places }
     }
 
     /// Builds the result column by column.
-    fn gather(&self, parts: &[Rows], Plan { times, versions, sources, cells }: Plan) -> Rows {
-        let mut out = self.empty(times.len());
-        for (at, column) in out.columns.iter_mut().enumerate() {
-            for source in &sources {
-                let (part, rows) = match source {
-                    Source::Rows { part, rows } => (Some(*part), rows.clone()),
-                    Source::Cells { at: start } => match cells[start + at] {
-                        Some((part, row)) => (Some(part), row as usize..row as usize + 1),
-                        None => (None, 0..1),
-                    },
-                };
-                let from = part.and_then(|part| {
-                    Some(&parts[part as usize].columns[self.index[part as usize][at]?])
-                });
-                match from {
-                    Some(from) => column.extend(from, rows),
-                    None => rows.for_each(|_| column.push_absent()),
+    fn gather(&self, Plan { times, versions, taken, winners, .. }: Plan<'_>) -> Rows {
+        let (mut of_part, mut columns) = (vec![None; self.places.len()], Vec::new());
+        let mut winners = winners.into_iter();
+        for holders in &self.holders {
+            // One field has one name; the least only keeps the result independent of the order.
+            let Some((_, head)) = holders.iter().min_by_key(|(_, it)| &it.name) else { continue };
+            let values = Values::with_capacity(head.kind(), times.len());
+            let (field, name) = (head.field, head.name.clone());
+            let mut column = Column { field, name, present: Presence::all(0), values };
+            let mut put = |at: usize, from: &Column, rows: Range<usize>| {
+                if column.present.len() < at {
+                    column.pad(at);
+                }
+                column.extend(from, rows);
+            };
+            holders.iter().for_each(|(part, own)| of_part[*part as usize] = Some(*own));
+            let mut taken = taken.iter().peekable();
+            for winner in winners.next().into_iter().flatten().map(Some).chain([None]) {
+                let is_before = |it: &&Taken| winner.is_none_or(|won| it.at < won.at as usize);
+                while let Some(Taken { part, rows, at }) = taken.next_if(is_before) {
+                    of_part[*part as usize].into_iter().for_each(|it| put(*at, it, rows.clone()));
+                }
+                if let Some(Winner { column, row, at }) = winner {
+                    put(at as usize, column, row as usize..row as usize + 1);
                 }
             }
+            holders.iter().for_each(|(part, _)| of_part[*part as usize] = None);
+            if column.present.any() {
+                column.pad(times.len());
+                columns.push(column);
+            }
         }
-        out.times = times;
-        out.versions = versions;
-        tidy(out)
+        tidy(Rows { times, versions, columns })
     }
 }
 
 /// The rows of the result, and where their values come from.
 #[derive(Default)]
-struct Plan {
+struct Plan<'a> {
     times: Vec<i64>,
     versions: Vec<Version>,
-    sources: Vec<Source>,
-    cells: Vec<Option<(u32, u32)>>,
+    taken: Vec<Taken>,
+    /// Per column of the result, ascending by row. It is empty until a time is decided field by field, and so is `best`.
+    winners: Vec<Vec<Winner<'a>>>,
+    /// Per column of the result: the best value so far of the time that is being decided.
+    best: Vec<Option<(Entry, &'a Column)>>,
+    /// The columns that have a value in `best`.
+    contested: Vec<usize>,
 }
 
-impl Plan {
+impl<'a> Plan<'a> {
+    /// Joins parts that follow each other in time, and have every time once.
+    fn in_order(parts: &[Rows]) -> Self {
+        let rows = parts.iter().map(Rows::len).sum();
+        let (times, versions) = (Vec::with_capacity(rows), Vec::with_capacity(rows));
+        let mut plan = Self { times, versions, ..Self::default() };
+        stretches(parts).for_each(|first| plan.take(parts, first, first.end as usize));
+        plan
+    }
+
     /// Decides every row of the result, with a k-way merge that takes many rows at a time where it can.
-    fn of(parts: &[Rows], columns: &Columns) -> Self {
+    fn of(parts: &'a [Rows], columns: &Columns<'_>) -> Self {
         let is_complete = |part: &Rows| {
-            part.columns.len() == columns.heads.len()
+            part.columns.len() == columns.holders.len()
                 && part.columns.iter().all(|column| column.present.is_all())
         };
         let complete: Vec<bool> = parts.iter().map(is_complete).collect();
@@ -241,36 +241,53 @@ impl Plan {
 
     /// Takes `count` whole rows, beginning with `first`.
     fn take(&mut self, parts: &[Rows], first: Entry, count: usize) {
-        let (of, new) =
-            (&parts[first.part as usize], first.row as usize..first.row as usize + count);
-        self.times.extend_from_slice(&of.times[new.clone()]);
-        self.versions.extend_from_slice(&of.versions[new.clone()]);
-        match self.sources.last_mut() {
-            Some(Source::Rows { part, rows }) if (*part, rows.end) == (first.part, new.start) => {
-                rows.end = new.end;
-            }
-            _ => self.sources.push(Source::Rows { part: first.part, rows: new }),
+        let (of, at) = (&parts[first.part as usize], self.times.len());
+        let rows = first.row as usize..first.row as usize + count;
+        self.times.extend_from_slice(&of.times[rows.clone()]);
+        self.versions.extend_from_slice(&of.versions[rows.clone()]);
+        let ends = |last: &Taken| (last.part, last.rows.end, last.at + last.rows.len());
+        match self.taken.last_mut() {
+            Some(last) if ends(last) == (first.part, rows.start, at) => last.rows.end = rows.end,
+            _ => self.taken.push(Taken { part: first.part, rows, at }),
         }
     }
 
     /// Decides one time field by field. `group` has all rows of that time, in ascending order of version.
-    fn resolve(&mut self, parts: &[Rows], columns: &Columns, group: &[Entry]) {
+    fn resolve(&mut self, parts: &'a [Rows], columns: &Columns<'_>, group: &[Entry]) {
         if let [only, others @ ..] = group
             && others.iter().all(|other| is_twin(parts, columns, *only, *other))
         {
             return self.take(parts, *only, 1);
         }
-        let winners: Vec<Option<Entry>> =
-            (0..columns.heads.len()).map(|at| winner(parts, columns, at, group)).collect();
-        for row in group.chunk_by(|a, b| a.version == b.version) {
-            let version = row[0].version;
-            let wins = |entry: &Option<Entry>| entry.filter(|entry| entry.version == version);
-            if winners.iter().any(|entry| wins(entry).is_some()) {
-                self.times.push(row[0].time);
-                self.versions.push(version);
-                self.sources.push(Source::Cells { at: self.cells.len() });
-                self.cells.extend(winners.iter().map(|w| wins(w).map(|w| (w.part, w.row))));
+        self.winners.resize_with(columns.holders.len(), Vec::new);
+        self.best.resize(columns.holders.len(), None);
+        // A version can win only the fields that no later one has, so the latest goes first.
+        for entry in group.iter().rev() {
+            let part = entry.part as usize;
+            for (column, &place) in parts[part].columns.iter().zip(&columns.places[part]) {
+                let Some(new) = column.get(entry.row as usize) else { continue };
+                match self.best[place] {
+                    None => self.contested.push(place),
+                    Some((old, of)) if old.version == entry.version => {
+                        let is_less = |old| new.canonical_cmp(old).is_le();
+                        if of.get(old.row as usize).is_some_and(is_less) {
+                            continue;
+                        }
+                    }
+                    Some(_) => continue,
+                }
+                self.best[place] = Some((*entry, column));
             }
+        }
+        for place in self.contested.drain(..).rev() {
+            let Some((entry, column)) = self.best[place].take() else { continue };
+            if self.times.last().zip(self.versions.last()) != Some((&entry.time, &entry.version)) {
+                self.times.push(entry.time);
+                self.versions.push(entry.version);
+            }
+            // Rows are counted in u32 throughout.
+            let at = self.times.len() as u32 - 1;
+            self.winners[place].push(Winner { column, row: entry.row, at });
         }
     }
 }
@@ -301,40 +318,19 @@ fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i6
     (0..times.len()).take_while(wins).count()
 }
 
-/// What a row has in a column of the result.
-#[inline]
-fn value<'a>(
-    parts: &'a [Rows],
-    columns: &Columns,
-    at: usize,
-    entry: Entry,
-) -> Option<ValueRef<'a>> {
-    let column = columns.index[entry.part as usize][at]?;
-    parts[entry.part as usize].columns[column].get(entry.row as usize)
-}
-
 /// Whether two rows of one time are the same, as when a write has also come by a hint or a repair.
-fn is_twin(parts: &[Rows], columns: &Columns, one: Entry, other: Entry) -> bool {
-    let is_same = |at| match (value(parts, columns, at, one), value(parts, columns, at, other)) {
+fn is_twin(parts: &[Rows], columns: &Columns<'_>, one: Entry, other: Entry) -> bool {
+    let values = |entry: Entry| {
+        let of = &parts[entry.part as usize];
+        of.columns.iter().map(move |column| column.get(entry.row as usize))
+    };
+    let is_same = |pair: (Option<ValueRef<'_>>, Option<ValueRef<'_>>)| match pair {
         (Some(one), Some(other)) => one.canonical_cmp(other).is_eq(),
         (one, other) => one.is_none() && other.is_none(),
     };
-    one.version == other.version && (0..columns.heads.len()).all(is_same)
-}
-
-/// The entry among rows of one time that wins a column.
-fn winner(parts: &[Rows], columns: &Columns, at: usize, group: &[Entry]) -> Option<Entry> {
-    let mut best: Option<(Entry, ValueRef<'_>)> = None;
-    for entry in group {
-        let Some(new) = value(parts, columns, at, *entry) else { continue };
-        let better = best.is_none_or(|(old, old_value)| {
-            entry.version.cmp(&old.version).then_with(|| new.canonical_cmp(old_value)).is_gt()
-        });
-        if better {
-            best = Some((*entry, new));
-        }
-    }
-    best.map(|(entry, _)| entry)
+    one.version == other.version
+        && columns.places[one.part as usize] == columns.places[other.part as usize]
+        && values(one).zip(values(other)).all(is_same)
 }
 
 pub(super) fn collapse(rows: Rows) -> Rows {

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::point::Value;
+use crate::{id::FieldId, point::Value};
 
 /// Winners by (time, field).
 type Model = BTreeMap<(i64, u32), (u64, Value)>;
