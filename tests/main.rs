@@ -36,6 +36,7 @@ mod command {
 
 /// The promises to earlier releases.
 mod compatibility {
+    mod oversized;
     mod released_paths;
     mod releases;
     mod upgrade;

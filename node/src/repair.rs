@@ -11,6 +11,7 @@
 //! - [`narrow`] finds where two copies differ, [`reconcile`] asks for the digests, and [`fetch`] pulls the rows.
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
+//! - [`oversized`] ends the marks for blocks that only looked damaged.
 //! - [`rebuild`] refills shards, beginning with [`bulk`], and [`accepted_loss`] records those that it cannot.
 //! - [`hint_limit`] keeps repairs from overtaking hints that have a rate limit.
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
@@ -33,6 +34,7 @@ pub(crate) mod lost;
 pub(crate) mod marks;
 pub(crate) mod moves;
 mod narrow;
+pub(crate) mod oversized;
 mod pause;
 mod priority;
 pub(crate) mod pull_if_different;

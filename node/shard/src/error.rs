@@ -87,6 +87,11 @@ pub enum ShardError {
          upgrade the reader, or ask for fewer fields"
     )]
     PointOfManyWrites(ShardId),
+    /// A new block has failed the checks of a reader, so its run was not made live. The shard is unchanged.
+    #[error(
+        "a new block was not stored, because it could not be read again ({0}); please report this bug"
+    )]
+    UnreadableBlock(String),
     /// The file of a shard has changed while it was being sent.
     #[error("the file of shard {0} has changed during its transfer; begin again")]
     ImageChanged(ShardId),

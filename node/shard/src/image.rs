@@ -23,8 +23,8 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 pub use self::receive::{ImageHome, Incoming};
 use super::{
-    DigestFilter, Inner, ScanError, ShardError, ShardStore, format::directory::io_error,
-    store::slot::Slot, verify::image::BlockCheck,
+    DigestFilter, Inner, ScanError, ShardError, ShardStore, VerifyReport,
+    format::directory::io_error, store::slot::Slot, verify::image::BlockCheck,
 };
 use crate::lmdb;
 
@@ -49,14 +49,19 @@ impl ShardStore {
         let Some(slot) = slot else { return Ok(None) };
         let Some((stamp, highest_version)) = inner.finished_file(&slot)? else { return Ok(None) };
         let sum = checksum(&inner.open.path(shard).join(DATA));
-        let checked = sum.and_then(|sum| Ok((sum, inner.has_intact_blocks(&slot)?)));
+        let checked = sum.and_then(|sum| Ok((sum, inner.check_blocks(&slot)?)));
         let digests = self.digest(shard, DigestFilter::default());
         // A file that has changed meanwhile explains any failure.
         if inner.finished_file(&slot)? != Some((stamp, highest_version)) {
             return Ok(None);
         }
-        let ((bytes, checksum), is_intact) = checked?;
-        if !is_intact {
+        let ((bytes, checksum), report) = checked?;
+        if report.oversized > 0 {
+            // No receiver would take the file, so the shard travels as rows until it is rewritten.
+            inner.note_oversized(&slot);
+            return Ok(None);
+        }
+        if !report.is_good() {
             inner.note_damaged_blocks(shard);
             let (path, why) = (inner.open.path(shard), "a block is damaged");
             return Err(ShardError::BadDirectory { path, why }.into());
@@ -116,7 +121,7 @@ impl Inner {
 
     /// Checks a shard's file as its receiver will, so that no backup keeps a file that cannot be restored. Damaged
     /// tables are an error. The shard is pinned anew for each page, so that a compaction can replace the file.
-    fn has_intact_blocks(&self, slot: &Slot) -> Result<bool, ShardError> {
+    fn check_blocks(&self, slot: &Slot) -> Result<VerifyReport, ShardError> {
         let pin = || self.open.pin(slot.id)?.ok_or(ShardError::Gone(slot.id));
         let tables = pin()?.check_for_image();
         tables.map_err(|error| self.stop_if_damaged(slot, error))?;
@@ -126,7 +131,7 @@ impl Inner {
                 return Err(ShardError::Closed);
             }
             if let Some(report) = blocks.step(&pin()?.env)? {
-                return Ok(report.is_good());
+                return Ok(report);
             }
         }
     }

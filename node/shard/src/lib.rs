@@ -46,7 +46,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -192,6 +192,9 @@ struct Inner {
     highest_version: AtomicU64,
     /// The format that new runs get.
     format: AtomicU32,
+    /// The most cells of a new block. Only tests lower it.
+    most_cells: AtomicUsize,
+    oversized: damage::oversized::Findings,
     /// The last journal record that any shard had folded when the store was opened.
     found_applied: Sequence,
     released: watch::Sender<Sequence>,

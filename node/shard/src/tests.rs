@@ -1,5 +1,11 @@
 //! Behaviour of the whole store, against a naive model of it.
 
+#[path = "../../../tests/harness/fuzz/allocator.rs"]
+#[allow(unreachable_pub, reason = "it is public where it comes from")]
+mod allocator;
+#[path = "../../../tests/harness/archive.rs"]
+#[allow(unreachable_pub, reason = "it is public where it comes from")]
+mod archive;
 #[path = "../../../tests/harness/bad_disk.rs"]
 #[allow(unreachable_pub, reason = "it is public where it comes from")]
 mod bad_disk;
@@ -23,22 +29,29 @@ mod list;
 mod many;
 mod model;
 pub(super) mod naive;
+mod oversized;
 mod overwrites;
 mod purge;
 mod race;
 mod readers;
+mod refusals;
 mod reset;
 mod reuse;
 mod room;
 pub(super) mod rules;
 mod select;
 mod series_cache;
+mod skew;
 mod slices;
 mod small_merges;
 pub(super) mod support;
 mod transfer;
+mod uneven;
 mod unread;
 mod unreadable;
 mod usage;
 mod vectors;
 mod waits;
+
+#[global_allocator]
+static ALLOCATOR: allocator::Counting = allocator::Counting;

@@ -20,6 +20,7 @@ use self::{
 };
 use super::{
     ShardStore,
+    build::work::Work,
     error::ShardError,
     format::{checksum, directory, index::set::IdSet, state},
     store::handle::NAMES,
@@ -164,6 +165,9 @@ impl Verification {
         let (done, inner) = (self.step(store), &store.inner);
         let Some(slot) = inner.slot(self.shard) else { return done };
         let done = done.map_err(|error| inner.stop_if_damaged(&slot, error))?;
+        if done.as_ref().is_some_and(|report| report.oversized > 0) {
+            inner.note_oversized(&slot);
+        }
         let problems = done.as_ref().map_or(&[][..], |report| &report.problems);
         if problems.iter().any(|problem| problem.kind.is_of_tables()) {
             let path = inner.open.path(self.shard);
@@ -248,6 +252,18 @@ impl ShardStore {
         let (verification, done) = next.await?;
         Ok((verification, done?))
     }
+}
+
+/// Verifies the shard of a compaction, which keeps all others from changing its runs meanwhile.
+pub(crate) fn is_intact(work: Work<'_>) -> Result<bool, ShardError> {
+    read_through(&work.shard.path, 0, u64::MAX)?;
+    work.shard.audit()?;
+    let mut progress = Progress::default();
+    while !progress.step(&work.shard.env, &|run| work.shard.is_building(run))? {
+        work.check_cancelled()?;
+        work.yield_cpu();
+    }
+    Ok(progress.report.is_good())
 }
 
 /// Verifies the directory of a shard that no process has open, and changes nothing in it. This call blocks.

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Pause after a mark could not be written.
-const RETRY: Duration = Duration::from_secs(5);
+pub(super) const RETRY: Duration = Duration::from_secs(5);
 
 /// The result of marking one loss.
 enum Kept {

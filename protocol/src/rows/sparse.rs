@@ -6,11 +6,16 @@
 //! Invariant: bundles have the same winning values as [`Rows::merge`] gives, and cost time and memory for these values alone.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, BinaryHeap, binary_heap::PeekMut},
     ops::Range,
 };
 
-use super::{Column, Rows, RowsRef, merge::STEP_CELLS};
+use super::{
+    Column, Rows, RowsRef,
+    cut::{Cutter, Size},
+    merge::STEP_CELLS,
+};
 use crate::{
     batch::MAX_CELLS,
     id::{FieldId, Version},
@@ -31,17 +36,54 @@ pub const fn is_sparse(rows: usize, fields: usize, values: usize) -> bool {
 /// Whether the parts would be sparse in one piece.
 #[must_use]
 pub fn are_sparse(parts: &[Rows]) -> bool {
+    sparse_cells(parts).is_some()
+}
+
+/// The cells that the parts would have in one piece, if they would be sparse in it.
+#[must_use]
+pub fn sparse_cells(parts: &[Rows]) -> Option<usize> {
     let ids = |part: &Rows| Vec::from_iter(part.columns.iter().map(|column| column.field));
     let is_alike = |a: &Rows, b: &Rows| {
         a.columns.iter().map(|it| it.field).eq(b.columns.iter().map(|it| it.field))
     };
     let layouts = parts.chunk_by(is_alike).map(|alike| &alike[0]);
     if layouts.clone().map(|part| part.columns.len()).sum::<usize>() <= FEW_FIELDS {
-        return false;
+        return None;
     }
     let fields = BTreeSet::from_iter(layouts.flat_map(ids)).len();
     let values = parts.iter().flat_map(|part| &part.columns).map(|it| it.present.count()).sum();
-    is_sparse(parts.iter().map(Rows::len).sum(), fields, values)
+    let rows = parts.iter().map(Rows::len).sum();
+    is_sparse(rows, fields, values).then(|| rows.saturating_mul(fields))
+}
+
+/// Cuts parts whose times may overlap into spans of time, which together cover all times. The rows of all parts in a span stay
+/// within the limit, unless they have a single time.
+#[must_use]
+pub fn time_spans(parts: &[Rows], limit: Size) -> Vec<Range<i64>> {
+    let size = |part: &Rows, rows| part.borrowed().size(rows);
+    let (mut spans, mut start) = (Vec::new(), i64::MIN);
+    if !parts.iter().fold(Size::default(), |sum, it| sum + size(it, 0..it.len())).fits(limit) {
+        let first = |(at, part): (usize, &Rows)| Some(Reverse((*part.times.first()?, at, 0)));
+        let mut next = BinaryHeap::from_iter(parts.iter().enumerate().filter_map(first));
+        let mut cutter = Cutter::new(limit);
+        while let Some(&Reverse((time, ..))) = next.peek() {
+            let mut point = Size::default();
+            while let Some(mut top) = next.peek_mut().filter(|top| top.0.0 == time) {
+                let Reverse((_, at, row)) = *top;
+                point = point + size(&parts[at], row..row + 1);
+                match parts[at].times.get(row + 1) {
+                    Some(later) => *top = Reverse((*later, at, row + 1)),
+                    None => drop(PeekMut::pop(top)),
+                }
+            }
+            if cutter.cuts_before(point) {
+                spans.push(start..time);
+                start = time;
+            }
+        }
+    }
+    spans.push(start..i64::MAX);
+    spans
 }
 
 /// Collects values field by field, in any order.

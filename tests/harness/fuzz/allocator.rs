@@ -1,7 +1,7 @@
 //! Measures the peak memory of a thread while it parses untrusted bytes.
 //!
-//! Invariant: only the allocations of the calling thread count. [`Counting`] is the allocator of the test binary `memory` and
-//! of the fuzz targets. In a process with another allocator, [`peak_of`] panics.
+//! Invariant: only the allocations of the calling thread count. [`Counting`] is the allocator of the test binary `memory`, of
+//! the unit tests of the shard store, and of the fuzz targets. In a process with another allocator, [`peak_of`] panics.
 
 // A global allocator cannot be had otherwise; it hands everything on as it comes.
 #![allow(unsafe_code)]
@@ -16,6 +16,7 @@ use std::{
 thread_local! {
     static LIVE: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
+    static TOTAL: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Counts, and leaves the rest to the system's.
@@ -26,6 +27,7 @@ fn add(bytes: isize) {
     let _ = LIVE.try_with(|live| {
         let now = live.get() + bytes;
         live.set(now);
+        let _ = TOTAL.try_with(|total| total.set(total.get() + bytes.max(0) as usize));
         let _ = PEAK.try_with(|peak| peak.set(peak.get().max(now)));
     });
 }
@@ -61,6 +63,11 @@ pub fn peak_of(work: impl FnOnce()) -> usize {
     static COUNTS: Once = Once::new();
     COUNTS.call_once(|| assert!(measure(|| drop(black_box(vec![1u8; 4096]))) >= 4096));
     measure(work)
+}
+
+/// Bytes that this thread has allocated so far, freed or not. They are a measure of work that no clock disturbs.
+pub fn allocated() -> usize {
+    TOTAL.with(Cell::get)
 }
 
 fn measure(work: impl FnOnce()) -> usize {

@@ -4,17 +4,19 @@
 //! this module compares nothing. Rows with the same time are never split over two row groups. A series either lies
 //! within one *packed* group, which it shares with others, or has *solo* groups of its own. At most one packed group
 //! and two solo groups wait in memory. A solo series whose rows turn out to be sparse continues in bundles, if the sink takes them.
+//! Groups are cut by running totals, so only a group with a single time exceeds its [`Limits`].
 
 use std::ops::Range;
 
 use quorate_protocol::rows::{
     Rows,
-    sparse::{FEW_FIELDS, are_sparse, is_sparse},
+    cut::Size,
+    sparse::{FEW_FIELDS, is_sparse, sparse_cells, time_spans},
 };
 
 use super::{
-    source::{Source, Sources},
-    sparse::SparseSeries,
+    source::{Source, Sources, group_size},
+    sparse::{self, SparseSeries},
     splice::{self, Head, count, missing},
 };
 use crate::{
@@ -81,6 +83,10 @@ impl Limits {
     /// The limits of a dense run, which are the largest.
     pub(crate) fn dense(config: &Config) -> Self {
         Self::new(config.dense_block_rows, 4 * config.block_bytes)
+    }
+
+    pub(super) const fn size(self) -> Size {
+        Size { rows: self.rows, cells: MAX_CELLS, bytes: self.bytes }
     }
 }
 
@@ -149,14 +155,10 @@ impl<S: Sink> Assembler<S> {
         &mut self,
         sources: &mut Sources,
         source: u32,
-        rows: Range<u32>,
+        mut rows: Range<u32>,
     ) -> Result<(), ShardError> {
         if rows.is_empty() {
             return Ok(());
-        }
-        if let Some(sparse) = &mut self.sparse {
-            sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
-            return self.put_sparse(false);
         }
         // A block of many measurements has the columns of all of them. If they counted for each of its series, every series
         // with rows in two such blocks would get a group of its own.
@@ -167,17 +169,42 @@ impl<S: Sink> Assembler<S> {
             sources.retire(narrow);
             return added;
         }
+        // A long range comes block by block, so that the work and the memory for one block never depend on the rest.
+        while !rows.is_empty() {
+            let (of, limit) = (sources.get(source), self.limits.size());
+            let piece = of.prefix(&rows, |rows| of.size(rows).fits(limit));
+            let piece = if piece.is_empty() { of.first_point(&rows) } else { piece };
+            rows.start = piece.end;
+            self.add_piece(sources, source, piece)?;
+        }
+        Ok(())
+    }
+
+    fn add_piece(
+        &mut self,
+        sources: &mut Sources,
+        source: u32,
+        rows: Range<u32>,
+    ) -> Result<(), ShardError> {
+        if let Some(sparse) = &mut self.sparse {
+            sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
+            return self.put_sparse(false);
+        }
         sources.hold(source);
         self.current_rows += rows.len();
-        self.current_bytes += rows.len() * sources.get(source).row_bytes;
+        self.current_bytes += sources.get(source).size(&rows).bytes;
         self.current.push(Piece { series: self.series, source, rows });
         if !self.solo && (self.current_rows >= SOLO_ROWS || self.current_bytes > self.limits.bytes)
         {
             self.flush(sources)?;
             self.solo = true;
         }
-        while self.solo && self.current_rows >= 2 * self.step() && !self.turns_sparse(sources) {
-            self.put_solo(sources, self.step())?;
+        while self.solo
+            && (self.current_rows >= 2 * self.limits.rows
+                || self.current_bytes >= 2 * self.limits.bytes)
+            && !self.turns_sparse(sources)
+        {
+            self.put_solo(sources, self.limits.size())?;
         }
         Ok(())
     }
@@ -188,16 +215,26 @@ impl<S: Sink> Assembler<S> {
         sources: &mut Sources,
         parts: Vec<Rows>,
     ) -> Result<(), ShardError> {
-        // Few rows are better off in a packed block, which has the head of a field only once for all its series.
+        // Few cells are better off in a packed block, which has the head of a field only once for all its series.
         let rows: usize = parts.iter().map(Rows::len).sum();
         let is_long = self.solo || self.current_rows + rows >= SOLO_ROWS;
-        if self.sparse.is_none() && is_long && self.sink.takes_bundles() && are_sparse(&parts) {
+        let is_large = |cells: usize| is_long || cells > self.limits.bytes / 8;
+        if self.sparse.is_none()
+            && self.sink.takes_bundles()
+            && sparse_cells(&parts).is_some_and(is_large)
+        {
             self.flush(sources)?;
             self.begin_sparse(sources);
         }
         if let Some(sparse) = &mut self.sparse {
-            parts.into_iter().for_each(|part| sparse.add(part.borrowed(), 0..part.len()));
-            return self.put_sparse(false);
+            for times in time_spans(&parts, sparse::limit(self.limits)) {
+                for part in &parts {
+                    let before = |time: i64| part.times.partition_point(|it| *it < time);
+                    sparse.add(part.borrowed(), before(times.start)..before(times.end));
+                }
+                sparse.put(self.series, self.limits, false, &mut self.sink)?;
+            }
+            return Ok(());
         }
         for merged in Rows::merge_in_steps(parts) {
             // Merging never adds rows, and the rows that were read are counted in u32.
@@ -238,8 +275,8 @@ impl<S: Sink> Assembler<S> {
 
     /// Passes the waiting rows of a sparse series to the sink, if they are enough or the last.
     fn put_sparse(&mut self, are_last: bool) -> Result<(), ShardError> {
-        let sparse = self.sparse.as_mut().filter(|it| are_last || it.is_full(self.limits));
-        sparse.map_or(Ok(()), |sparse| sparse.flush(self.series, self.limits, &mut self.sink))
+        let Some(sparse) = &mut self.sparse else { return Ok(()) };
+        sparse.put(self.series, self.limits, are_last, &mut self.sink)
     }
 
     /// Whether an encoded row group can be added without forcing the waiting rows into a very small group.
@@ -268,57 +305,44 @@ impl<S: Sink> Assembler<S> {
         Ok(self.sink)
     }
 
-    /// The number of rows in a full group of the current series.
-    fn step(&self) -> usize {
-        let per_row = self.current_bytes.div_ceil(self.current_rows.max(1)).max(1);
-        (self.limits.bytes / per_row).clamp(1, self.limits.rows)
-    }
-
     fn put_rest(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
         while self.current_rows > 0 && !self.turns_sparse(sources) {
             // Two groups of half the size are better than a full group and a tiny one.
-            let parts = self.current_rows.div_ceil(self.step()).max(1);
-            self.put_solo(sources, self.current_rows.div_ceil(parts))?;
+            let Limits { rows, bytes } = self.limits;
+            let parts = self.current_rows.div_ceil(rows).max(self.current_bytes.div_ceil(bytes));
+            let rows = self.current_rows.div_ceil(parts);
+            self.put_solo(sources, Size { rows, ..self.limits.size() })?;
         }
         self.put_sparse(true)?;
         self.sparse = None;
         Ok(())
     }
 
-    /// Passes the first `rows` rows of the current series to the sink as one group. It takes a few more if the next
-    /// rows have the same time.
-    fn put_solo(&mut self, sources: &mut Sources, rows: usize) -> Result<(), ShardError> {
-        let (mut left, mut whole, mut cut) = (rows, 0, None);
+    /// Passes the first rows of the current series to the sink as one group: as many times as fit, and at least one.
+    fn put_solo(&mut self, sources: &mut Sources, limit: Size) -> Result<(), ShardError> {
+        let (mut rows, mut text, mut whole, mut cut) = (0, 0, 0, None);
         let (mut heads, mut last) = (Vec::new(), None);
         for piece in &self.current {
             let source = sources.get(piece.source);
-            if last.replace(source.layout) != Some(source.layout) {
-                let columns = heads.len() + missing(&heads, source);
-                let cells = columns * (rows - left + piece.rows.len().min(left));
-                // If the sources have different columns, a larger group would be mostly empty.
-                if whole > 0 && 8 * cells > self.limits.bytes {
-                    break;
-                }
+            let is_new = last.replace(source.layout) != Some(source.layout);
+            // A new column also gives all earlier rows a slot.
+            let columns = heads.len() + if is_new { missing(&heads, source) } else { 0 };
+            let size = |more: &Range<u32>| {
+                group_size(rows + more.len(), columns, text + source.text(more))
+            };
+            let taken = match source.prefix(&piece.rows, |more| size(more).fits(limit)) {
+                taken if !taken.is_empty() => taken,
+                _ if whole == 0 => source.first_point(&piece.rows),
+                _ => break,
+            };
+            if is_new {
                 count(&mut heads, source);
             }
-            if piece.rows.len() > left {
-                let mut end = piece.rows.start as usize + left;
-                while end > 0
-                    && end < piece.rows.end as usize
-                    && source.times.get(end) == source.times.get(end - 1)
-                {
-                    end += 1;
-                }
-                // `end` is below the end of the piece, so it fits into u32.
-                cut = (left > 0 && end < piece.rows.end as usize).then_some(end as u32);
-                whole += usize::from(left > 0 && cut.is_none());
+            if taken != piece.rows {
+                cut = Some(taken.end);
                 break;
             }
-            left -= piece.rows.len();
-            whole += 1;
-            if left == 0 {
-                break;
-            }
+            (rows, text, whole) = (rows + taken.len(), text + source.text(&taken), whole + 1);
         }
         let mut pieces: Vec<Piece> = self.current.drain(..whole).collect();
         if let (Some(end), Some(rest)) = (cut, self.current.first_mut()) {
@@ -326,7 +350,7 @@ impl<S: Sink> Assembler<S> {
             pieces.push(Piece { rows: rest.rows.start..end, ..rest.clone() });
             rest.rows.start = end;
         }
-        let bytes = |piece: &Piece| piece.rows.len() * sources.get(piece.source).row_bytes;
+        let bytes = |piece: &Piece| sources.get(piece.source).size(&piece.rows).bytes;
         self.current_bytes -= pieces.iter().map(bytes).sum::<usize>();
         self.current_rows -= pieces.iter().map(|piece| piece.rows.len()).sum::<usize>();
         self.put(sources, &pieces, &heads)
@@ -358,6 +382,13 @@ impl<S: Sink> Assembler<S> {
             if std::mem::replace(sources.counted_for(piece.source), self.number) != self.number {
                 count(&mut self.heads, sources.get(piece.source));
             }
+        }
+        // Pieces with different fields may be too large together even for a group that has no other series.
+        if self.packed.is_empty() && 8 * self.heads.len() * self.current_rows > self.limits.bytes {
+            self.heads.clear();
+            self.number += 1;
+            self.solo = true;
+            return self.end(sources);
         }
         self.packed.append(&mut self.current);
         self.packed_rows += std::mem::take(&mut self.current_rows);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::{Column, Values},
     id::Version,
-    rows::{Rows, RowsRef, sparse::FEW_FIELDS},
+    rows::{Rows, RowsRef, cut::Size, sparse::FEW_FIELDS},
 };
 
 use super::splice::{Head, Splice, count, is_layout};
@@ -22,8 +22,8 @@ pub(crate) struct Source {
     pub(crate) versions: Vec<Version>,
     /// The columns, ascending by (field, type).
     pub(crate) columns: Vec<Column>,
-    /// The average memory of a row, in bytes. It is at least 1.
-    pub(crate) row_bytes: usize,
+    /// The memory of the strings before each row, and of all of them, in bytes. It is empty if there is no column of strings.
+    text_before: Vec<usize>,
     /// Sources with the same nonzero layout have the same columns, so they can share one lookup of each column.
     pub(crate) layout: u32,
 }
@@ -36,15 +36,29 @@ pub(super) fn string_bytes(column: &Column, rows: Range<usize>) -> usize {
     }
 }
 
+/// The size of a row group whose strings take `text` bytes, as [`RowsRef::size`] counts it.
+pub(super) const fn group_size(rows: usize, columns: usize, text: usize) -> Size {
+    Size { rows, cells: rows * columns, bytes: rows * (16 + 8 * columns) + text }
+}
+
 impl Source {
     fn new(times: Vec<i64>, versions: Vec<Version>, mut columns: Vec<Column>) -> Self {
         let order = |column: &Column| (column.field, column.kind());
         if !columns.is_sorted_by_key(order) {
             columns.sort_by_key(order);
         }
-        let strings: usize = columns.iter().map(|it| string_bytes(it, 0..times.len())).sum();
-        let row_bytes = 16 + 8 * columns.len() + strings.div_ceil(times.len().max(1));
-        Self { times, versions, columns, row_bytes, layout: 0 }
+        let mut text_before = Vec::new();
+        for column in &columns {
+            if let Values::String(slots) = &column.values {
+                text_before.resize(times.len() + 1, 0);
+                let mut sum = 0;
+                for (before, slot) in text_before[1..].iter_mut().zip(slots) {
+                    sum += slot.len() + 24;
+                    *before += sum;
+                }
+            }
+        }
+        Self { times, versions, columns, text_before, layout: 0 }
     }
 
     pub(crate) fn of_block(group: RowGroup) -> Self {
@@ -65,12 +79,11 @@ impl Source {
             present: splice.presence(&[Some(column)]),
             values: splice.values(column.kind(), &[Some(column)]),
         };
-        Self {
-            times: splice.slots(&[Some(self.times.as_slice())]),
-            versions: splice.slots(&[Some(self.versions.as_slice())]),
-            columns: self.columns.iter().map(column).collect(),
-            ..*self
-        }
+        Self::new(
+            splice.slots(&[Some(self.times.as_slice())]),
+            splice.slots(&[Some(self.versions.as_slice())]),
+            self.columns.iter().map(column).collect(),
+        )
     }
 
     /// As [`Self::select`], but copies the strings too. They would otherwise keep all strings of their block in memory.
@@ -86,10 +99,45 @@ impl Source {
     }
 
     /// The approximate memory of the source, in bytes.
-    pub(crate) const fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
             + self.columns.len() * size_of::<Column>()
-            + self.times.len() * self.row_bytes
+            + size_of_val(&self.text_before[..])
+            + self.size(&(0..self.times.len() as u32)).bytes
+    }
+
+    /// The memory of the strings in a range of rows, in bytes.
+    pub(super) fn text(&self, rows: &Range<u32>) -> usize {
+        let before = |row: u32| self.text_before.get(row as usize).copied().unwrap_or(0);
+        before(rows.end) - before(rows.start)
+    }
+
+    /// The size of a range of rows with all columns. It takes constant time.
+    pub(super) fn size(&self, rows: &Range<u32>) -> Size {
+        group_size(rows.len(), self.columns.len(), self.text(rows))
+    }
+
+    /// The longest beginning of a range of one series that `fits` and splits no time. It may be empty.
+    pub(super) fn prefix(
+        &self,
+        rows: &Range<u32>,
+        fits: impl Fn(&Range<u32>) -> bool,
+    ) -> Range<u32> {
+        if fits(rows) {
+            return rows.clone();
+        }
+        let (mut end, mut too_far) = (rows.start, rows.end);
+        while end + 1 < too_far {
+            let middle = end.midpoint(too_far);
+            *if fits(&(rows.start..middle)) { &mut end } else { &mut too_far } = middle;
+        }
+        rows.start..rows.start + self.before(rows.clone(), self.times[end as usize])
+    }
+
+    /// The rows of a range of one series that have its first time.
+    pub(super) fn first_point(&self, rows: &Range<u32>) -> Range<u32> {
+        let next = self.times[rows.start as usize].saturating_add(1);
+        rows.start..rows.start + self.before(rows.clone(), next)
     }
 
     pub(crate) fn borrowed(&self) -> RowsRef<'_> {

@@ -1,15 +1,19 @@
 //! Collects the rows of a sparse series field by field, and cuts them into blocks of bundles.
 //!
 //! Invariants: each call adds rows that are later than all before, and all rows of its times. A block has all values of each of
-//! its times.
+//! its times. It stays within [`limit`], unless it has a single time.
 
 use std::ops::Range;
 
-use quorate_protocol::rows::{Rows, RowsRef, sparse::Fields};
+use quorate_protocol::rows::{
+    Rows, RowsRef,
+    cut::Size,
+    sparse::{Fields, time_spans},
+};
 
 use super::{
     assemble::{Limits, Sink},
-    source::string_bytes,
+    source::{group_size, string_bytes},
 };
 use crate::{
     error::ShardError,
@@ -21,6 +25,12 @@ use crate::{
 
 /// A block has this many times the values that an ordinary one has rows, because each field pays for its own head.
 const VALUES_PER_ROW: usize = 4;
+
+/// The most that all bundles of a block have together.
+pub(super) fn limit(limits: Limits) -> Size {
+    let values = (VALUES_PER_ROW * limits.rows).min(MAX_ROWS);
+    Size { rows: values, cells: values, bytes: limits.bytes }
+}
 
 /// The rows of a sparse series that wait for a block.
 #[derive(Default)]
@@ -37,35 +47,26 @@ impl SparseSeries {
         self.fields.add(rows, range);
     }
 
-    /// How many full blocks the rows would make.
-    fn blocks(&self, limits: Limits) -> usize {
-        // The other half of a block's rows is for the values of its last time.
-        let values = (VALUES_PER_ROW * limits.rows).min(MAX_ROWS / 2);
-        (self.fields.values() / values).max((8 * self.fields.values() + self.text) / limits.bytes)
-    }
-
-    pub(super) fn is_full(&self, limits: Limits) -> bool {
-        self.blocks(limits) >= 2
-    }
-
-    /// Passes all rows to the sink, in blocks of about equal size.
-    pub(super) fn flush(
+    /// Passes the waiting rows to the sink if they are the last, or enough for two blocks. Rows that fill no block wait for more.
+    pub(super) fn put(
         &mut self,
         series: SeriesId,
         limits: Limits,
+        are_last: bool,
         sink: &mut impl Sink,
     ) -> Result<(), ShardError> {
-        let blocks = self.blocks(limits) + 1;
+        let (limit, values) = (limit(limits), self.fields.values());
+        if !are_last && group_size(values, 1, self.text).fits(limit + limit) {
+            return Ok(());
+        }
         let bundles = std::mem::take(self).fields.into_bundles();
-        let mut times = Vec::from_iter(bundles.iter().flat_map(|it| it.times.iter().copied()));
-        times.sort_unstable();
-        let mut starts =
-            Vec::from_iter(times.iter().copied().step_by(times.len().div_ceil(blocks).max(1)));
-        starts.dedup();
-        let ends = starts.iter().copied().skip(1).chain([i64::MAX]);
-        for (from, to) in starts.iter().copied().zip(ends) {
-            let within = bundles.iter().map(|it| it.slice(from, to)).filter(|it| !it.is_empty());
-            sink.put_bundles(within.map(|rows| group_of(series, rows)).collect())?;
+        for Range { start, end } in time_spans(&bundles, limit) {
+            let within = bundles.iter().map(|it| it.slice(start, end)).filter(|it| !it.is_empty());
+            if end == i64::MAX && start > i64::MIN && !are_last {
+                within.for_each(|rows| self.add(rows.borrowed(), 0..rows.len()));
+            } else if !bundles.is_empty() {
+                sink.put_bundles(within.map(|rows| group_of(series, rows)).collect())?;
+            }
         }
         Ok(())
     }

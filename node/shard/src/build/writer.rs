@@ -3,8 +3,9 @@
 //! Invariants: blocks come in the order of their keys, after the versions of the run. A transaction stays below the
 //! configured size unless it has a single block. The unfinished run is protected from garbage collection until
 //! [`FinishedRun`] is dropped. The last blocks are not committed here, but in the transaction that makes the run live.
+//! Every block passes the checks of a reader before it is stored, so a run with one that fails never becomes live.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use heed::RwTxn;
 use quorate_protocol::id::Version;
@@ -22,11 +23,12 @@ use crate::{
     fault::Step,
     format::{
         block::{
-            self, Density, Lists, MAX_SHARED_VERSIONS, Options, Places, RowGroup, Scratch,
-            VersionTable, version_page,
+            self, BlockError, Density, Lists, MAX_SHARED_VERSIONS, Options, Places, RowGroup,
+            Scratch, VersionTable, View, version_page,
         },
         checksum::TableId,
         run::{self, BlockKey, KEY_LEN},
+        series::SeriesId,
         state::Run,
     },
     store::handle::{OpenShard, RunGuard, Tables},
@@ -54,6 +56,8 @@ pub(crate) struct Writer<'a> {
     pending: Vec<NewBlock>,
     pending_bytes: usize,
     pages: usize,
+    /// All rows of the next block come after this series and time.
+    after: (SeriesId, i64),
 }
 
 /// Encodes row groups for a [`Writer`], on any thread.
@@ -196,6 +200,7 @@ impl<'a> Writer<'a> {
             pending: Vec::new(),
             pending_bytes: 0,
             pages: 0,
+            after: (0, i64::MAX),
         };
         writer.write_versions(versions)?;
         Ok(writer)
@@ -293,6 +298,7 @@ impl<'a> Writer<'a> {
 
     /// Adds a block whose first row has the time `start`.
     pub(crate) fn push(&mut self, start: i64, block: EncodedGroup) -> Result<(), ShardError> {
+        self.check(start, &block).map_err(|why| ShardError::UnreadableBlock(why.to_string()))?;
         let EncodedGroup { series, times, rows, bytes: block } = block;
         self.work.check_cancelled()?;
         self.work.yield_cpu();
@@ -306,6 +312,26 @@ impl<'a> Writer<'a> {
             self.add_shared(slot, list)?;
         }
         self.add(BlockKey { run: self.run.id, series, start }, block)
+    }
+
+    /// Checks a block as a reader does before it decodes any values, and compares it with its key and with the block before.
+    fn check(&mut self, start: i64, block: &EncodedGroup) -> Result<(), BlockError> {
+        let most_cells = self.work.store.most_cells.load(Ordering::Relaxed);
+        let view = View::parse(&block.bytes)?.within(most_cells)?;
+        let (spans, times) = (view.spans(), view.time_range());
+        let first = spans.first().map(|span| span.series);
+        if (first, times, view.rows()) != (Some(block.series), block.times, block.rows) {
+            return Err(BlockError::Invalid("its head does not describe its rows"));
+        }
+        // A series that shares a block has no other one.
+        let (from, to) = match spans {
+            [_, .., last] => ((block.series, i64::MIN), (last.series, i64::MAX)),
+            _ => ((block.series, start), (block.series, times.1)),
+        };
+        if from <= std::mem::replace(&mut self.after, to) {
+            return Err(BlockError::Invalid("it overlaps the block before"));
+        }
+        Ok(())
     }
 
     fn commit(&mut self) -> Result<(), ShardError> {

@@ -22,6 +22,7 @@ use super::{
     cursor::{Cursor, CursorError},
     draft,
     interleave::interleave,
+    refusals::{self, Kind},
 };
 use crate::{
     Inner, ShardStore,
@@ -31,6 +32,7 @@ use crate::{
         work::Work,
         writer::{self, Writer},
     },
+    damage::oversized,
     error::ShardError,
     fault::Step,
     format::{
@@ -123,7 +125,9 @@ impl Inner {
         pass: PassOptions,
         right: MergeGuard<'_>,
     ) -> Result<bool, ShardError> {
-        let dense = densify(self, slot, pass, right)?;
+        let dense = densify(self, slot, pass, right);
+        refusals::note(slot, Kind::Dense, &dense);
+        let dense = dense?;
         if dense {
             self.finished.lock().unwrap_or_else(PoisonError::into_inner).insert(slot.id);
             self.note_changed(slot)?;
@@ -156,6 +160,7 @@ fn densify(
     let Some(shard) = store.open.pin(slot.id)? else {
         return Ok(false);
     };
+    oversized::mend(Work::new(store, slot, &shard))?;
     let state = shard.state()?;
     let converts =
         pass.converts && convert::is_due(&state) && state.runs.iter().all(|run| !run.damaged);

@@ -12,7 +12,12 @@ use std::sync::atomic::Ordering;
 
 use quorate_protocol::{cold::ColdSort, id::ShardId};
 
-use super::{cursor::CursorError, prune, ranges, scheduler::log_failure};
+use super::{
+    cursor::CursorError,
+    prune, ranges,
+    refusals::{self, Kind},
+    scheduler::log_failure,
+};
 use crate::{
     Inner,
     build::{
@@ -20,6 +25,7 @@ use crate::{
         writer::{self, FinishedRun, Writer},
     },
     config::Config,
+    damage::oversized,
     error::ShardError,
     executor::Executor,
     fault::Step,
@@ -55,7 +61,9 @@ impl Inner {
             return Ok(false);
         };
         let work = Work { pause, ..Work::new(self, slot, &shard) };
-        let merged = merge(work, Scope::All)?;
+        let merged = oversized::mend(work).and_then(|()| merge(work, Scope::All));
+        refusals::note(slot, Kind::Merge, &merged);
+        let merged = merged?;
         self.note_stored(slot, &shard)?;
         drop(right);
         Ok(merged)
@@ -167,8 +175,30 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
     Ok(true)
 }
 
-/// Replaces a run by its rows that were not written again. It does not pause, because the file grows until it ends.
+/// Replaces a run by its rows that were not written again.
 fn prune_run(work: Work<'_>, run: Run) -> Result<(), ShardError> {
+    if rewrite(work, run, prune::write)? {
+        metrics::counter!("quorate_shard_pruned_runs_total").increment(1);
+        Work { pause: 0, long: Some(&[run]), ..work }.clean(None)?;
+    }
+    Ok(())
+}
+
+/// Replaces a run by one with the same rows, and cuts its sparse blocks anew. Returns false if it has a damaged block.
+pub(crate) fn cut_anew(work: Work<'_>, run: Run) -> Result<bool, ShardError> {
+    let is_done = rewrite(work, run, |work, run| {
+        let writer = Writer::for_rest(work, work.shard, run)?;
+        Ok(ranges::merge(work, &[*run], writer)?.finish()?)
+    })?;
+    Work { long: Some(&[]), ..work }.clean(None).map(|()| is_done)
+}
+
+/// Replaces one run of any size, as [`replace`] does. It does not pause, because the file grows until it ends.
+fn rewrite(
+    work: Work<'_>,
+    run: Run,
+    write: for<'a> fn(Work<'a>, &Run) -> Result<FinishedRun<'a>, CursorError>,
+) -> Result<bool, ShardError> {
     if !may_merge(&run, work.store.config.merge_limit_bytes) {
         // LMDB trusts the pages that it frees, and those of so large a run were not audited when the shard was opened.
         // Folds wait meanwhile. One that had to grow the map would wait for the audit, and make all reads wait too.
@@ -177,11 +207,7 @@ fn prune_run(work: Work<'_>, run: Run) -> Result<(), ShardError> {
     }
     let old = [run];
     let work = Work { pause: 0, long: Some(&old), ..work };
-    if replace(work, &old, prune::write(work, &run))? {
-        metrics::counter!("quorate_shard_pruned_runs_total").increment(1);
-        work.clean(None)?;
-    }
-    Ok(())
+    replace(work, &old, write(work, &run))
 }
 
 /// Makes a new run live in place of old ones. Returns false if a damaged block has kept it from being written.

@@ -23,6 +23,7 @@ use super::{cursor::CursorError, draft};
 use crate::{
     Inner,
     build::work::Work,
+    damage::oversized,
     deletions::{HeldMark, ShardDeletions, Unpurged},
     error::ShardError,
     format::series::{self, SeriesId},
@@ -78,6 +79,11 @@ impl Inner {
 }
 
 fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool, ShardError> {
+    if oversized::is_due(store, slot)
+        && let Some(shard) = store.open.pin(slot.id)?
+    {
+        oversized::mend(Work::new(store, slot, &shard))?;
+    }
     let mark = deletions.mark().map(HeldMark::new);
     // A running fold may not know these deletions. Every fold that begins after this lock does.
     let writer = slot.lock_writes()?;

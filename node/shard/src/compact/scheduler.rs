@@ -3,7 +3,7 @@
 //! Invariants: folds go before merges, and merges before dense passes, but a shard with too many unmerged runs is
 //! merged before it is folded again. With two or more threads, one is always free for folds, and dense passes have
 //! a further thread, because they take minutes. Shards are merged in round-robin order. A shard has at most one fold,
-//! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick. All threads end when
+//! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick, or longer if it has made an unreadable block. All threads end when
 //! the store is closed.
 //!
 //! The folds of a shard rest for a while when pruning or healing needs the time, and live writes slow down with them.
@@ -27,6 +27,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
     prune, purge,
+    refusals::Kind,
     watchdog::{self, Watchdog},
 };
 use crate::{
@@ -91,6 +92,8 @@ struct Plan {
     unpurged: BTreeMap<ShardId, Arc<Slot>>,
     /// The shards that rest after a purge, and until when.
     resting: BTreeMap<ShardId, Instant>,
+    /// The compactions that have made an unreadable block, and when they may be tried again.
+    refused: BTreeMap<(ShardId, Kind), Instant>,
     /// The shards whose folds rest.
     resting_folds: BTreeMap<ShardId, Rest>,
     /// When the writes of a shard that holds much will next have paused for long enough, unless more come.
@@ -98,6 +101,10 @@ struct Plan {
 }
 
 impl Plan {
+    fn is_free_for(&self, shard: ShardId, kind: Kind) -> bool {
+        !self.merging.contains(&shard) && !self.refused.contains_key(&(shard, kind))
+    }
+
     /// When a job may become due that nothing else announces.
     fn next_look(&self) -> Option<Instant> {
         self.resting_folds.values().map(|rest| rest.until).chain(self.next_pause).min()
@@ -234,6 +241,7 @@ impl Pool {
         let mut unpurged: BTreeMap<_, _> = unpurged.map(|it| (it.id, Arc::clone(it))).collect();
         let (mut plan, now) = (self.plan(), Instant::now());
         plan.resting.retain(|_, until| *until > now);
+        plan.refused.retain(|_, until| *until > now);
         unpurged.retain(|id, _| !plan.resting.contains_key(id));
         plan.unpurged = unpurged;
         plan.seen.rotate_right(1);
@@ -279,7 +287,7 @@ impl Pool {
         }
         // A shard that was folded meanwhile has to become idle again.
         plan.quiet.retain(|_, slot| slot.stays_quiet(self.idle));
-        let id = *plan.quiet.keys().find(|id| !plan.merging.contains(*id))?;
+        let id = *plan.quiet.keys().find(|id| plan.is_free_for(**id, Kind::Dense))?;
         plan.merging.insert(id);
         plan.dense += 1;
         plan.quiet.remove(&id).map(Job::Dense)
@@ -290,7 +298,7 @@ impl Pool {
         if plan.merging.len() >= self.merges + plan.dense {
             return None;
         }
-        let is_free = |id: ShardId| !plan.merging.contains(&id) && !plan.failed.contains(&id);
+        let is_free = |id: ShardId| plan.is_free_for(id, Kind::Merge) && !plan.failed.contains(&id);
         let (before, after) = slots.split_at(slots.partition_point(|slot| slot.id <= plan.turn));
         let mut in_turn = after.iter().chain(before);
         in_turn
@@ -364,6 +372,11 @@ impl Pool {
         };
         let done = done.map_err(|error| store.stop_if_damaged(slot, error));
         let failed = done.is_err();
+        let refused = match (&job, &done) {
+            (Job::Merge(_), Err(ShardError::UnreadableBlock(_))) => Some(Kind::Merge),
+            (Job::Dense(_), Err(ShardError::UnreadableBlock(_))) => Some(Kind::Dense),
+            _ => None,
+        };
         let more = log_failure(slot.id, done);
         match &job {
             Job::Merge(slot) if more || failed => slot.set_unmerged(),
@@ -373,6 +386,11 @@ impl Pool {
         }
         let mut plan = self.plan();
         plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
+        if let Some(kind) = refused {
+            // The same rows would fail again, perhaps only after minutes of work.
+            plan.refused
+                .insert((slot.id, kind), Instant::now() + purge::rest(began.elapsed(), true));
+        }
         if matches!(job, Job::Purge(_)) {
             plan.unpurged.remove(&slot.id);
             plan.resting.insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));

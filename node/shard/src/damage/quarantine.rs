@@ -2,12 +2,15 @@
 //!
 //! Invariant: a copy is durable before the store forgets the original.
 
-use std::{fs, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use crate::{
     disk::{self, SystemDisk},
     error::ShardError,
-    format::directory,
+    format::{directory, run::BlockKey},
 };
 
 /// The name of the subdirectory in the shard's directory.
@@ -26,6 +29,36 @@ pub(crate) fn keep(shard: &Path, name: &str, bytes: &[u8], why: &str) -> Result<
     write(&dir, &format!("{name}.why"), format!("{why}\n").as_bytes())?;
     write(&dir, name, bytes)?;
     Ok(true)
+}
+
+/// The name of the copy of a block.
+pub(crate) fn block_name(key: BlockKey) -> String {
+    format!("{:010}-{:020}-{}.block", key.run, key.series, key.start)
+}
+
+/// The copies of a shard, each with its key if it is a block.
+pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, ShardError> {
+    let dir = shard.join(NAME);
+    let paths = match fs::read_dir(&dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
+    };
+    let mut paths: Vec<PathBuf> = paths.map_err(directory::io_error("list", &dir))?;
+    paths.retain(|path| path.extension().is_some_and(|it| it == "block" || it == "batch"));
+    let key = |path: &Path| {
+        let mut numbers = path.file_name()?.to_str()?.strip_suffix(".block")?.splitn(3, '-');
+        let (run, series) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
+        Some(BlockKey { run, series, start: numbers.next()?.parse().ok()? })
+    };
+    Ok(paths.iter().map(|path| (path.clone(), key(path))).collect())
+}
+
+/// Removes the copy of a block, and its reason.
+pub(super) fn remove(copy: &Path) -> Result<(), ShardError> {
+    // A reason without its copy would mean nothing, so it goes first. The operator may have deleted it.
+    let _ = fs::remove_file(copy.with_extension("block.why"));
+    fs::remove_file(copy).map_err(directory::io_error("remove", copy))?;
+    copy.parent().map_or(Ok(()), directory::sync)
 }
 
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), ShardError> {

@@ -31,6 +31,7 @@ struct Excision {
     damaged: BTreeSet<[u8; KEY_LEN]>,
     /// The run without them.
     rest: Run,
+    has_oversized: bool,
 }
 
 impl ShardStore {
@@ -63,8 +64,12 @@ impl Inner {
             let work = Work::new(self, slot, &shard);
             for run in shard.state()?.runs {
                 let excision = examine(work, run)?;
-                if run.damaged || !excision.damaged.is_empty() {
+                // An earlier release took oversized blocks for damaged. Such a run has lost nothing.
+                if !excision.damaged.is_empty() || run.damaged && !excision.has_oversized {
                     removed += remove(work, &excision)?;
+                }
+                if excision.has_oversized {
+                    self.note_oversized(slot);
                 }
             }
             self.note_stored(slot, &shard)?;
@@ -95,6 +100,7 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
     }
     let (min_time, max_time) = (i64::MAX, i64::MIN);
     let mut rest = Run { damaged: false, blocks: 0, rows: 0, bytes: 0, min_time, max_time, ..run };
+    let mut has_oversized = false;
     while let Some((key, bytes)) =
         env.read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|e| env.wrap(e)))?
     {
@@ -106,17 +112,18 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
             note(key, &bytes)?;
             continue;
         };
+        has_oversized |= view.is_oversized();
         rest.blocks += 1;
         rest.rows += view.rows() as u64;
         rest.bytes += bytes.len() as u64;
         rest.min_time = rest.min_time.min(view.time_range().0);
         rest.max_time = rest.max_time.max(view.time_range().1);
     }
-    Ok(Excision { damaged, rest })
+    Ok(Excision { damaged, rest, has_oversized })
 }
 
 /// Removes the damaged blocks from a run, and returns their number.
-fn remove(work: Work<'_>, Excision { damaged, rest }: &Excision) -> Result<usize, ShardError> {
+fn remove(work: Work<'_>, Excision { damaged, rest, .. }: &Excision) -> Result<usize, ShardError> {
     let Work { store, slot, shard, .. } = work;
     shard.env.audit(|key| damaged.contains(key))?;
     let _writer = slot.lock_writes()?;

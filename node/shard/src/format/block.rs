@@ -11,6 +11,7 @@ mod encode;
 mod excerpt;
 mod group;
 mod integers;
+mod limits;
 mod shared;
 mod statistics;
 mod strings;
@@ -25,6 +26,7 @@ pub(crate) use self::{
     encode::{Options, Scratch, encode, range},
     excerpt::{End, WantedRows},
     group::{RowGroup, Span},
+    limits::{MAX_CELLS, MAX_ROWS},
     shared::{Entries, Lists, Shared},
     statistics::{Statistics, Sum},
     timestamps::LastTimes,
@@ -42,12 +44,6 @@ const TIMES_IN_LIST: u8 = 4;
 const VERSIONS_IN_LIST: u8 = 8;
 /// The block consists of bundles, each with flags of its own.
 const BUNDLES: u8 = 16;
-/// The maximum number of rows in a block.
-pub(crate) const MAX_ROWS: usize = 1 << 17;
-/// The maximum number of cells (rows times columns) in a block. It bounds the memory for decoding: 8 bytes for each
-/// cell, or 32 for a string. The code that fills a row group must stay below it, unless the rows of one point
-/// have more.
-pub(crate) const MAX_CELLS: usize = quorate_protocol::batch::MAX_CELLS;
 
 /// How much processor time the encoder spends on a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -102,6 +102,12 @@ pub(crate) struct Slot {
     unpurged: Mutex<Unpurged>,
     /// Why the last purge has failed, if it has.
     purge_failure: Mutex<Option<String>>,
+    /// Why the last merge and the last dense pass have failed, if they have made an unreadable block.
+    refusals: Mutex<[Option<String>; 2]>,
+    /// No compaction has begun since the start; see [`crate::damage::oversized`].
+    pub(crate) is_unreviewed: AtomicBool,
+    /// An oversized block was seen, and the next compaction must look for it.
+    pub(crate) has_oversized: AtomicBool,
     /// The hashes of the fresh series. They are used only while the limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
@@ -163,6 +169,9 @@ impl Slot {
             on_disk: Mutex::default(),
             unpurged: Mutex::default(),
             purge_failure: Mutex::default(),
+            refusals: Mutex::default(),
+            is_unreviewed: AtomicBool::new(true),
+            has_oversized: AtomicBool::new(false),
             unfolded: Mutex::default(),
             progress: AtomicU64::new(0),
             check_credit: AtomicU64::new(0),
@@ -295,6 +304,7 @@ impl Slot {
         self.set_stored(StoredSize::default());
         self.set_mergeable(0);
         self.set_damaged_blocks(false);
+        *self.refusals() = Default::default();
         self.damaged.store(false, Ordering::Release);
         let mut poison = self.lock_poison();
         *poison = None;
@@ -441,6 +451,10 @@ impl Slot {
 
     pub(crate) fn purge_failure(&self) -> MutexGuard<'_, Option<String>> {
         self.purge_failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn refusals(&self) -> MutexGuard<'_, [Option<String>; 2]> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of live runs that can be merged.

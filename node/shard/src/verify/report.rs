@@ -87,6 +87,8 @@ pub struct VerifyReport {
     pub garbage_blocks: u64,
     /// The bytes of the garbage blocks.
     pub garbage_bytes: u64,
+    /// Blocks with more cells than a new one may have. They can be read, so they are no problem.
+    pub(crate) oversized: u64,
     /// The number of problems.
     pub found: u64,
     /// The first [`MAX_PROBLEMS`] of them.

@@ -10,7 +10,7 @@ use heed::RoTxn;
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::{
     format::{
-        block::{BlockError, RowGroup, Shared, Statistics, VersionTable, View},
+        block::{BlockError, MAX_CELLS, RowGroup, Shared, Statistics, VersionTable, View},
         run::{self, BlockKey, RunEntries},
         series::{self, SeriesId},
         state::{Run, StateRecord},
@@ -196,6 +196,9 @@ impl RunCheck {
         let entries = RunEntries { txn, runs: &tables[0], run: self.run };
         let shared = Shared { table: self.versions.as_ref(), entries: &entries };
         let read = View::parse(bytes).and_then(|view| {
+            self.report.oversized += u64::from(view.is_oversized());
+            // A file that travels may come from anywhere, so it must keep to the limits.
+            let view = if self.skips_values { view.within(MAX_CELLS)? } else { view };
             let groups = match self.skips_values && !view.is_sparse() {
                 true => vec![view.decode(shared, &|_| false)?],
                 false => view.groups(shared)?,
@@ -301,6 +304,7 @@ impl RunCheck {
         report.bytes += self.bytes;
         report.rows += self.rows;
         report.values += self.values;
+        report.oversized += self.report.oversized;
         report.absorb(self.report);
     }
 }

@@ -10,14 +10,14 @@ use quorate_protocol::{
 
 use super::{
     identify::Identifier,
-    join::{Part, ROW_BYTES, SERIES_BYTES, column_bytes},
+    join::{Part, SERIES_BYTES, bytes_before_rows},
 };
 
 /// The rows of a batch that are in no fragment yet.
 pub(super) struct Fragments<'a> {
     version: Version,
-    /// The measurements that remain, with the current one last.
-    measurements: Vec<LazyMeasurement<SeriesTags<'a>>>,
+    /// The measurements that remain, with the current one last, and the running totals of their memory.
+    measurements: Vec<(LazyMeasurement<SeriesTags<'a>>, Vec<usize>)>,
     /// The next series and the next row of the current measurement.
     series: usize,
     row: usize,
@@ -32,7 +32,8 @@ impl<'a> Fragments<'a> {
         let check = |LazyMeasurement { series, counts, times, columns }: LazyMeasurement<
             EncodedSeries<'a>,
         >| {
-            Ok(LazyMeasurement { series: series.decode()?, counts, times, columns })
+            let checked = LazyMeasurement { series: series.decode()?, counts, times, columns };
+            bytes_before_rows(&checked).map(|before| (checked, before))
         };
         let measurements =
             measurements.into_iter().map(check).collect::<Result<_, DecodeError>>()?;
@@ -47,20 +48,21 @@ impl<'a> Fragments<'a> {
     pub(super) fn take(&mut self, identifier: &Identifier<'_>) -> Vec<Part> {
         let (mut parts, mut key) = (Vec::new(), Vec::new());
         while identifier.left() > 0
-            && let Some(measurement) = self.measurements.last_mut()
+            && let Some((measurement, before)) = self.measurements.last_mut()
         {
-            let row_bytes = ROW_BYTES + column_bytes(measurement) / measurement.times.len().max(1);
             let (first, mut names, mut counts) = (self.row, Vec::new(), Vec::new());
             while let Some(rest) = measurement.counts.get_mut(self.series) {
                 key.clear();
                 measurement.series.append_key(self.series, &mut key);
                 names.push(identifier.key(&key));
-                let rows = (identifier.left() / row_bytes).max(1).min(*rest);
+                let (taken, left) = (before[self.row], identifier.left());
+                let ends = &before[self.row + 1..=self.row + *rest];
+                let rows = ends.partition_point(|end| end - taken <= left).max(1).min(*rest);
                 counts.push(rows);
                 *rest -= rows;
                 self.row += rows;
                 self.series += usize::from(*rest == 0);
-                identifier.spend(SERIES_BYTES + rows * row_bytes);
+                identifier.spend(SERIES_BYTES + before[self.row] - taken);
                 if identifier.left() == 0 {
                     break;
                 }

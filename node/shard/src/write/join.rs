@@ -25,9 +25,6 @@ use crate::{build::source::Source, format::series::SeriesId};
 /// The rows of one column that take about 100 µs.
 pub(super) const STEP_ROWS: usize = 16 << 10;
 
-/// Rows with up to this many bytes of strings count as equally wide.
-const SHORT_STRINGS: usize = 64;
-
 /// The memory of a row besides its values: two copies of its time, a version and a place.
 pub(super) const ROW_BYTES: usize = 28;
 /// The memory of a series in a part: a name, a count, a slot and a span.
@@ -64,6 +61,24 @@ pub(super) fn column_bytes<S>(measurement: &LazyMeasurement<S>) -> usize {
     size_of::<Part>() + columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
 }
 
+/// The memory of the rows before each row of a measurement, and of all of them. A sparse row counts by its own values, and any
+/// other by its slots, because strings stay in their batch.
+pub(super) fn bytes_before_rows<S>(
+    measurement: &LazyMeasurement<S>,
+) -> Result<Vec<usize>, DecodeError> {
+    let (rows, values) = (measurement.times.len(), sparse_values(&measurement.columns));
+    let mut units = vec![usize::from(values.is_none()); rows];
+    for column in measurement.columns.iter().filter(|_| values.is_some()) {
+        column.decode()?.present.runs().flatten().for_each(|row| units[row] += 1);
+    }
+    let unit = column_bytes(measurement) / values.unwrap_or(rows).max(1);
+    let sums = units.into_iter().scan(0, |sum, units| {
+        *sum += ROW_BYTES + units * unit;
+        Some(*sum)
+    });
+    Ok(std::iter::once(0).chain(sums).collect())
+}
+
 /// Series, each with a range of rows in a source. A series may have several ranges.
 pub(crate) type Spans = Vec<(SeriesId, Range<u32>)>;
 
@@ -75,9 +90,6 @@ pub(crate) struct Part {
     version: Version,
     /// The earliest and the latest time.
     times: (i64, i64),
-    /// The magnitude of the strings of a row. Blocks are cut by the average size of a source's rows, so long strings must
-    /// not be joined with many short ones.
-    width: u32,
     /// The number of values, if the measurement is sparse.
     sparse_values: Option<usize>,
 }
@@ -86,13 +98,8 @@ impl Part {
     pub(crate) fn new(measurement: LazyMeasurement<Names>, version: Version, first: usize) -> Self {
         let widen = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
         let times = measurement.times.iter().fold((i64::MAX, i64::MIN), widen);
-        let strings =
-            measurement.columns.iter().filter(|column| column.kind() == FieldType::String);
-        let per_row =
-            strings.map(EncodedColumn::encoded_len).sum::<usize>() / measurement.times.len().max(1);
-        let (width, sparse_values) =
-            (per_row.max(SHORT_STRINGS).ilog2(), sparse_values(&measurement.columns));
-        Self { measurement, first, version, times, width, sparse_values }
+        let sparse_values = sparse_values(&measurement.columns);
+        Self { measurement, first, version, times, sparse_values }
     }
 
     pub(crate) const fn is_sparse(&self) -> bool {
@@ -118,15 +125,13 @@ impl Part {
         self.measurement.columns.iter().map(|column| (column.field(), column.kind(), column.name()))
     }
 
-    /// Orders parts by their columns and width, and then by time, because batches may arrive out of order.
+    /// Orders parts by their columns, and then by time, because batches may arrive out of order.
     pub(crate) fn order(&self, other: &Self) -> Ordering {
-        self.layout()
-            .cmp(other.layout())
-            .then((self.width, self.times).cmp(&(other.width, other.times)))
+        self.layout().cmp(other.layout()).then(self.times.cmp(&other.times))
     }
 
     pub(crate) fn can_join(&self, other: &Self) -> bool {
-        self.width == other.width && self.layout().eq(other.layout())
+        self.layout().eq(other.layout())
     }
 }
 

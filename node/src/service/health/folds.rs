@@ -1,4 +1,4 @@
-//! The notices for shards whose folds or purges fail, or that hold points after the end of their group.
+//! The notices for shards whose folds, compactions or purges fail, or that hold points after the end of their group.
 //!
 //! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends with the next success.
 
@@ -25,6 +25,16 @@ impl Core {
             first.shard, first.cause
         );
         Some(notice("folds_failing", refuses, detail))
+    }
+
+    pub(crate) fn compactions_notice(&self) -> Option<Notice> {
+        let failed = self.shards.failed_compactions();
+        let ((shard, cause), others) = (failed.first()?, others(failed.len()));
+        let detail = format!(
+            "shard {shard}{others} cannot be compacted: {cause}. Its stored data is unchanged and can be read, and the node \
+             keeps trying"
+        );
+        Some(notice("compactions_failing", false, detail))
     }
 
     pub(crate) fn purges_notice(&self) -> Option<Notice> {

@@ -24,6 +24,7 @@ impl Core {
         all.extend(self.repairs.stopped_shards_notice());
         all.extend(self.repairs.damage_notice());
         all.extend(self.repairs.aside_notice());
+        all.extend(self.repairs.oversized_notice());
         all.extend(self.anti_entropy.comparison_notice());
         all.extend(self.clock_notice());
         all.extend(self.clock_jump_notice());
@@ -36,6 +37,7 @@ impl Core {
         all.extend(self.limit_notices());
         all.extend(memory_notice());
         all.extend(self.folds_notice());
+        all.extend(self.compactions_notice());
         all.extend(self.purges_notice());
         all.extend(self.strays_notice());
         all.extend(self.repairs.kept_copy_notice());

@@ -1,7 +1,7 @@
 //! Copies the runs of a shard into a draft, without their covered values.
 //!
 //! Invariants: each run becomes one run with the same density and version table, or none if nothing remains of it. A block
-//! without covered values is copied as it is. The stored digests of a dense run lose exactly the values that the run loses.
+//! without covered values is copied as it is, unless it is oversized. The stored digests of a dense run lose exactly the values that the run loses.
 //! The copy takes at most three quarters of the space that was free when it began, so that writes still find room.
 
 use std::{collections::BTreeSet, io};
@@ -18,9 +18,10 @@ use crate::{
     error::ShardError,
     fault::Step,
     format::{
-        block::{Shared, version_page},
+        block::{RowGroup, Shared, version_page},
         directory::io_error,
         index::set::IdSet,
+        series::SeriesId,
         state::{self, Run, StateRecord},
     },
     read::digest::stored::{self, Buckets},
@@ -85,6 +86,9 @@ impl<'a> RunCopier<'a> {
             if let Some(caught) = caught {
                 buckets = buckets.and_then(|buckets| without(buckets, &caught));
                 add_rest(work, &mut writer, caught)?;
+            } else if view.is_oversized() {
+                let groups = self.source.decode(key, &block.bytes, versions.as_ref())?;
+                cut_anew(work, &mut writer, key.series, groups.ok_or_else(|| damaged(&block))?)?;
             } else if lacks_pages {
                 let groups = self.source.decode(key, &block.bytes, None)?;
                 writer.put_bundles(groups.ok_or_else(|| damaged(&block))?)?;
@@ -169,6 +173,20 @@ fn add_rest(
         work.store.merge_small_runs_first(&work, busy);
     }
     Ok(())
+}
+
+/// Writes the bundles of an oversized block as several blocks.
+fn cut_anew(
+    work: Work<'_>,
+    writer: &mut Writer<'_>,
+    series: SeriesId,
+    bundles: Vec<RowGroup>,
+) -> Result<(), ShardError> {
+    let mut assembler = Assembler::new(writer.encoder(), Limits::dense(&work.store.config));
+    let mut sources = Sources::default();
+    assembler.begin(&mut sources, series)?;
+    assembler.add_merged(&mut sources, bundles.into_iter().map(RowGroup::into_rows).collect())?;
+    writer.append(assembler.finish(&mut sources)?)
 }
 
 /// The digests of a run without the values that a block loses.

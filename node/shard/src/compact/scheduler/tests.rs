@@ -201,3 +201,33 @@ async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
     sleep(Duration::from_millis(20)).await;
     assert_eq!(folded(), [true, false]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_merge_that_has_made_an_unreadable_block_rests_while_folds_go_on() {
+    let dir = scratch();
+    let store =
+        open(Config { max_runs: 2, fold_bytes: 1, merge_runs: 2, ..Config::default() }, dir.path());
+    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let mut write = |time| {
+        let cells = [cell(1, time, 0, 1), cell(1, time + 1, 0, 1)];
+        journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+    };
+    store.inner.most_cells.store(2, Ordering::Relaxed);
+    let run_all = || {
+        pool.tick();
+        let jobs = std::iter::from_fn(|| pool.next()).map(|job| {
+            let is_merge = matches!(job, Job::Merge(_));
+            pool.run(&store.inner, job);
+            is_merge
+        });
+        jobs.filter(|is_merge| *is_merge).count()
+    };
+    for (time, merges) in [(0, 1), (10, 1), (20, 0), (30, 0)] {
+        write(time);
+        assert_eq!(run_all(), merges, "{time}");
+    }
+    assert_eq!((runs(&store, SHARD), store.failed_compactions().len()), (4, 1));
+    store.inner.most_cells.store(100, Ordering::Relaxed);
+    tokio::time::advance(Duration::from_secs(61)).await;
+    assert!(run_all() > 0 && store.failed_compactions().is_empty());
+}

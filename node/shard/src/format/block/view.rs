@@ -21,6 +21,7 @@ use super::{
     BUNDLES, BlockError, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS, RowGroup,
     Shared, Span, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST, VERSIONS_MASK, bits, columns,
     excerpt::{Excerpt, WantedRows},
+    limits::may_be_one_point,
     shared,
     statistics::Statistics,
     timestamps, unseal, versions,
@@ -77,7 +78,8 @@ impl Body<'_> {
 }
 
 impl<'a> View<'a> {
-    /// Checks the checksum and reads the header.
+    /// Checks the checksum and reads the header. The block may be oversized, so bytes that this node has not stored itself also need
+    /// [`Self::within`].
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BlockError> {
         let (format, mut reader) = unseal(bytes)?;
         let rows = read_rows(&mut reader, MAX_ROWS)?;
@@ -97,11 +99,22 @@ impl<'a> View<'a> {
             view.read_body(&mut reader, rows, format)?;
         }
         reader.finish()?;
-        let cells: usize = view.bodies.iter().map(|body| body.rows * body.columns.len()).sum();
-        if cells > MAX_CELLS && !may_be_one_point(rows, view.heads.len()) {
-            return Err(BlockError::TooLarge("too many cells"));
-        }
-        Ok(view)
+        if view.spans.len() == 1 { Ok(view) } else { view.within(MAX_CELLS) }
+    }
+
+    /// Refuses a block with more cells than this, which is [`MAX_CELLS`] outside of tests.
+    pub(crate) fn within(self, cells: usize) -> Result<Self, BlockError> {
+        if self.exceeds(cells) { Err(BlockError::TooLarge("too many cells")) } else { Ok(self) }
+    }
+
+    /// Whether the block has more cells than a new one may have.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.exceeds(MAX_CELLS)
+    }
+
+    fn exceeds(&self, most: usize) -> bool {
+        let cells: usize = self.bodies.iter().map(|body| body.rows * body.columns.len()).sum();
+        cells > most && !may_be_one_point(self.rows, self.heads.len())
     }
 
     fn read_body(
@@ -308,7 +321,7 @@ impl<'a> View<'a> {
         needs_versions: bool,
         wanted: &dyn Fn(&ColumnHead) -> bool,
     ) -> Result<Vec<RowGroup>, BlockError> {
-        let mut bundles = Vec::new();
+        let mut bundles: Vec<RowGroup> = Vec::new();
         let series = self.spans.first().map_or(0, |span| span.series);
         // A block has far fewer rows than fit into u32.
         let spans = |rows: usize| vec![Span { series, rows: 0..rows as u32 }];
@@ -325,10 +338,11 @@ impl<'a> View<'a> {
             let versions =
                 if needs_versions || has_repeats { body.versions(shared)? } else { Vec::new() };
             let mut full = RowGroup { spans: whole, times, versions, columns: Vec::new() };
+            let mut last_rows = None;
             for at in places {
                 let (rows, column) =
                     columns::decode_present(self.columns[at], &self.heads[at], body.rows)?;
-                // Only a block without bundles has gaps, and then each column gets a bundle.
+                // Only a block without bundles has gaps. Its neighbouring columns share a bundle if they have the same rows.
                 if self.bodies.len() > 1 {
                     if !rows.is_all() || has_repeats {
                         return Err(BlockError::Invalid("a bundle has a gap, or a time twice"));
@@ -336,10 +350,16 @@ impl<'a> View<'a> {
                     full.columns.push(column);
                     continue;
                 }
+                if let Some(last) = bundles.last_mut().filter(|_| last_rows.as_ref() == Some(&rows))
+                {
+                    last.columns.push(column);
+                    continue;
+                }
                 let times = Vec::from_iter(rows.runs().flat_map(|run| &full.times[run]).copied());
                 let versions = rows.runs().filter_map(|run| full.versions.get(run)).flatten();
                 let (spans, versions) = (spans(times.len()), versions.copied().collect());
                 bundles.push(RowGroup { spans, times, versions, columns: vec![column] });
+                last_rows = Some(rows);
             }
             bundles.extend((!full.columns.is_empty()).then_some(full));
         }
@@ -407,12 +427,6 @@ impl<'a> View<'a> {
         }
         Ok(group)
     }
-}
-
-/// Whether a block may be so large because of one point. The rows of a time stay in one block, and each field of a point
-/// may come from a write of its own, which makes a row. Twice the limit leaves room for dropped fields and other times.
-const fn may_be_one_point(rows: usize, columns: usize) -> bool {
-    columns <= 2 * quorate_protocol::schema::MAX_FIELDS && rows <= 2 * columns
 }
 
 fn every_row(columns: &[Column], rows: usize) -> bool {

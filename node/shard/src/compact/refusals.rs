@@ -1,0 +1,36 @@
+//! Tracks the shards whose merges or dense passes make a block that no reader would take. Folds and purges report that as they
+//! report any other failure.
+//!
+//! Invariant: a shard is reported from such a failure until the same kind of compaction, or a dense pass, ends without an error.
+
+use quorate_protocol::id::ShardId;
+
+use crate::{ShardStore, error::ShardError, store::slot::Slot};
+
+/// A kind of compaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Merge,
+    Dense,
+}
+
+/// Records the outcome of a compaction, which says whether it has rewritten anything.
+pub(super) fn note(slot: &Slot, kind: Kind, outcome: &Result<bool, ShardError>) {
+    let refusals = &mut *slot.refusals();
+    match outcome {
+        Ok(true) if kind == Kind::Dense => *refusals = Default::default(),
+        Ok(_) => refusals[kind as usize] = None,
+        Err(error @ ShardError::UnreadableBlock(_)) => {
+            refusals[kind as usize] = Some(error.to_string());
+        }
+        Err(_) => {}
+    }
+}
+
+impl ShardStore {
+    /// The shards whose last merge or dense pass has made an unreadable block, each with the cause.
+    pub fn failed_compactions(&self) -> Vec<(ShardId, String)> {
+        let cause = |slot: &Slot| slot.refusals().iter().flatten().next().cloned();
+        self.inner.slots_snapshot().iter().filter_map(|it| Some((it.id, cause(it)?))).collect()
+    }
+}

@@ -1,0 +1,191 @@
+//! Mends the *oversized* blocks that release 0.1.5 has stored, and then taken for damaged.
+//!
+//! Readers take such a block, so only two things are left to do: to clear the marks of its damage, and to rewrite its run for older
+//! readers and for transfers. A compaction does both before its own work, which could remove the block and so hide the cause of the
+//! marks. It looks for such blocks if the shard had marks at the start, or a verification has seen one.
+//!
+//! Invariants: marks are cleared only after the whole shard was verified. A copy leaves the quarantine only if a live run has the same
+//! bytes. A block that is only in quarantine is reported, and stays there.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+};
+
+use quorate_protocol::{boxed, id::ShardId};
+use tokio::sync::Notify;
+
+use super::quarantine;
+use crate::{
+    Inner, ShardStore,
+    build::work::Work,
+    compact::merge,
+    error::ShardError,
+    fault::Step,
+    format::{
+        block::View,
+        run::{self, BlockKey},
+        state::{self, Run},
+    },
+    store::slot::Slot,
+    verify,
+};
+
+/// What the node has to act on.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// The shards whose only known damage were oversized blocks.
+    cleared: Mutex<BTreeSet<ShardId>>,
+    /// The oversized blocks that are only in quarantine.
+    removed: Mutex<BTreeSet<(ShardId, PathBuf)>>,
+    changed: Notify,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl ShardStore {
+    /// Waits until [`Self::take_cleared`] or [`Self::removed_oversized`] may have something new. Only one task may wait.
+    #[boxed]
+    pub async fn oversized_found(&self) {
+        self.inner.oversized.changed.notified().await;
+    }
+
+    /// The shards that were found intact since the last call, and whose files show no other cause for a repair mark than
+    /// oversized blocks.
+    pub fn take_cleared(&self) -> BTreeSet<ShardId> {
+        std::mem::take(&mut lock(&self.inner.oversized.cleared))
+    }
+
+    /// The oversized blocks that an earlier release has moved to quarantine, as of the last refresh.
+    pub fn removed_oversized(&self) -> BTreeSet<(ShardId, PathBuf)> {
+        lock(&self.inner.oversized.removed).clone()
+    }
+
+    /// Forgets those that the operator has taken away.
+    #[boxed]
+    pub async fn refresh_removed_oversized(&self) {
+        let (inner, mut gone) = (Arc::clone(&self.inner), self.removed_oversized());
+        let look = move || {
+            gone.retain(|(_, path)| !path.exists());
+            lock(&inner.oversized.removed).retain(|one| !gone.contains(one));
+        };
+        // It fails only when the node stops.
+        let _ = self.inner.executor.run(look).await;
+    }
+}
+
+impl Inner {
+    /// Asks for a compaction that mends the shard.
+    pub(crate) fn note_oversized(&self, slot: &Slot) {
+        slot.has_oversized.store(true, Relaxed);
+        slot.set_unmerged();
+        self.work_wanted.notify_one();
+    }
+}
+
+/// Whether [`mend`] would read the shard.
+pub(crate) fn is_due(store: &Inner, slot: &Slot) -> bool {
+    let is_marked = || slot.has_damaged_blocks() || store.losses.suspicion(slot.id).is_some();
+    slot.has_oversized.load(Relaxed) || slot.is_unreviewed.load(Relaxed) && is_marked()
+}
+
+/// Mends a shard if that is due. The caller holds the right to compact it.
+pub(crate) fn mend(work: Work<'_>) -> Result<(), ShardError> {
+    let Work { store, slot, shard, .. } = work;
+    let runs = if is_due(store, slot) { oversized_runs(work)? } else { Vec::new() };
+    if slot.is_unreviewed.load(Relaxed) || !runs.is_empty() {
+        let (kept, others) = sort_copies(work)?;
+        if !runs.is_empty() && verify::is_intact(work)? {
+            clear_marks(work)?;
+            if others == 0 && !slot.is_lacking() {
+                lock(&store.oversized.cleared).insert(slot.id);
+                store.oversized.changed.notify_one();
+            }
+        }
+        if let Err(error) = kept.iter().try_for_each(|copy| quarantine::remove(copy)) {
+            tracing::warn!(shard = %slot.id, %error, "the copy of an intact block stays in quarantine");
+        }
+    }
+    // The blocks can be read, so a rewrite that fails is left to the next verification, and other compactions go on.
+    slot.is_unreviewed.store(false, Relaxed);
+    slot.has_oversized.store(false, Relaxed);
+    for id in runs {
+        // A small merge may have replaced the run meanwhile.
+        let Some(run) = shard.state()?.run(id).copied() else { continue };
+        if !run.damaged && merge::cut_anew(work, run)? {
+            tracing::info!(shard = %slot.id, run = id, "oversized blocks were rewritten");
+            store.note_stored(slot, shard)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_oversized(block: &[u8]) -> bool {
+    View::parse(block).is_ok_and(|view| view.is_oversized())
+}
+
+/// The ids of the live runs that have an oversized block.
+fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
+    let (env, runs, mut found) = (&work.shard.env, work.shard.state()?.runs, Vec::new());
+    for Run { id, .. } in &runs {
+        let mut after = BlockKey::before_blocks(*id);
+        while let Some((key, block)) = env
+            .read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|it| env.wrap(it)))?
+        {
+            if is_oversized(&block) {
+                found.push(*id);
+                break;
+            }
+            after = key;
+            work.check_cancelled()?;
+            work.yield_cpu();
+            work.store.merge_small_runs_first(&work, &runs);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the copies in quarantine of oversized blocks that are still in their runs, and the number of all other copies. Reports
+/// the oversized ones among those.
+fn sort_copies(work: Work<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> {
+    let Work { store, slot, shard, .. } = work;
+    let (mut kept, mut others) = (Vec::new(), 0);
+    // A quarantine that cannot be read must not keep the shard from being compacted.
+    let Ok(copies) = quarantine::list(&shard.path) else { return Ok((kept, 1)) };
+    let read = |path: &Path| fs::read(path).ok().filter(|copy| is_oversized(copy));
+    for (path, key) in copies {
+        let Some((key, copy)) = key.and_then(|key| Some((key, read(&path)?))) else {
+            others += 1;
+            continue;
+        };
+        let is_stored = shard.env.read(|txn, [runs, ..]| {
+            let stored = runs.get(txn, &key.encode()).map_err(|error| shard.env.wrap(error))?;
+            Ok::<_, ShardError>(stored == Some(&copy))
+        })?;
+        if is_stored && shard.state()?.is_live(key.run) {
+            kept.push(path);
+        } else {
+            others += 1;
+            lock(&store.oversized.removed).insert((slot.id, path));
+            store.oversized.changed.notify_one();
+        }
+    }
+    Ok((kept, others))
+}
+
+/// Clears the marks of damage of a shard that is intact.
+fn clear_marks(work: Work<'_>) -> Result<(), ShardError> {
+    let Work { store, slot, shard, .. } = work;
+    let writer = slot.lock_writes()?;
+    let mut state = shard.state()?;
+    state.runs.iter_mut().for_each(|run| run.damaged = false);
+    let record = state.encode();
+    work.urgently().commit(Step::Flip, |txn, [.., states]| states.put(txn, state::KEY, &record))?;
+    drop(writer);
+    slot.set_damaged_blocks(false);
+    store.note_stored(slot, shard)
+}

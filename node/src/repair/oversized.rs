@@ -1,0 +1,73 @@
+//! Ends the repair marks that release 0.1.5 has made for its own oversized blocks, and reports those that it has removed.
+//!
+//! A mark does not say what has caused it. Several owners end it by comparing their copies, which an only owner cannot do.
+//!
+//! Invariant: an only owner ends its mark only if the store has verified the shard and found such blocks in it, nothing else of the
+//! shard or of the journal is in quarantine, and no loss was added to the mark since the start.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_protocol::message::Notice;
+use tokio::time::{sleep, timeout};
+
+use super::Repairs;
+use crate::{
+    data::DataDir,
+    marks::{MarkReason, SeenMark},
+    notice::notice,
+};
+
+/// How often the node checks whether the reported files still exist.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The task, which runs for as long as the node does. Call this before anything adds to the marks.
+pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output = ()> + use<> {
+    let mut marks = repairs.marks.seen();
+    marks.retain(|it| it.mark.owner == repairs.cx.node && it.mark.reason == MarkReason::Damaged);
+    let lost_records = data.join("journal").join("quarantine");
+    marks.retain(|_| !lost_records.read_dir().is_ok_and(|mut all| all.next().is_some()));
+    async move {
+        let shards = &repairs.shards;
+        loop {
+            let cleared = shards.take_cleared();
+            for seen in marks.iter().filter(|seen| cleared.contains(&seen.mark.shard)) {
+                end(&repairs, *seen).await;
+            }
+            if shards.removed_oversized().is_empty() {
+                shards.oversized_found().await;
+            } else if timeout(POLL_INTERVAL, shards.oversized_found()).await.is_err() {
+                shards.refresh_removed_oversized().await;
+            }
+        }
+    }
+}
+
+async fn end(repairs: &Repairs, seen: SeenMark) {
+    let (cx, shard) = (&repairs.cx, seen.mark.shard);
+    if cx.routing.current().shard(shard).is_none_or(|place| place.owners != [cx.node]) {
+        return;
+    }
+    while let Err(error) = repairs.marks.end(seen).await {
+        tracing::warn!(%shard, %error, "a repair mark could not be ended; trying again");
+        sleep(super::damage::RETRY).await;
+    }
+    if repairs.marks.get(seen.mark.key()).is_none() {
+        tracing::info!(%shard, "its oversized blocks can be read again; a repair mark is over");
+    }
+}
+
+impl Repairs {
+    /// Reports oversized blocks that are only in quarantine, until an operator takes them away.
+    pub(crate) fn oversized_notice(&self) -> Option<Notice> {
+        let removed = self.shards.removed_oversized();
+        let (shard, path) = removed.first()?;
+        let more = removed.len() - 1;
+        let others = if more > 0 { format!(" (and {more} more)") } else { String::new() };
+        let detail = format!(
+            "release 0.1.5 took a large block of shard {shard} for damaged, and moved it to {}{others}. Its points are \
+             missing unless another owner had them; write them again if so, and move the file out of the data directory",
+            path.display()
+        );
+        Some(notice("oversized_quarantined", false, detail))
+    }
+}
