@@ -47,6 +47,7 @@ mod small_merges;
 pub(super) mod support;
 mod transfer;
 mod uneven;
+mod uneven_reads;
 mod unread;
 mod unreadable;
 mod usage;

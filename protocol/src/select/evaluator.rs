@@ -16,7 +16,7 @@ use crate::{
     aggregate::Partial,
     id::{FieldId, Version},
     point::key::{escape_measurement, measurement_of},
-    rows::{Column, Rows, RowsRef},
+    rows::{Column, Rows, RowsRef, cut::Size},
 };
 
 /// The approximate size in bytes after which the answer for one series is cut.
@@ -155,33 +155,23 @@ impl Evaluator {
     /// caller can yield or stop between them. Only a large condition or much text makes more than one portion.
     pub fn portions(&self, rows: Rows) -> impl Iterator<Item = Rows> + use<> {
         let (tests, patterns) = self.compiled.tests;
-        let mut cost = tests.saturating_mul(rows.len());
-        if patterns > 0 {
+        let limit = Size {
+            rows: TESTS_AT_ONCE / tests.max(1),
             // A pattern may take as long for one byte as some simple tests do.
-            cost = cost.saturating_add(rows.approximate_bytes().saturating_mul(8 * patterns));
+            bytes: TESTS_AT_ONCE.checked_div(8 * patterns).unwrap_or(usize::MAX),
+            ..Size::UNLIMITED
+        };
+        let mut cuts = Vec::new();
+        if patterns > 0 || rows.len() > limit.rows {
+            cuts = rows.borrowed().cuts(0..rows.len(), limit);
         }
-        let size = rows.len().div_ceil(cost.div_ceil(TESTS_AT_ONCE).max(1));
-        let (newest_first, mut left, mut whole) =
-            (self.reads_newest_first(), 0..rows.len(), Some(rows));
-        std::iter::from_fn(move || {
-            let rows = whole.as_ref()?;
-            if size >= rows.len() {
-                return whole.take();
-            }
-            // Rows of one time stay together.
-            let times = &rows.times;
-            let portion = if left.is_empty() {
-                return None;
-            } else if newest_first {
-                let first = times[left.end.saturating_sub(size)];
-                let start = times.partition_point(|time| *time < first);
-                start..std::mem::replace(&mut left.end, start)
-            } else {
-                let last = times[left.end.min(left.start + size) - 1];
-                let end = times.partition_point(|time| *time <= last);
-                std::mem::replace(&mut left.start, end)..end
-            };
-            Some(rows.range(portion))
+        if !self.reads_newest_first() {
+            cuts.reverse();
+        }
+        let (is_whole, mut whole) = (cuts.len() <= 1, Some(rows));
+        std::iter::from_fn(move || match is_whole {
+            true => whole.take(),
+            false => Some(whole.as_ref()?.range(cuts.pop()?)),
         })
     }
 
@@ -200,6 +190,11 @@ impl Evaluator {
             rows.versions.fill(Version(0));
         }
         rows
+    }
+
+    /// Like [`Self::selected`], for each bundle. Those that are then empty are left out.
+    pub(super) fn selected_bundles(&self, bundles: Vec<Rows>) -> Vec<Rows> {
+        bundles.into_iter().map(|it| self.selected(it)).filter(|it| !it.is_empty()).collect()
     }
 
     /// Whether the rows at some positions have no versions and no gaps, and need not be merged or narrowed.
@@ -325,6 +320,26 @@ impl SeriesEvaluator {
         fits
     }
 
+    /// Whether [`Self::push_bundles`] may stand in for the next piece: the output reduces fields, and no row has to be tested.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn takes_bundles(&self) -> bool {
+        let Compiled { selection, answered, read, .. } = &*self.evaluator.compiled;
+        let reduces = matches!(selection.output, Output::Windows(_) | Output::Picked(_));
+        reduces && !self.filters && answered.len() == read.len()
+    }
+
+    /// Like [`Self::push`] for the [bundles](crate::rows::sparse) of a piece, at the cost of their values. [`Self::takes_bundles`] must hold.
+    #[doc(hidden)]
+    pub fn push_bundles(&mut self, bundles: Vec<Rows>) {
+        if self.stop.is_some() {
+            return;
+        }
+        let bundles = self.evaluator.selected_bundles(bundles);
+        self.stop = self.collector.add_bundles(&self.evaluator.selection().output, &bundles);
+        bundles.iter().for_each(|it| self.add_digest((it.borrowed(), 0..it.len())));
+    }
+
     /// Digests the rows of the last piece, as far as the answer has needed them.
     fn add_digest(&mut self, (rows, all): Piece<'_>) {
         let Some(seed) = self.evaluator.seed else { return };
@@ -373,9 +388,11 @@ impl SeriesEvaluator {
         self.collector.close_window();
         let content = self.drain();
         let Selection { from, to, .. } = *self.evaluator.selection();
-        let rest = self.stop.filter(|stop| stop.is_cut).map(|Stop { edge, .. }| {
-            if self.evaluator.reads_newest_first() { from..edge } else { edge..to }
-        });
+        let cut = self.stop.filter(|stop| stop.is_cut).map(|stop| stop.edge);
+        let rest =
+            self.collector.put_off.or(cut).map(|edge| {
+                if self.evaluator.reads_newest_first() { from..edge } else { edge..to }
+            });
         let is_reported = !content.is_empty() || self.digest.is_some() || rest.is_some();
         is_reported.then_some(SeriesAnswer { key: self.key, content, digest: self.digest, rest })
     }
