@@ -8,11 +8,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{id::ShardId, rows::cut::Size};
 use tempfile::TempDir;
 
-use super::{archive::extract, support::*};
-use crate::{Config, DigestFilter, ScanFilter, ShardStore};
+use super::{
+    archive::extract,
+    rules::{Map, Rule, purge},
+    support::*,
+};
+use crate::{Config, DigestFilter, ScanFilter, SeriesRows, ShardStore};
 
 const MARKED: ShardId = ShardId(1);
 const TEXT: ShardId = ShardId(2);
@@ -66,6 +70,19 @@ fn a_block_without_marks_is_read_and_a_verification_has_it_rewritten() {
 }
 
 #[test]
+fn a_purge_cuts_a_block_anew_that_it_would_otherwise_copy() {
+    let ((store, _, _root), map) = (old_store(), Map::default());
+    let store = map.serve(store);
+    let other = batch(UNREAD, 1, &[cell(0, 0, 0, 1)]).decode().unwrap().into_rows().into_iter();
+    let other = other.map(|(key, _, rows)| SeriesRows { key, rows });
+    store.ingest_now(UNREAD, other.collect()).unwrap();
+    map.delete(&Rule { times: 0..1, ..Rule::up_to(1) });
+    assert!(purge(&store, UNREAD).unwrap());
+    let report = store.verify(UNREAD).unwrap();
+    assert_eq!((report.found, report.oversized, report.values), (0, 0, VALUES));
+}
+
+#[test]
 fn a_block_that_is_only_in_quarantine_is_reported_and_stays() {
     let (store, shards, _root) = old_store();
     let copy = shards.join("2/quarantine/0000000001-00000000000000000001--5.block");
@@ -103,6 +120,7 @@ fn scan_pieces(store: &ShardStore, takes_bundles: bool) -> Content {
     let mut content = Content::new();
     for item in store.scan(TEXT, ScanFilter { takes_bundles, ..ScanFilter::default() }).unwrap() {
         let item = item.unwrap();
+        assert!(item.rows.borrowed().size(0..item.rows.len()).fits(Size::FRAME));
         add_rows(&mut content, &item.key, &item.rows);
     }
     content

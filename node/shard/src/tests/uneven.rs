@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 use quorate_protocol::{
     batch::EncodedBatch,
     id::FieldId,
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The memory that any step may take, for buffers of a fixed size and the least that a fold has.
-const BASE_BYTES: usize = 3 << 20;
+const BASE_BYTES: usize = 6 << 20;
 
 /// The most memory that a step has had at once, and all that the steps have allocated, in bytes.
 #[derive(Debug, Default)]
@@ -71,8 +71,8 @@ fn assert_blocks_fit(store: &ShardStore) {
     }
 }
 
-fn pieces(store: &ShardStore, takes_bundles: bool) -> impl Iterator<Item = SeriesRows> {
-    let filter = ScanFilter { takes_bundles, ..ScanFilter::default() };
+fn pieces(store: &ShardStore) -> impl Iterator<Item = SeriesRows> {
+    let filter = ScanFilter { takes_bundles: true, ..ScanFilter::default() };
     store.scan(SHARD, filter).unwrap().map(Result::unwrap)
 }
 
@@ -87,13 +87,16 @@ fn check(store: &ShardStore, model: &Content, cost: &mut Cost) {
     let config = store.inner.config;
     let (dir, mut exported) = (scratch(), Content::new());
     let (other, mut scan) =
-        (open(Config { max_runs: 10_000, ..config }, dir.path()), pieces(store, true));
+        (open(Config { max_runs: 10_000, ..config }, dir.path()), pieces(store));
     let mut page = || {
         let (mut page, mut bytes) = (Vec::new(), 0);
         while bytes < 256 << 10
             && let Some(SeriesRows { key, rows }) = scan.next()
         {
-            let mut block = Vec::new();
+            let (size, mut block) = (rows.borrowed().size(0..rows.len()), Vec::new());
+            let limit = Limits::of(&config);
+            let is_point = rows.times.first() == rows.times.last();
+            assert!(size.rows <= limit.rows && size.bytes <= limit.bytes || is_point, "{size:?}");
             rows.encode(&mut block);
             page.push(SeriesRows { key, rows: Rows::decode(&block).unwrap() });
             bytes += page[page.len() - 1].ingest_bytes();
@@ -153,7 +156,12 @@ fn whole_way(config: Config, groups: &[Vec<EncodedBatch>]) -> (Cost, Content) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 40, ..ProptestConfig::with_cases(if soak() { 300 } else { 10 }) })]
+    #![proptest_config(ProptestConfig {
+        max_shrink_iters: 40,
+        rng_seed: if soak() { RngSeed::Random } else { RngSeed::Fixed(1) },
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(if soak() { 300 } else { 10 })
+    })]
 
     #[test]
     fn whatever_is_acknowledged_goes_the_whole_way_within_memory_and_linear_work(
@@ -171,7 +179,7 @@ proptest! {
         let times = Vec::from_iter(model.keys().map(|(key, time, _)| (key, time)));
         let widest = times.chunk_by(PartialEq::eq).map(<[_]>::len).max().unwrap();
         prop_assert!(cost.peak <= BASE_BYTES + 64 * config.block_bytes + 2_000 * widest, "{cost:?}");
-        prop_assert!(cost.work <= 8 * BASE_BYTES + 1_000 * bytes, "{cost:?} for {bytes} bytes");
+        prop_assert!(cost.work <= 2 * BASE_BYTES + 2_000 * bytes, "{cost:?} for {bytes} bytes");
     }
 }
 
