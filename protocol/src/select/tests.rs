@@ -13,8 +13,10 @@ use crate::{
     schema::FieldType,
 };
 
+mod bundles;
 mod grid;
 mod tables;
+mod uneven;
 
 const KEY: &[u8] = br"cpu,host=a\,b,rack=r1";
 const FIELDS: [(&str, FieldType); 3] =
