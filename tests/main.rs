@@ -210,6 +210,7 @@ mod sick_node {
 
 /// Journals and shard files under crashes and failing disks.
 mod storage {
+    mod file_writers;
     mod full_disks;
     mod idle_node;
     mod invalid_parts;
@@ -220,6 +221,7 @@ mod storage {
     mod shard_sync;
     pub(crate) mod sync_order;
     mod torn_journals;
+    mod unfinished_writes;
 }
 
 /// Consistency levels, and the order of writes.

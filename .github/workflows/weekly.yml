@@ -22,6 +22,21 @@ jobs:
             apt-get install -y --no-install-recommends strace iproute2 nftables
             QUORATE_SOAK=1 cargo test --workspace --locked --no-fail-fast'
 
+  power-cuts:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+      # The program is built on the Debian release that the guest runs.
+      - name: Cut the power of an emulated machine
+        run: |
+          docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
+            apt-get update
+            apt-get install -y --no-install-recommends debootstrap e2fsprogs openssh-client python3 qemu-system-x86 systemd
+            cargo build --locked --release
+            tests/power/make-guest /var/tmp/guest
+            tests/power/cuts.py target/release/quorate /var/tmp/guest'
+
   advisories:
     runs-on: ubuntu-24.04
     steps:

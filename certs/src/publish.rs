@@ -4,11 +4,13 @@
 //! start. Without [`Existing::Replace`], an existing file is never touched, even if another process is writing at the
 //! same time. Called by `authority`.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use quorate_segment::disk::{self, Disk, SystemDisk};
 
 /// What to do about files that are already there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,29 +97,11 @@ pub(crate) fn publish(
             })?,
         }
     }
-    sync_dir(dir).map_err(failed(dir))?;
     // The directory itself may be new in its parent.
-    match dir.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent).map_err(failed(parent)),
-        Some(_) => sync_dir(Path::new(".")).map_err(failed(dir)),
-        None => Ok(()),
+    for dir in [dir, disk::directory_of(dir)] {
+        SystemDisk.sync_directory(dir).map_err(failed(dir))?;
     }
-}
-
-/// Makes the names in a directory durable. Systems that cannot open a directory as a file do this themselves.
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
-}
-
-/// How a new file is opened.
-fn options(secret: bool) -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, if secret { 0o600 } else { 0o644 });
-    #[cfg(not(unix))]
-    let _ = secret;
-    options
+    Ok(())
 }
 
 /// A synced file under a temporary name, which goes away with this value.
@@ -125,20 +109,14 @@ struct Staged(PathBuf);
 
 impl Staged {
     fn write(dir: &Path, new: &NewFile<'_>) -> io::Result<Self> {
-        let (staged, mut file) = Self::create(dir, new)?;
-        file.write_all(new.content.as_bytes())?;
-        file.sync_all()?;
-        Ok(staged)
-    }
-
-    fn create(dir: &Path, new: &NewFile<'_>) -> io::Result<(Self, File)> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
+        let mode = if new.secret { 0o600 } else { 0o644 };
         // A crashed process with this id may have left some names behind; it cannot have left all.
         for _ in 0..1000 {
             let n = NEXT.fetch_add(1, Ordering::Relaxed);
             let path = dir.join(format!(".{}.{}-{n}.tmp", new.name, process::id()));
-            match options(new.secret).open(&path) {
-                Ok(file) => return Ok((Self(path), file)),
+            match disk::write_draft(&path, new.content.as_bytes(), mode) {
+                Ok(()) => return Ok(Self(path)),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(e),
             }
@@ -152,7 +130,7 @@ impl Staged {
     }
 
     fn replace(&self, path: &Path) -> io::Result<()> {
-        fs::rename(&self.0, path)
+        disk::rename(&SystemDisk, &self.0, path)
     }
 }
 

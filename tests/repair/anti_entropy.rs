@@ -342,7 +342,7 @@ fn a_replica_with_known_damage_does_not_count_for_a_read_at_quorum() {
         let mut world = begin(10).await;
         world.cluster.stop(THREE).await;
         write_and_die(&mut world, &[ONE, TWO]).await;
-        // An intact record behind the damaged one shows that the journal was not merely torn.
+        // A later record proves that the damaged one was synced.
         write_and_die(&mut world, &[ONE]).await;
         world.cluster.kill(TWO);
         world.cluster.kill(ONE);

@@ -159,10 +159,11 @@ fn a_power_cut_at_any_moment_loses_nothing_acknowledged() {
                 write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
             }
             // What was written behind the last sync may be there in any part.
-            let keep = match round % 3 {
+            let keep = match round % 4 {
                 0 => Keep::Synced,
                 1 => Keep::First(round * 13),
-                _ => Keep::Last(round * 17),
+                2 => Keep::Last(round * 17),
+                _ => Keep::Sectors(round as u64),
             };
             cluster.crash(ONE, keep);
             cluster.wait_up(&client, &[]).await;

@@ -4,7 +4,7 @@
 //! where it goes, what InfluxDB has counted in it, and what the cluster had after the copy.
 //!
 //! Invariant: a key is appended only after the cluster has acknowledged all of its portion. A lost or torn line only makes
-//! a later run copy that portion again, so the file needs neither a lock nor a sync.
+//! a later run copy that portion again, so the file needs no lock, and only its header needs a sync.
 
 use std::{
     collections::HashSet,
@@ -12,6 +12,8 @@ use std::{
     io::{self, BufRead, BufReader, Read, Write},
     path::{Path, PathBuf},
 };
+
+use quorate_segment::disk::{self, SystemDisk};
 
 use crate::error::Error;
 
@@ -42,6 +44,9 @@ impl State {
 
     fn read(path: &Path) -> io::Result<Self> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if path.symlink_metadata().is_err() {
+            disk::replace(&SystemDisk, path, HEADER.as_bytes())?;
+        }
         let mut file = File::options().read(true).append(true).create(true).open(path)?;
         if is_new(&file)? {
             file.write_all(HEADER.as_bytes())?;

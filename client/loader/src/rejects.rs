@@ -13,6 +13,7 @@ use std::{
 
 use quorate_client::error::{FailedRows, RowId};
 use quorate_protocol::{batch::Batch, line::Options};
+use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 
 use crate::{
     error::Error,
@@ -49,7 +50,12 @@ pub(crate) struct Rejects {
 impl Rejects {
     /// Creates or replaces the rejects file, if there is a path.
     pub(crate) fn open(options: &LoadOptions) -> Result<Self, Error> {
-        Self::open_with(options, |path| File::create(path))
+        Self::open_with(options, |path| {
+            let file = File::create(path)?;
+            // A checkpoint counts on the file's name. A user may be allowed to write a directory, but not to open it.
+            let _ = SystemDisk.sync_directory(directory_of(path));
+            Ok(file)
+        })
     }
 
     fn open_with(
@@ -175,7 +181,14 @@ impl Rejects {
     /// Flushes the file without syncing it.
     pub(crate) fn finish(&mut self) -> Result<(), Error> {
         if let Some((path, file)) = &mut self.file {
-            file.flush().map_err(|error| Error::write(path, error))?;
+            let flushed = file.flush().and_then(|()| file.get_ref().sync_data());
+            match flushed {
+                // A pipe or a terminal cannot be synced.
+                Err(error) if error.kind() != io::ErrorKind::InvalidInput => {
+                    return Err(Error::write(path, error));
+                }
+                _ => {}
+            }
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use std::{
 use quorate_segment::{
     Damage, Found, Header, Reader,
     disk::{DiskFile, Open},
-    header, name,
+    header, name, proof,
 };
 use tokio::sync::{Notify, oneshot};
 
@@ -125,10 +125,10 @@ impl Catalog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes of all files.
+    /// Bytes of all files, with a mark behind the records of each segment.
     pub(super) fn bytes(&self) -> u64 {
         let state = self.state();
-        state.aside + state.segments.iter().map(|segment| segment.end).sum::<u64>()
+        state.aside + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
     }
 
     /// Bytes of the segments.

@@ -1,7 +1,8 @@
 //! The directory of a spool: its owner, its lock, and its files.
 //!
 //! Invariants: a spool of another cluster, another database or a newer format is never modified. Records found on
-//! opening are made as durable as records appended later. Unknown files are left alone.
+//! opening are made as durable as records appended later. An unfinished write is no damage, and its intact records
+//! move to a new segment. Unknown files are left alone.
 
 use std::{
     io,
@@ -11,13 +12,13 @@ use std::{
 
 use quorate_protocol::{cold::ColdSort, id::Version};
 use quorate_segment::{
-    Found, Header, Kind, Reader,
-    disk::{Disk, DiskFile, Open},
+    FlushError, Found, Header, Kind, Reader, Record, RecordMeta, Writer,
+    disk::{Disk, DiskFile, Open, directory_of, is_full},
     executor::Executor,
     header::Parsed,
     lock::{Lock, LockError},
     name, record,
-    renew::renew,
+    tail::{self, Quarantine, Tail},
 };
 
 use super::{
@@ -33,6 +34,8 @@ const FORMAT: u32 = 1;
 const TITLE: &str = "quorate spool ";
 /// The name prefix of segments that are kept because they are damaged.
 const DAMAGED: &str = "damaged-";
+/// The copies of unfinished writes take at most one part in this many of a spool's bytes.
+const UNFINISHED_PARTS: u64 = 16;
 /// Where refused points are kept.
 const REFUSED: &str = "refused";
 /// The file with the new versions of records.
@@ -73,7 +76,7 @@ pub(super) struct Opened {
     pub(super) renewals: Renewals,
     /// The lowest unfinished sequence, according to the `sent` file.
     pub(super) floor: u64,
-    /// Bytes of damaged segments and refused points.
+    /// Bytes of damaged segments, unfinished writes and refused points.
     pub(super) aside: u64,
     pub(super) next_refused: u64,
 }
@@ -88,8 +91,8 @@ pub(super) struct Last {
 }
 
 impl Directory {
-    /// Locks the directory for this owner, and lists its contents.
-    pub(super) fn open(&self, owner: &Owner) -> Result<Opened, SpoolError> {
+    /// Locks the directory for this owner, and lists its contents. `max_bytes` is the limit of the spool.
+    pub(super) fn open(&self, owner: &Owner, max_bytes: u64) -> Result<Opened, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         self.disk.create_directory(&self.path).map_err(failed)?;
         let lock = self.is_system_disk.then(|| Lock::take(&self.path.join("LOCK")));
@@ -103,10 +106,10 @@ impl Directory {
             let _ = self.disk.sync_directory(if is_here { Path::new(".") } else { above });
         }
         self.claim(owner)?;
-        self.list(lock)
+        self.list(lock, max_bytes)
     }
 
-    fn list(&self, lock: Option<Lock>) -> Result<Opened, SpoolError> {
+    fn list(&self, lock: Option<Lock>, max_bytes: u64) -> Result<Opened, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let mut opened = Opened {
             lock,
@@ -131,15 +134,15 @@ impl Directory {
             let kept = entry.name.strip_prefix(DAMAGED);
             let Some(number) = name::parse(kept.unwrap_or(&entry.name)) else { continue };
             opened.next_number = opened.next_number.max(number.saturating_add(1));
-            if kept.is_some() {
-                opened.aside += self.length(&path).map_err(failed)?;
-            } else {
+            if kept.is_none() {
                 self.add(number, &path, &mut opened)?;
             }
         }
         opened.segments.cold_sort_by_key(|segment| segment.header.number);
-        self.find_end(&mut opened).map_err(failed)?;
         opened.floor = self.floor(&opened.segments);
+        self.settle(&mut opened, max_bytes / UNFINISHED_PARTS).map_err(failed)?;
+        self.find_last(&mut opened).map_err(failed)?;
+        opened.aside = self.aside().map_err(failed)?;
         opened.renewals = self.renewals(opened.sum.points > 0).map_err(failed)?;
         Ok(opened)
     }
@@ -176,7 +179,7 @@ impl Directory {
         self.disk.open(path, Open::Read)?.length()
     }
 
-    /// Measures the current size of damaged segments and refused points.
+    /// Measures the current size of damaged segments, unfinished writes and refused points.
     pub(super) fn aside(&self) -> io::Result<u64> {
         let mut bytes = 0;
         for entry in self.disk.read_directory(&self.path)? {
@@ -185,7 +188,9 @@ impl Directory {
                 for refused in self.disk.read_directory(&path)? {
                     bytes += self.length(&path.join(&refused.name))?;
                 }
-            } else if entry.name.strip_prefix(DAMAGED).and_then(name::parse).is_some() {
+            } else if entry.name.strip_prefix(DAMAGED).and_then(name::parse).is_some()
+                || tail::number_of_copy(&entry.name).is_some()
+            {
                 bytes += self.length(&path)?;
             }
         }
@@ -199,7 +204,6 @@ impl Directory {
                 self.disk.remove(&path)?;
                 continue;
             }
-            opened.aside += self.length(&path)?;
             let number = entry.name.split_once('.').and_then(|(number, _)| name::parse(number));
             let next = number.map_or(0, |number| number.saturating_add(1));
             opened.next_refused = opened.next_refused.max(next);
@@ -221,32 +225,65 @@ impl Directory {
             Parsed::Newer(_) => return Err(SpoolError::Newer(self.path.clone())),
             // The previous process ended while it was creating this file.
             Parsed::Blank => self.disk.remove(path).map_err(failed)?,
-            Parsed::Header(_) | Parsed::Damaged => {
-                opened.aside += file.length().map_err(failed)?;
-                self.keep_damaged(number).map_err(failed)?;
-            }
+            Parsed::Header(_) | Parsed::Damaged => self.keep_damaged(number).map_err(failed)?,
         }
         Ok(())
     }
 
-    /// Reads segments from the newest backwards until one has a record. That record gives the totals of the spool.
-    fn find_end(&self, opened: &mut Opened) -> io::Result<()> {
-        let mut is_last = true;
-        for segment in opened.segments.iter_mut().rev() {
-            let path = self.path.join(name::of(segment.header.number));
-            let how = if is_last { Open::Existing } else { Open::Read };
-            let file = self.disk.open(&path, how)?;
-            let end = End::of(&*file, segment)?;
-            if is_last {
-                opened.next_sequence = end.next_sequence;
-                // The data may only be in the page cache, so make it durable before relying on it.
-                renew(&*file, end.offset)?;
-                segment.end = end.offset;
-                is_last = false;
+    /// Finds the end of the last segment, makes its records durable, and clears an unfinished write away.
+    fn settle(&self, opened: &mut Opened, max_bytes: u64) -> io::Result<()> {
+        let Some(last) = opened.segments.last_mut() else { return Ok(()) };
+        let (disk, directory) = (&*self.disk, &self.path);
+        let file = disk.open(&directory.join(name::of(last.header.number)), Open::Existing)?;
+        let tail = Tail::read(&*file, &last.header, opened.floor)?;
+        let intact = tail.settle(&*file, Quarantine { disk, directory, max_bytes })?;
+        (last.end, opened.next_sequence) = (tail.end, tail.next_sequence);
+        if intact.is_empty() {
+            return Ok(());
+        }
+        let header = Header {
+            number: opened.next_number,
+            first_sequence: tail.next_sequence,
+            ..last.header
+        };
+        opened.next_number += 1;
+        match self.write_segment(header, &intact) {
+            Ok(end) => {
+                opened.segments.push(Segment { header, end, damaged: false });
+                opened.next_sequence += intact.len() as u64;
+                Ok(())
             }
-            if let Some(last) = end.last {
+            // Nobody was promised these points, and a spool on a full disk must open to be emptied.
+            Err(error) if is_full(&error) => {
+                let _ = disk.remove(&directory.join(name::of(header.number)));
+                Ok(())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a segment of these records under new sequences, durably. Returns the end of the last one.
+    fn write_segment(&self, header: Header, records: &[Record]) -> io::Result<u64> {
+        let path = self.path.join(name::of(header.number));
+        let mut writer = Writer::create(&*self.disk, &path, header)?;
+        for (record, sequence) in records.iter().zip(header.first_sequence..) {
+            writer.push(&RecordMeta { sequence, ..record.meta }, &record.payload);
+        }
+        writer.flush().map_err(|error| match error {
+            FlushError::Full => io::ErrorKind::StorageFull.into(),
+            FlushError::Failed(error) => error,
+        })?;
+        writer.prove();
+        self.disk.sync_directory(&self.path).map(|()| writer.position())
+    }
+
+    /// Reads segments from the newest backwards until one has a record. That record gives the totals of the spool.
+    fn find_last(&self, opened: &mut Opened) -> io::Result<()> {
+        for Segment { header, .. } in opened.segments.iter().rev() {
+            let file = self.disk.open(&self.path.join(name::of(header.number)), Open::Read)?;
+            if let Some(last) = last_of(&*file, header)? {
                 (opened.sum, opened.last) = last;
-                return Ok(());
+                break;
             }
         }
         Ok(())
@@ -306,8 +343,7 @@ impl Directory {
                 quorate_segment::disk::replace(&*self.disk, &path, text.as_bytes())
                     .map_err(failed)?;
                 // The directory itself may be new. If its parent cannot be opened, the directory existed before.
-                let above = self.path.parent().filter(|above| !above.as_os_str().is_empty());
-                let _ = self.disk.sync_directory(above.unwrap_or(Path::new(".")));
+                let _ = self.disk.sync_directory(directory_of(&self.path));
                 return Ok(());
             }
             Err(error) => return Err(failed(error)),
@@ -364,34 +400,23 @@ fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Where a segment ends.
-struct End {
-    offset: u64,
-    next_sequence: u64,
-    /// The totals up to the last readable record, and its place, or `None` if no record is readable.
-    last: Option<(Totals, Last)>,
-}
-
-impl End {
-    fn of(file: &dyn DiskFile, segment: &Segment) -> io::Result<Self> {
-        let mut reader = Reader::new(file, &segment.header)?;
-        let mut last = None;
-        loop {
-            match reader.next_found()? {
-                Found::Record(record) => last = Some(record),
-                Found::Damaged(_) => {}
-                Found::End { offset, .. } => {
-                    let last = last.and_then(|record| {
-                        let (entry, before) = Entry::decode(&record.payload)?;
-                        let (place, version) = (place_of(&record.meta), entry.version);
-                        let highest_place = record.meta.shard.max(place);
-                        Some((before.with(&entry), Last { place, version, highest_place }))
-                    });
-                    return Ok(Self { offset, next_sequence: reader.next_sequence(), last });
-                }
-            }
+/// The totals up to the last readable record of a segment, and its place. `None` if no record is readable.
+fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, Last)>> {
+    let mut reader = Reader::new(file, header)?;
+    let mut last = None;
+    loop {
+        match reader.next_found()? {
+            Found::Record(record) => last = Some(record),
+            Found::Damaged(_) => {}
+            Found::End { .. } => break,
         }
     }
+    Ok(last.and_then(|record| {
+        let (entry, before) = Entry::decode(&record.payload)?;
+        let (place, version) = (place_of(&record.meta), entry.version);
+        let highest_place = record.meta.shard.max(place);
+        Some((before.with(&entry), Last { place, version, highest_place }))
+    }))
 }
 
 /// The size of the `sent` file.

@@ -4,12 +4,12 @@
 //! after a failed write or sync. A record that is refused for lack of space leaves no trace. A
 //! [`Committer`](quorate_segment::commit::Committer) runs this log, one group at a time.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc, time::Instant};
 
 use quorate_protocol::{code::Code, name::shell_word};
 use quorate_segment::{
     FlushError, Header, Kind, RecordMeta, Writer, commit::Log, disk::is_full, header, lock::Lock,
-    name, record,
+    name, proof, record,
 };
 
 use super::{
@@ -121,6 +121,18 @@ impl Log for SpoolLog {
         }
         outputs
     }
+
+    fn proof_due(&self) -> Option<Instant> {
+        self.writer.as_ref()?.proof_due()
+    }
+
+    fn prove(&mut self) {
+        self.writer.iter_mut().for_each(Writer::prove);
+    }
+
+    fn close(&mut self) {
+        self.writer.iter_mut().for_each(Writer::close);
+    }
 }
 
 impl SpoolLog {
@@ -166,8 +178,8 @@ impl SpoolLog {
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
         let mut bytes = self.catalog.bytes() + waiting;
-        // The record may start a new segment, which needs a header.
-        let needed = header::LENGTH + record::total(entry.encoded_len() as u64);
+        // The record may start a new segment, which needs a header and a mark.
+        let needed = header::LENGTH + proof::MARK + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
             && let Ok(aside) = self.directory.aside()
         {
@@ -204,7 +216,7 @@ impl SpoolLog {
             number,
             first_sequence: self.next_sequence,
             capacity: 0,
-            salt: self.salt,
+            salt: proof::salt(self.salt),
         };
         let Directory { path, disk, .. } = &*self.directory;
         let writer = Writer::create(&**disk, &path.join(name::of(number)), header)?;

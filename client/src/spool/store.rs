@@ -102,7 +102,7 @@ impl Store {
             executor: spool.executor,
             is_system_disk: spool.is_system_disk,
         });
-        let mut opened = directory.open(owner)?;
+        let mut opened = directory.open(owner, spool.max_bytes)?;
         let segments = std::mem::take(&mut opened.segments);
         let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
         let catalog = Arc::new(catalog);

@@ -11,11 +11,17 @@ use std::{
 };
 
 use quorate_protocol::{batch::Batch, code::Code, id::Version, point::Point};
-use quorate_segment::disk::{Disk, FaultDisk, Keep, MemoryDisk};
+use quorate_segment::{
+    Header, RecordMeta, Writer,
+    disk::{Disk, FaultDisk, Keep, MemoryDisk, Open},
+    header::Parsed,
+    tail::Tail,
+};
 
 use super::{
     Entry, Executor, Owner, Spool, SpoolError, Store,
     catalog::{Cursor, StoredEntry},
+    entry::Totals,
     log::KeepError,
     store::Found,
 };
@@ -117,7 +123,9 @@ async fn killed_at_every_step_it_has_what_was_told_to_be_spooled() {
     let steps = whole.operations();
     assert!(steps > 100, "{steps}");
     for step in 0..=steps {
-        for keep in [Keep::All, Keep::Synced, Keep::First(150), Keep::Last(150)] {
+        for keep in
+            [Keep::All, Keep::Synced, Keep::First(150), Keep::Last(150), Keep::Sectors(step)]
+        {
             let mut book = Book::default();
             let mut memory = MemoryDisk::new();
             // The second process is killed too, somewhere else, and the third one lives on.
@@ -169,6 +177,55 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
     assert!(store.stats().bytes > 500);
     store.keep(entry(41), 0, None).await.unwrap();
     assert_eq!(Reading::new(found).rest(&store).await, [41]);
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_the_last_record_is_damage_after_a_kill() {
+    let memory = MemoryDisk::new();
+    let (store, _) = open(memory.clone()).unwrap();
+    store.keep(entry(5), 0, None).await.unwrap();
+    let path = Path::new(DIRECTORY).join(&files(&memory)[0]);
+    let mut bytes = memory.content(&path).unwrap();
+    bytes[128 + 50] ^= 1;
+    memory.replace(&path, bytes);
+    assert_eq!(open(memory).unwrap().0.stats().damaged, 1);
+}
+
+#[tokio::test]
+async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
+    let memory = MemoryDisk::new();
+    let (store, _) = open(memory.clone()).unwrap();
+    store.keep(entry(1), 0, None).await.unwrap();
+    let file = memory.open(&Path::new(DIRECTORY).join(&files(&memory)[0]), Open::Existing).unwrap();
+    let Parsed::Header(header) = Header::read(&*file).unwrap() else { panic!("no header") };
+    let end = Tail::read(&*file, &header, 0).unwrap().end;
+    let (mut writer, mut sum) =
+        (Writer::resume(file, header, end), Totals::default().with(&entry(1)));
+    for n in 2..=30_i64 {
+        let meta = RecordMeta { sequence: n.unsigned_abs(), ..RecordMeta::default() };
+        writer.push(&meta, &entry(n).encode(sum));
+        sum = sum.with(&entry(n));
+    }
+    writer.write().unwrap();
+    let mut with_gaps = 0;
+    for seed in 0..40 {
+        let cut = memory.crash(Keep::Sectors(seed));
+        let (first, later) = (open(cut.clone()).unwrap(), open(cut.crash(Keep::Synced)).unwrap());
+        let mut sent = Vec::new();
+        for (store, found) in [first, later] {
+            sent.push(Reading::new(found).rest(&store).await);
+            assert_eq!((store.stats().points, store.stats().damaged), (0, 0), "seed {seed}");
+        }
+        assert!(
+            sent[0] == sent[1] && sent[0][0] == 1 && sent[0].is_sorted(),
+            "seed {seed}: {sent:?}"
+        );
+        if sent[0].last() != Some(&(sent[0].len() as i64)) {
+            assert_eq!(files(&cut), ["unfinished-00000000000000000001"], "seed {seed}");
+            with_gaps += 1;
+        }
+    }
+    assert!(with_gaps > 10, "{with_gaps}");
 }
 
 #[tokio::test]

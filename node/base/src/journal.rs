@@ -11,6 +11,7 @@ mod durability;
 mod error;
 mod log;
 mod recovery;
+mod skipped;
 mod spare;
 mod trim;
 
@@ -88,7 +89,7 @@ pub struct Recovery {
     pub damage: Vec<JournalDamage>,
     /// Segment files whose header is unreadable; moved to `quarantine/`.
     pub unreadable_segments: u64,
-    /// Whether the last segment ended in a record that was never finished (nor acknowledged).
+    /// Whether the last segment ended in an unfinished write. That is no damage.
     pub torn: bool,
     /// Files that are not the journal's; left alone.
     pub unknown_files: Vec<String>,

@@ -21,15 +21,17 @@ use serde::Serialize;
 use tokio::sync::Notify;
 
 use crate::{
-    disk::{Disk, Open},
+    disk::{self, Disk, Open},
     executor::Executor,
     handoff_error::{HandoffError, refused},
     segment::{
         Found, Reader, Writer,
         commit::{Committer, Limits, Log, SubmitError},
         header::{self, Header, Kind, Parsed},
+        proof,
         record::RecordMeta,
         renew::renew,
+        tail::Tail,
         writer::FlushError,
     },
 };
@@ -337,6 +339,8 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, b
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
     };
+    // The records of the rewrite were synced before the file got its name.
+    let unfinished = Tail::read(&*file, &header, LAST_REWRITTEN + 1)?.unfinished;
     let mut reader = Reader::new(&*file, &header)?;
     let mut next = header.first_sequence;
     loop {
@@ -347,6 +351,7 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, b
                     widen(&mut marks, mark);
                 }
             }
+            Found::Damaged(damage) if unfinished.contains(&damage.range.start) => {}
             Found::Damaged(damage) => {
                 tracing::warn!(records = damage.records, "damaged repair marks were skipped");
                 is_damaged = true;
@@ -380,7 +385,7 @@ impl MarksLog {
         }
         let written = self.write_new(&marks);
         let (writer, next_record) = written.map_err(|error| {
-            if crate::disk::is_full(&error) { FlushError::Full } else { FlushError::Failed(error) }
+            if disk::is_full(&error) { FlushError::Full } else { FlushError::Failed(error) }
         })?;
         self.number += 1;
         self.writer = Some(writer);
@@ -406,7 +411,7 @@ impl MarksLog {
             number: self.number + 1,
             first_sequence: next_record,
             capacity: 0,
-            salt: self.salt,
+            salt: proof::salt(self.salt),
         };
         let mut writer = Writer::create(&*self.disk, &new, header)?;
 
@@ -421,10 +426,7 @@ impl MarksLog {
         // If this fails, it is unknown which of the two files has the name, so the next group writes another one.
         self.writer = None;
         self.set_unsure(true);
-        self.disk.rename(&new, &self.path)?;
-        if let Some(directory) = self.path.parent() {
-            self.disk.sync_directory(directory)?;
-        }
+        disk::rename(&*self.disk, &new, &self.path)?;
         debug_assert!(writer.position() >= header::LENGTH);
         Ok((writer, next_record))
     }
@@ -458,6 +460,7 @@ impl MarksLog {
         }
         match writer.flush() {
             Ok(()) => {
+                writer.prove();
                 self.next_record = next_record;
                 Ok(())
             }

@@ -9,6 +9,7 @@ use std::{
 
 use clap::{Args, Command};
 use clap_complete::Shell;
+use quorate_node::disk::{self, SystemDisk};
 
 use crate::{fail::Fail, output::Output};
 
@@ -91,7 +92,7 @@ fn write_pages(command: &Command, dir: &Path) -> io::Result<usize> {
     if command.get_long_about().is_some_and(|about| about.to_string().contains("\n  ")) {
         roff = roff.replace(".SH DESCRIPTION\n", ".SH DESCRIPTION\n.nf\n");
     }
-    fs::write(dir.join(page.get_filename()), roff)?;
+    disk::replace(&SystemDisk, &dir.join(page.get_filename()), roff.as_bytes())?;
     let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     let below: io::Result<usize> = visible.map(|subcommand| write_pages(subcommand, dir)).sum();
     Ok(1 + below?)

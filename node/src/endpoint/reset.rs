@@ -5,20 +5,13 @@
 //! connections of the previous process. The key is in the data directory, and only its owner can read it.
 //! Without it, peers wait until the connection counts as mute.
 
-use std::{
-    fs::{self, OpenOptions},
-    io,
-    os::unix::fs::OpenOptionsExt,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use aws_lc_rs::hmac;
 use quinn_proto::HashedConnectionIdGenerator;
 use quorate_transport::env::Entropy;
 
-use crate::disk::{self, SystemDisk};
+use crate::disk;
 
 /// The file in the data directory.
 const FILE: &str = "reset.key";
@@ -51,11 +44,8 @@ impl ResetKey {
         for part in key.chunks_exact_mut(8) {
             part.copy_from_slice(&entropy.next_u64().to_le_bytes());
         }
-        let draft = disk::draft_of(&path);
-        // Only the owner may read the key. A draft that was left behind may have other permissions.
-        let _ = fs::remove_file(&draft);
-        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
-        disk::replace(&SystemDisk, &path, &key)?;
+        // Only the owner may read the key.
+        disk::replace_with_mode(&path, &key, 0o600)?;
         Ok(Self(key))
     }
 

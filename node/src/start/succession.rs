@@ -10,6 +10,7 @@ use quorate_protocol::succession::Kin;
 use super::{StartError, salvage};
 use crate::{
     data::{DataDir, Identity},
+    disk::{self, SystemDisk},
     members::succession::FORMER,
     meta::{Meta, Stored},
 };
@@ -68,12 +69,8 @@ pub(super) fn put_aside(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         fs::remove_dir_all(to)?;
     }
-    let sync =
-        |directory: Option<&Path>| directory.map_or(Ok(()), |it| fs::File::open(it)?.sync_all());
     if let Some(parent) = to.parent() {
         fs::create_dir_all(parent)?;
     }
-    fs::rename(from, to)?;
-    sync(to.parent())?;
-    sync(from.parent())
+    disk::rename(&SystemDisk, from, to)
 }

@@ -6,16 +6,21 @@
 //! The log runs on its own thread, so that the disk never blocks the runtime. When it is idle, it may run in the caller
 //! instead, which saves waking two threads. In simulations it always runs in the caller, so that virtual time cannot
 //! jump past disk work. Used by the journal, the hint queues and the repair marks.
+//!
+//! When no group follows a sync, the thread has the log write its proof of that sync. While groups keep coming, the thread
+//! only looks at the clock, and no commit waits for it or wakes it. A simulation has no such thread, and proves at once.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::Instant;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
 use crate::executor::Executor;
+use crate::proof::PAUSE;
 
 /// What a committer runs: the state behind a group commit.
 pub trait Log: Send + 'static {
@@ -26,6 +31,16 @@ pub trait Log: Send + 'static {
 
     /// Commits a group; answers in the order of the items. Must not panic.
     fn commit(&mut self, group: Vec<Self::Item>) -> Vec<Self::Output>;
+
+    /// When [`prove`](Self::prove) must be called, if a sync has no proof yet.
+    #[doc(hidden)]
+    fn proof_due(&self) -> Option<Instant> {
+        None
+    }
+
+    /// Writes the proofs of all syncs, so that none is due.
+    #[doc(hidden)]
+    fn prove(&mut self) {}
 
     /// The last call: nothing follows.
     fn close(&mut self) {}
@@ -103,6 +118,8 @@ struct CommitState<L: Log> {
     /// `None` during a commit, and after closing.
     log: Option<L>,
     stopping: bool,
+    /// Whether the thread wakes by itself in time for any proof that becomes due.
+    has_timer: bool,
     /// The log panicked.
     died: bool,
 }
@@ -142,8 +159,13 @@ impl<L: Log> Committer<L> {
         if executor == Executor::Inline {
             return Ok(Self { way: Way::Inline(Mutex::new(Some(log))) });
         }
-        let state =
-            CommitState { jobs: VecDeque::new(), log: Some(log), stopping: false, died: false };
+        let state = CommitState {
+            jobs: VecDeque::new(),
+            log: Some(log),
+            stopping: false,
+            has_timer: false,
+            died: false,
+        };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             wanted: Condvar::new(),
@@ -219,7 +241,9 @@ impl<L: Log> Committer<L> {
 fn inline<L: Log>(log: &Mutex<Option<L>>, item: L::Item) -> Result<L::Output, SubmitError> {
     let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
     let log = log.as_mut().ok_or(SubmitError::Closed)?;
-    log.commit(vec![item]).pop().ok_or(SubmitError::Died)
+    let output = log.commit(vec![item]).pop();
+    log.prove();
+    output.ok_or(SubmitError::Died)
 }
 
 impl<L: Log> Front<L> {
@@ -303,7 +327,16 @@ impl<L: Log> Shared<L> {
             if state.died {
                 return;
             }
-            if let Some(round) = self.round(&mut state) {
+            // A caller that is committing has the log, and its sync is due no sooner than this.
+            let due = state.log.as_ref().map_or(Some(Instant::now() + PAUSE), Log::proof_due);
+            let left = due.map(|due| due.saturating_duration_since(Instant::now()));
+            if left.is_some_and(|left| left.is_zero())
+                && let Some(log) = state.log.take()
+            {
+                drop(state);
+                Round { shared: self, log: Some(log), jobs: Vec::new() }.prove();
+                state = self.lock();
+            } else if let Some(round) = self.round(&mut state) {
                 drop(state);
                 round.commit();
                 state = self.lock();
@@ -312,6 +345,11 @@ impl<L: Log> Shared<L> {
             {
                 drop(state);
                 return log.close();
+            } else if let Some(left) = left {
+                state.has_timer = true;
+                (state, _) =
+                    self.wanted.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+                state.has_timer = false;
             } else {
                 state = self.wanted.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
@@ -346,6 +384,12 @@ impl<L: Log> Round<'_, L> {
             let _ = reply.send(output);
         }
     }
+
+    fn prove(mut self) {
+        let Some(mut log) = self.log.take() else { return };
+        log.prove();
+        self.log = Some(log);
+    }
 }
 
 impl<L: Log> Drop for Round<'_, L> {
@@ -353,8 +397,9 @@ impl<L: Log> Drop for Round<'_, L> {
         let mut state = self.shared.lock();
         match self.log.take() {
             Some(log) => {
+                let needs_timer = !state.has_timer && log.proof_due().is_some();
                 state.log = Some(log);
-                if state.jobs.is_empty() && !state.stopping {
+                if state.jobs.is_empty() && !state.stopping && !needs_timer {
                     return;
                 }
             }
@@ -376,181 +421,4 @@ impl<L: Log> std::fmt::Debug for Committer<L> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::mpsc;
-
-    use super::*;
-
-    /// Remembers group sizes; waits for a permit before each group.
-    struct Sums {
-        groups: Arc<Mutex<Vec<usize>>>,
-        gate: mpsc::Receiver<()>,
-    }
-
-    impl Log for Sums {
-        type Item = u64;
-        type Output = u64;
-
-        fn commit(&mut self, group: Vec<u64>) -> Vec<u64> {
-            let _ = self.gate.recv();
-            assert!(!group.contains(&u64::MAX), "told to die");
-            self.groups.lock().unwrap().push(group.len());
-            group.into_iter().map(|item| item * 2).collect()
-        }
-    }
-
-    const LIMITS: Limits = Limits { group_bytes: 1 << 20, queue_bytes: 8 * UNIT };
-
-    type Started = (Arc<Committer<Sums>>, mpsc::Sender<()>, Arc<Mutex<Vec<usize>>>);
-
-    fn start(executor: Executor) -> Started {
-        let (open, gate) = mpsc::channel();
-        let groups = Arc::new(Mutex::new(Vec::new()));
-        let log = Sums { groups: Arc::clone(&groups), gate };
-        let committer = Committer::start(log, executor, "sums", LIMITS).unwrap();
-        (Arc::new(committer), open, groups)
-    }
-
-    #[tokio::test]
-    async fn waiting_items_share_a_group_and_the_queue_is_bounded_in_bytes() {
-        let (committer, open, groups) = start(Executor::Thread);
-        let tasks: Vec<_> = (0..20u64)
-            .map(|item| {
-                let committer = Arc::clone(&committer);
-                tokio::spawn(async move { committer.submit(item, UNIT).await })
-            })
-            .collect();
-        let Way::Thread(front) = &committer.way else { unreachable!() };
-        while front.room.available_permits() > 0 {
-            tokio::task::yield_now().await;
-        }
-        drop(open);
-        for (item, task) in (0..).zip(tasks) {
-            assert_eq!(task.await.unwrap(), Ok(item * 2));
-        }
-        let groups = groups.lock().unwrap();
-        assert_eq!(groups.iter().sum::<usize>(), 20);
-        assert!(groups.len() < 20, "no two items shared a group: {groups:?}");
-        assert!(groups.iter().all(|size| *size <= 8), "more waited than allowed: {groups:?}");
-    }
-
-    #[tokio::test]
-    async fn without_room_an_item_is_refused_at_once_and_untouched() {
-        let (committer, open, groups) = start(Executor::Thread);
-        let waiting = tokio::spawn({
-            let committer = Arc::clone(&committer);
-            async move { committer.try_submit(1, 7 * UNIT).await }
-        });
-        tokio::task::yield_now().await;
-        assert_eq!(committer.try_submit(2, 2 * UNIT).await, Err(TrySubmitError::Full));
-        drop(open);
-        assert_eq!(waiting.await.unwrap(), Ok(2));
-        assert_eq!(groups.lock().unwrap().iter().sum::<usize>(), 1);
-        committer.close().await;
-        let closed = TrySubmitError::Submit(SubmitError::Closed);
-        assert_eq!(committer.try_submit(2, 1).await, Err(closed));
-    }
-
-    type Commits = Vec<(thread::ThreadId, Vec<u64>)>;
-
-    /// Which threads have committed, and what.
-    struct Threads(Arc<Mutex<Commits>>);
-
-    impl Log for Threads {
-        type Item = u64;
-        type Output = u64;
-
-        fn commit(&mut self, group: Vec<u64>) -> Vec<u64> {
-            let mut seen = self.0.lock().unwrap();
-            seen.push((thread::current().id(), group.clone()));
-            group
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn one_caller_commits_in_its_own_thread_and_many_keep_their_order() {
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let log = Threads(Arc::clone(&seen));
-        let committer =
-            Committer::start_in_place(log, Executor::Thread, "threads", LIMITS).unwrap();
-        let committer = Arc::new(committer);
-        let one = Arc::clone(&committer);
-        let here = tokio::spawn(async move {
-            let before = thread::current().id();
-            one.submit(0, 1).await.unwrap();
-            before
-        });
-        let here = here.await.unwrap();
-        assert_eq!(*seen.lock().unwrap(), [(here, vec![0])]);
-        let tasks: Vec<_> = (0..8)
-            .map(|task| {
-                let committer = Arc::clone(&committer);
-                tokio::spawn(async move {
-                    for item in 0..200 {
-                        let item = task * 1000 + item;
-                        assert_eq!(committer.submit(item, 1).await, Ok(item));
-                    }
-                })
-            })
-            .collect();
-        for task in tasks {
-            task.await.unwrap();
-        }
-        committer.close().await;
-        let seen = seen.lock().unwrap();
-        let items: Vec<u64> = seen.iter().flat_map(|(_, group)| group.clone()).skip(1).collect();
-        assert_eq!(items.len(), 1600);
-        for task in 0..8 {
-            let of_task = items.iter().filter(|item| **item / 1000 == task);
-            assert!(of_task.is_sorted(), "task {task}");
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_log_that_panics_in_its_caller_is_dead_for_all() {
-        let (open, gate) = mpsc::channel::<()>();
-        drop(open);
-        let log = Sums { groups: Arc::default(), gate };
-        let committer = Committer::start_in_place(log, Executor::Thread, "sums", LIMITS).unwrap();
-        let committer = Arc::new(committer);
-        let dying = Arc::clone(&committer);
-        assert!(tokio::spawn(async move { dying.submit(u64::MAX, 1).await }).await.is_err());
-        assert_eq!(committer.submit(1, 1).await, Err(SubmitError::Died));
-        committer.close().await;
-    }
-
-    #[tokio::test]
-    async fn closing_commits_what_was_submitted_and_refuses_the_rest() {
-        for executor in [Executor::Thread, Executor::Inline] {
-            let (committer, open, _) = start(executor);
-            for _ in 0..10 {
-                open.send(()).unwrap();
-            }
-            let waiting = tokio::spawn({
-                let committer = Arc::clone(&committer);
-                async move { committer.submit(4, 1).await }
-            });
-            tokio::task::yield_now().await;
-            committer.close().await;
-            committer.close().await;
-            assert_eq!(waiting.await.unwrap(), Ok(8));
-            assert_eq!(committer.submit(1, 1).await, Err(SubmitError::Closed));
-        }
-    }
-
-    #[tokio::test]
-    async fn a_dying_thread_is_not_taken_for_a_closed_one() {
-        let (committer, open, _) = start(Executor::Thread);
-        drop(open);
-        assert_eq!(committer.submit(u64::MAX, 1).await, Err(SubmitError::Died));
-        assert_eq!(committer.submit(1, 1).await, Err(SubmitError::Died));
-        committer.close().await;
-    }
-
-    #[tokio::test]
-    async fn an_item_larger_than_the_queue_still_passes() {
-        let (committer, open, _) = start(Executor::Thread);
-        drop(open);
-        assert_eq!(committer.submit(3, 100 * UNIT).await, Ok(6));
-    }
-}
+mod tests;

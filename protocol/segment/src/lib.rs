@@ -8,8 +8,8 @@
 //! record does not affect its neighbours. A claimed length is checked against the file before anything is read or
 //! allocated.
 //!
-//! Reading order: [`disk`], [`header`], [`record`], [`reader`], [`writer`], [`trailer`], [`commit`]. The owner of a
-//! directory of segments takes its [`lock`] first.
+//! Reading order: [`disk`], [`header`], [`record`], [`reader`], [`writer`], [`trailer`], [`commit`]. Then `proof` and
+//! `tail` tell an unfinished write from damage. The owner of a directory of segments takes its [`lock`] first.
 
 pub mod commit;
 pub mod disk;
@@ -17,12 +17,16 @@ pub mod executor;
 pub mod header;
 pub mod lock;
 pub mod name;
+#[doc(hidden)]
+pub mod proof;
 pub mod reader;
 pub mod record;
 pub mod renew;
 #[cfg(test)]
 #[path = "../../tests/spec/mod.rs"]
 mod spec;
+#[doc(hidden)]
+pub mod tail;
 pub mod trailer;
 #[cfg(test)]
 mod vectors;

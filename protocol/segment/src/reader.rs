@@ -2,8 +2,8 @@
 //!
 //! Invariant: every intact record is found, in order, whatever was done to the bytes around it;
 //! memory stays within the largest intact record plus a fixed window. What follows the last intact
-//! record is damage if an end mark in it shows that a record was finished there, else a torn tail
-//! (or nothing). Called by recovery of the journal and by the hint queues.
+//! record is damage if an end mark or a proof shows that a record stood there, else a torn tail
+//! (or nothing). In the last segment of a log, `tail` first finds what of that is only an unfinished write.
 
 use std::io;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::header::{self, Header, Kind};
 use super::record::{self, ALIGNMENT, HEADER, Record, RecordHeader};
-use super::trailer;
+use super::{proof, trailer};
 use crate::disk::DiskFile;
 
 /// Bytes read at once.
@@ -56,7 +56,16 @@ struct Gap {
     /// End marks in it, and the end of the last one.
     marks: u64,
     marks_end: u64,
+    /// The offset of the proof's mark that ends it.
+    proof: Option<u64>,
     blank: bool,
+}
+
+/// What an aligned word in damaged bytes looks like.
+enum Word {
+    Record,
+    EndMark,
+    Proof,
 }
 
 /// A cursor over the records of one segment.
@@ -67,6 +76,9 @@ pub struct Reader<'a> {
     position: u64,
     limit: u64,
     last: u64,
+    has_proofs: bool,
+    /// The highest offset that a proof has called durable so far. Without proofs, every offset counts as durable.
+    proven: u64,
     window: Vec<u8>,
     window_start: u64,
 }
@@ -93,7 +105,19 @@ impl<'a> Reader<'a> {
     ) -> Self {
         let last = next_sequence.saturating_sub(1).min(record::MAX_SEQUENCE);
         let seed = header.seed();
-        Self { file, seed, position, limit, last, window: Vec::new(), window_start: 0 }
+        let has_proofs = proof::is_in(header);
+        let proven = if has_proofs { header::LENGTH } else { u64::MAX };
+        Self {
+            file,
+            seed,
+            position,
+            limit,
+            last,
+            has_proofs,
+            proven,
+            window: Vec::new(),
+            window_start: 0,
+        }
     }
 
     /// Where records must have ended in a file of `length` bytes.
@@ -150,7 +174,8 @@ impl<'a> Reader<'a> {
         }
         let start = self.position;
         let Some(header) = self.header_at(start)? else {
-            let gap = self.gap(start)?;
+            let mark = if self.is_mark(start)? { proof::MARK } else { 0 };
+            let gap = self.gap(start + mark)?;
             return Ok(self.pass(start, gap, None));
         };
         if header.meta.sequence > self.last + 1 {
@@ -175,11 +200,39 @@ impl<'a> Reader<'a> {
         Ok(self.pass(start, gap, Some(header)))
     }
 
+    /// See the field.
+    pub(crate) const fn proven(&self) -> u64 {
+        self.proven
+    }
+
+    /// Whether the mark of a proof stands at `offset`.
+    pub(crate) fn is_mark(&mut self, offset: u64) -> io::Result<bool> {
+        let mark = proof::mark(self.seed, offset);
+        let is_mark = self.has_proofs
+            && self.limit.saturating_sub(offset) >= proof::MARK
+            && self.bytes(offset, mark.len())? == mark;
+        if is_mark {
+            self.proven = self.proven.max(offset);
+        }
+        Ok(is_mark)
+    }
+
+    /// The offset of the end mark of the record that was just read, if that end mark is wrong.
+    pub(crate) fn wrong_end_mark(&mut self) -> io::Result<Option<u64>> {
+        let at = self.position - 4;
+        Ok((self.u32_at(at)? != record::end_mark(self.seed)).then_some(at))
+    }
+
     /// Decides what the bytes from `start` to the next record were.
     fn pass(&mut self, start: u64, gap: Gap, header: Option<RecordHeader>) -> Found {
         if let Some((offset, next)) = gap.next {
             self.position = offset;
             let lost = next.meta.sequence - 1;
+            return self.damaged(start..offset, lost, header.filter(|h| h.meta.sequence == lost));
+        }
+        if let Some(offset) = gap.proof {
+            self.position = offset;
+            let lost = self.last + gap.marks.max(1);
             return self.damaged(start..offset, lost, header.filter(|h| h.meta.sequence == lost));
         }
         if gap.marks > 0 {
@@ -208,13 +261,18 @@ impl<'a> Reader<'a> {
         }
         let (seed, last, room) = (self.seed, self.last, self.limit - offset);
         let header = record::parse(seed, self.bytes(offset, HEADER)?);
-        Ok(header.filter(|header| {
+        let mut header = header.filter(|header| {
             (last + 1..=record::MAX_SEQUENCE).contains(&header.meta.sequence)
                 && record::total(u64::from(header.length)) <= room
-        }))
+        });
+        if let Some(header) = header.as_mut().filter(|_| self.has_proofs) {
+            let (proven, flags) = proof::split(offset, header.meta.flags);
+            (self.proven, header.meta.flags) = (self.proven.max(proven), flags);
+        }
+        Ok(header)
     }
 
-    /// Looks for the next intact record header from `offset` on.
+    /// Looks for the next intact record header or proof from `offset` on.
     fn gap(&mut self, mut offset: u64) -> io::Result<Gap> {
         let mut gap = Gap { blank: true, ..Gap::default() };
         let mark = record::end_mark(self.seed).to_le_bytes();
@@ -227,19 +285,27 @@ impl<'a> Reader<'a> {
             }
             gap.blank = false;
             let words = chunk.chunks(ALIGNMENT as usize).zip(0u64..);
-            let interesting: Vec<(u64, bool)> = words
+            let interesting: Vec<(u64, Word)> = words
                 .filter_map(|(word, index)| {
-                    let is_record = word.starts_with(&record::MAGIC);
-                    let is_mark = word.get(4..8) == Some(&mark);
-                    (is_record || is_mark).then_some((offset + index * ALIGNMENT, is_record))
+                    let word = if word.starts_with(&record::MAGIC) {
+                        Word::Record
+                    } else if word.get(4..8) == Some(&mark) {
+                        Word::EndMark
+                    } else if word.starts_with(&proof::MAGIC) {
+                        Word::Proof
+                    } else {
+                        return None;
+                    };
+                    Some((offset + index * ALIGNMENT, word))
                 })
                 .collect();
-            for (at, is_record) in interesting {
-                if !is_record {
-                    gap.marks += 1;
-                    gap.marks_end = at + ALIGNMENT;
-                } else if let Some(header) = self.header_at(at)? {
-                    gap.next = Some((at, header));
+            for (at, word) in interesting {
+                match word {
+                    Word::Record => gap.next = self.header_at(at)?.map(|header| (at, header)),
+                    Word::EndMark => (gap.marks, gap.marks_end) = (gap.marks + 1, at + ALIGNMENT),
+                    Word::Proof => gap.proof = self.is_mark(at)?.then_some(at),
+                }
+                if gap.next.is_some() || gap.proof.is_some() {
                     return Ok(gap);
                 }
             }
@@ -271,7 +337,7 @@ impl<'a> Reader<'a> {
 }
 
 /// Whether there are only zeros; compared in blocks, because most of a fresh segment is.
-fn is_blank(bytes: &[u8]) -> bool {
+pub(crate) fn is_blank(bytes: &[u8]) -> bool {
     const BLOCK: [u8; 4096] = [0; 4096];
     bytes.chunks(BLOCK.len()).all(|chunk| BLOCK.starts_with(chunk))
 }

@@ -8,7 +8,9 @@ use std::path::Path;
 use super::header::{Header, Kind, Parsed};
 use super::reader::{Found, Reader};
 use super::record::{self, RecordMeta};
-use super::trailer;
+use super::tail::{Quarantine, Tail};
+use super::writer::Writer;
+use super::{proof, trailer};
 use crate::disk::{Disk, MemoryDisk, Open};
 use crate::spec::{Vector, numbers, unhex, vector, vectors};
 
@@ -111,6 +113,49 @@ fn segments_are_written() {
         record::encode(header.seed(), &meta, &payload, &mut bytes);
     }
     assert_eq!(bytes, vector.bytes);
+}
+
+#[test]
+fn unfinished_writes_are_told_from_damage() {
+    for vector in vectors("segment-tail") {
+        let Parsed::Header(header) = Header::parse(&vector.bytes) else { panic!("no header") };
+        let (disk, path) = (MemoryDisk::new(), Path::new("/s"));
+        disk.replace(path, vector.bytes.clone());
+        let file = disk.open(path, Open::Existing).unwrap();
+        let tail = Tail::read(&*file, &header, 0).unwrap();
+        let quarantine =
+            Quarantine { disk: &disk, directory: Path::new("/q"), max_bytes: u64::MAX };
+        let again = tail.settle(&*file, quarantine).unwrap();
+        let again: Vec<_> = again.iter().map(|record| record.meta.sequence.to_string()).collect();
+        assert_eq!(again, vector.all("again"), "{}", vector.name);
+        let settled = found_in(&disk.content(path).unwrap(), &header);
+        let damaged = settled.iter().filter(|(key, _)| key == "damaged").count() as u64;
+        let verdict = [tail.end, tail.next_sequence, tail.unfinished.end, damaged];
+        assert_eq!(numbers(vector.one("tail")), verdict, "{}", vector.name);
+    }
+}
+
+#[test]
+fn proofs_are_written() {
+    let (disk, path) = (MemoryDisk::new(), Path::new("/s"));
+    disk.create_directory(Path::new("/")).unwrap();
+    let salt = proof::salt(5);
+    let header =
+        Header { kind: Kind::Hints, owner: 3, number: 1, first_sequence: 1, capacity: 0, salt };
+    let mut writer = Writer::create(&disk, path, header).unwrap();
+    for (sequence, flags, payload) in [(1, 0, "one"), (2, 1, ""), (3, 0, "three five")] {
+        writer.push(&RecordMeta { sequence, shard: 17, stamp: 0, flags }, payload.as_bytes());
+        if sequence != 2 {
+            writer.flush().unwrap();
+            writer.prove();
+        }
+    }
+    assert_eq!(disk.content(path).unwrap(), vector("segment-tail", "tail-marked").bytes);
+    let gap = vector("segment-gap", "gap-note");
+    assert_eq!(
+        proof::word(*b"QGAP", gap.number("seed"), gap.number("next_sequence"))[..],
+        gap.bytes
+    );
 }
 
 #[test]

@@ -3,16 +3,18 @@
 //! Invariant: [`Writer::flush`] succeeds only after every pushed record was written and synced. When the disk is full
 //! it rolls the group back, so that no part of it can appear. After any other failure the state of the file is unknown,
 //! and the writer must not be used again. The committer of the journal or of the hint queues owns the writer.
+//! If the salt asks for [proofs](crate::proof), each record says how far the file was synced when the record was pushed.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::header::{self, Header, Kind};
 use super::record::{self, RecordMeta};
-use super::trailer;
+use super::{proof, trailer};
 use crate::disk::{Disk, DiskFile, Open, is_full};
 
 /// Payloads below this are copied together: cheaper than a part of their own in a system call.
@@ -47,6 +49,20 @@ pub struct Writer {
     unsynced: bool,
     /// The file's capacity is not allocated, and must be before the next write.
     cut: bool,
+    /// The end of the records that are synced.
+    synced: u64,
+    mark: Mark,
+}
+
+/// The state of the mark behind the last record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mark {
+    /// This writer has nothing to prove.
+    Needless,
+    /// Everything is synced, and nothing in the file says so. The mark must be written at this time.
+    Due(Instant),
+    /// The mark is written, but not synced.
+    Written,
 }
 
 impl Writer {
@@ -88,7 +104,7 @@ impl Writer {
     }
 
     /// Goes on in an existing file at `position`, behind which there must be nothing but zeros or
-    /// what the header's seed makes unreadable.
+    /// what the header's seed makes unreadable. The records before it must be durable.
     #[must_use]
     pub fn resume(file: Arc<dyn DiskFile>, header: Header, position: u64) -> Self {
         let seed = header.seed();
@@ -102,6 +118,8 @@ impl Writer {
             pushed: 0,
             unsynced: false,
             cut: false,
+            synced: position,
+            mark: Mark::Needless,
         }
     }
 
@@ -157,7 +175,7 @@ impl Writer {
     /// Adds a record to the group; returns where it will start.
     pub fn push(&mut self, meta: &RecordMeta, payload: &[u8]) -> u64 {
         let before = self.buffer.len();
-        record::encode(self.seed, meta, payload, &mut self.buffer);
+        record::encode(self.seed, &self.with_proof(meta), payload, &mut self.buffer);
         self.grow(self.buffer.len() - before)
     }
 
@@ -165,7 +183,13 @@ impl Writer {
     /// be the payload's, continued from [`seed`](Self::seed).
     pub fn push_shared(&mut self, meta: &RecordMeta, payload: &Bytes, checksum: u32) -> u64 {
         let before = self.buffer.len();
-        record::encode_head(self.seed, meta, payload.len(), checksum, &mut self.buffer);
+        record::encode_head(
+            self.seed,
+            &self.with_proof(meta),
+            payload.len(),
+            checksum,
+            &mut self.buffer,
+        );
         if payload.len() < COPIED {
             self.buffer.extend_from_slice(payload);
         } else {
@@ -174,6 +198,12 @@ impl Writer {
         record::encode_tail(self.seed, payload.len(), &mut self.buffer);
         let elsewhere = if payload.len() < COPIED { 0 } else { payload.len() };
         self.grow(self.buffer.len() - before + elsewhere)
+    }
+
+    fn with_proof(&self, meta: &RecordMeta) -> RecordMeta {
+        let unsynced = self.position + self.pushed as u64 - self.synced;
+        let proof = if proof::is_in(&self.header) { proof::flags(unsynced) } else { 0 };
+        RecordMeta { flags: meta.flags | proof, ..*meta }
     }
 
     fn grow(&mut self, bytes: usize) -> u64 {
@@ -213,8 +243,47 @@ impl Writer {
         if self.unsynced {
             self.file.sync_data().map_err(FlushError::Failed)?;
             self.unsynced = false;
+            self.note_synced();
         }
         Ok(())
+    }
+
+    fn note_synced(&mut self) {
+        self.synced = self.position;
+        if proof::is_in(&self.header) && self.position > header::LENGTH {
+            self.mark = Mark::Due(Instant::now() + proof::PAUSE);
+        }
+    }
+
+    /// When [`prove`](Self::prove) must be called, unless a record is written first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn proof_due(&self) -> Option<Instant> {
+        match self.mark {
+            Mark::Due(due) => Some(due),
+            Mark::Needless | Mark::Written => None,
+        }
+    }
+
+    /// Writes the mark of the last sync if no record has followed it. The mark is not synced.
+    #[doc(hidden)]
+    pub fn prove(&mut self) {
+        if self.proof_due().is_some() {
+            // The records are durable without the mark, and the next write reports a disk that has failed.
+            let written = self.file.write_at(self.position, &proof::mark(self.seed, self.position));
+            self.mark = if written.is_ok() { Mark::Written } else { Mark::Needless };
+        }
+    }
+
+    /// Makes the proof of the last sync durable, at a stop.
+    #[doc(hidden)]
+    pub fn close(&mut self) {
+        self.prove();
+        if self.mark == Mark::Written
+            && let Err(error) = self.file.sync_data()
+        {
+            tracing::warn!(%error, "the end of a log could not be marked as durable");
+        }
     }
 
     /// Frees the space that no record uses. The next write allocates it again.
@@ -225,6 +294,9 @@ impl Writer {
         if self.header.capacity > 0 && !self.cut {
             self.file.set_length(self.position)?;
             self.cut = true;
+            if !self.unsynced {
+                self.note_synced();
+            }
         }
         Ok(())
     }
@@ -233,6 +305,9 @@ impl Writer {
         let result = self.write_group().and_then(|()| if sync { self.sync() } else { Ok(()) });
         if result.is_ok() {
             self.position += self.pushed as u64;
+            if sync {
+                self.note_synced();
+            }
         }
         self.discard();
         // Keeps the allocation, unless an unusual record made it unusually large.
@@ -264,7 +339,7 @@ impl Writer {
             parts.push(IoSlice::new(rest));
             self.file.write_parts_at(self.position, &mut parts)
         };
-        self.unsynced = true;
+        (self.unsynced, self.mark) = (true, Mark::Needless);
         match written {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error) => self.take_back(),
@@ -284,13 +359,14 @@ impl Writer {
 /// Where records must end in a segment of fixed capacity.
 fn records_end(header: &Header) -> u64 {
     let reserved = if header.kind == Kind::Hints { trailer::LENGTH } else { 0 };
-    header.capacity.saturating_sub(reserved)
+    let mark = if proof::is_in(header) { proof::MARK } else { 0 };
+    header.capacity.saturating_sub(reserved + mark)
 }
 
 /// The capacity of a new segment: the usual one, or what one large payload needs.
 #[must_use]
 pub fn capacity_for(usual: u64, payload: usize) -> u64 {
-    usual.max(header::LENGTH + record::total(payload as u64) + trailer::LENGTH)
+    usual.max(header::LENGTH + record::total(payload as u64) + proof::MARK + trailer::LENGTH)
 }
 
 #[cfg(test)]

@@ -330,7 +330,7 @@ pub fn segment() -> Target {
     Target {
         name: "segment",
         bound: 16 * MIB,
-        seeds: || vectors(&["segment", "segment-header", "segment-header-invalid"]),
+        seeds: || vectors(&["segment", "segment-header", "segment-header-invalid", "segment-tail"]),
         read: |input| {
             for input in [input, &seal::segment(input)] {
                 let disk = MemoryDisk::new();
@@ -345,6 +345,8 @@ pub fn segment() -> Target {
 }
 
 fn records(file: &dyn DiskFile, header: &Header) {
+    let tail = quorate_segment::tail::Tail::read(file, header, 0).unwrap();
+    assert!(tail.end <= tail.unfinished.end);
     let mut reader = Reader::new(file, header).unwrap();
     let mut last = reader.position();
     // Every step goes on, so there is an end.

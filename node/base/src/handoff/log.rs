@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
@@ -27,7 +28,7 @@ use crate::segment::commit::Log;
 use crate::segment::header::{self, Header, Kind};
 use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, capacity_for};
-use crate::segment::{Writer, name};
+use crate::segment::{Writer, name, proof};
 
 /// A request to the committer.
 pub(super) enum Item {
@@ -187,8 +188,17 @@ impl Log for HandoffLog {
         outputs
     }
 
+    fn proof_due(&self) -> Option<Instant> {
+        self.tails.values().filter_map(|tail| tail.writer.as_ref()?.proof_due()).min()
+    }
+
+    fn prove(&mut self) {
+        self.tails.values_mut().filter_map(|tail| tail.writer.as_mut()).for_each(Writer::prove);
+    }
+
     fn close(&mut self) {
         for tail in self.tails.values_mut() {
+            tail.writer.iter_mut().for_each(Writer::close);
             let accounts = tail.queue.state().accounts.clone();
             if let Err(FlushError::Failed(error)) = tail.ledger.sync(&accounts) {
                 tracing::warn!(%error, target_node = %tail.queue.target, "hint accounts not synced");
@@ -341,7 +351,7 @@ impl Tail {
             number,
             first_sequence: self.next_sequence,
             capacity,
-            salt,
+            salt: proof::salt(salt),
         };
         let directory: &Path = &self.queue.directory;
         let writer = Writer::create(disk, &directory.join(name::of(number)), header)?;

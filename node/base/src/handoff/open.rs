@@ -2,7 +2,8 @@
 //!
 //! Invariant: opening succeeds as far as possible. A damaged file goes to the quarantine of its queue. A queue
 //! whose directory cannot be used, and a file that is not ours, are reported and left alone. Removals that an
-//! earlier process did not finish are finished.
+//! earlier process did not finish are finished. An unfinished write is no damage, and its intact hints are appended
+//! again.
 
 use std::io;
 use std::path::Path;
@@ -13,15 +14,15 @@ use serde::Serialize;
 
 use super::HandoffError;
 use super::ledger::{Ledger, is_slot};
-use super::log::HandoffLog;
-use super::quarantine::{DIRECTORY as QUARANTINE, UNREADABLE};
+use super::log::{HandoffLog, Outcome};
+use super::quarantine::{self, DIRECTORY as QUARANTINE, UNREADABLE};
 use super::queue::{Cursor, Queue, QueueState, Segment};
-use crate::disk::{Disk, DiskFile, Open, is_full};
+use crate::disk::{self, Disk, DiskFile, Open, is_full};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::header::{self, Header, Kind, Parsed};
-use crate::segment::renew::renew;
-use crate::segment::{Found, Reader, Writer, name, trailer};
+use crate::segment::tail::{Quarantine, Tail};
+use crate::segment::{Found, Reader, Record, Writer, name, trailer};
 
 /// The findings of opening the queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -49,7 +50,8 @@ struct LastSegment {
     /// The writer to continue with, if only zeros follow the last record.
     writer: Option<Writer>,
     next_sequence: u64,
-    end: u64,
+    /// The intact hints of an unfinished write.
+    intact: Vec<Record>,
 }
 
 impl HandoffLog {
@@ -95,13 +97,15 @@ impl HandoffLog {
             self.losses.note(Owner::At(target), None, None);
             accounts.restart_at(first.header.first_sequence);
         }
-        let mut writer = None;
+        let (mut writer, mut intact) = (None, Vec::new());
         if let Some(last) = segments.last_mut() {
-            let found = scan(&*disk, &directory.join(name::of(last.header.number)), last)?;
+            let found = scan(&*disk, directory, last, accounts.next())?;
             accounts.accept(found.next_sequence);
-            last.end = found.end;
             last.file = found.writer.as_ref().map(|writer| Arc::clone(writer.file()));
-            writer = found.writer;
+            (writer, intact) = (found.writer, found.intact);
+        }
+        if let Err(error) = quarantine::settle(&*disk, directory) {
+            tracing::warn!(%error, target_node = %target, "the quarantine of a queue cannot be read");
         }
         if books.is_none()
             && let Err(error) = ledger.create()
@@ -115,10 +119,26 @@ impl HandoffLog {
         let mut state = QueueState::new(accounts);
         state.segments = segments.into();
         state.cursor = first_pending(&*disk, directory, &state);
-        let pending = state.accounts.pending();
         self.adopt(Queue::new(target, directory.to_owned(), state), ledger, writer, next_number);
         self.collect(target)?;
-        Ok(pending)
+        self.keep_intact(target, &intact);
+        Ok(self.tail(target)?.queue.state().accounts.pending())
+    }
+
+    /// Appends the intact hints of an unfinished write. Nobody was promised them, so the queue opens even if that fails.
+    fn keep_intact(&mut self, target: NodeId, hints: &[Record]) {
+        let mut outputs = vec![Ok(Outcome::default()); hints.len()];
+        let pushed = hints.iter().enumerate().try_for_each(|(index, hint)| {
+            self.push(target, hint.meta, &hint.payload, index, &mut outputs)
+        });
+        if let Some(tail) = self.tails.get_mut(&target) {
+            tail.flush(&mut outputs);
+            tail.writer.iter_mut().for_each(Writer::prove);
+            tail.opened_at = tail.next_sequence;
+        }
+        if let Some(error) = pushed.err().or_else(|| outputs.into_iter().find_map(Result::err)) {
+            tracing::warn!(%error, target_node = %target, "hints of an unfinished write were dropped");
+        }
     }
 
     /// The segments of a queue by number, and the next number.
@@ -159,9 +179,7 @@ impl HandoffLog {
                     let aside = directory.join(QUARANTINE);
                     self.disk.create_directory(&aside)?;
                     let name = format!("{UNREADABLE}{}", entry.name);
-                    self.disk.rename(&path, &aside.join(name))?;
-                    self.disk.sync_directory(&aside)?;
-                    self.disk.sync_directory(directory)?;
+                    disk::rename(&*self.disk, &path, &aside.join(name))?;
                     report.unreadable_segments += 1;
                     self.losses.note(Owner::At(target), None, None);
                 }
@@ -172,30 +190,22 @@ impl HandoffLog {
     }
 }
 
-/// Reads the last segment to its end.
-fn scan(disk: &dyn Disk, path: &Path, segment: &Segment) -> io::Result<LastSegment> {
-    let file = disk.open(path, Open::Existing)?;
-    let (next_sequence, end, blank) = end_of(&*file, &segment.header)?;
+/// Reads the last segment to its end, and clears an unfinished write away. The accounts have the hints before `accepted`.
+fn scan(
+    disk: &dyn Disk,
+    directory: &Path,
+    segment: &mut Segment,
+    accepted: u64,
+) -> io::Result<LastSegment> {
+    let file = disk.open(&directory.join(name::of(segment.header.number)), Open::Existing)?;
+    let tail = Tail::read(&*file, &segment.header, accepted)?;
+    let can_resume = tail.can_resume() && segment.bytes >= segment.header.capacity;
     // Its hints count as accepted from now on.
-    renew(&*file, end)?;
-    let whole = segment.bytes >= segment.header.capacity;
-    let writer = (blank && whole).then(|| Writer::resume(Arc::clone(&file), segment.header, end));
-    Ok(LastSegment { writer, next_sequence, end })
-}
-
-/// Returns the sequence after the last record of a segment, the end of that record, and whether only zeros follow.
-pub(super) fn end_of(file: &dyn DiskFile, header: &Header) -> io::Result<(u64, u64, bool)> {
-    let mut reader = Reader::new(file, header)?;
-    let mut next_sequence = header.first_sequence;
-    loop {
-        match reader.next_found()? {
-            Found::Record(record) => next_sequence = record.meta.sequence + 1,
-            Found::Damaged(damage) => {
-                next_sequence = next_sequence.max(damage.first_sequence + damage.records);
-            }
-            Found::End { offset, blank, .. } => return Ok((next_sequence, offset, blank)),
-        }
-    }
+    let directory = &directory.join(QUARANTINE);
+    let intact = tail.settle(&*file, Quarantine { disk, directory, max_bytes: u64::MAX })?;
+    (segment.end, segment.bytes) = (tail.end, file.length()?);
+    let writer = can_resume.then(|| Writer::resume(file, segment.header, tail.end));
+    Ok(LastSegment { writer, next_sequence: tail.next_sequence, intact })
 }
 
 /// Where handing out starts: at the lowest pending record, or somewhat before it.
@@ -250,7 +260,7 @@ mod tests {
             let disk = MemoryDisk::new();
             disk.replace(Path::new("/s"), vector.bytes.clone());
             let file = disk.open(Path::new("/s"), Open::Read).unwrap();
-            let (next_sequence, end, _) = end_of(&*file, &header).unwrap();
+            let Tail { next_sequence, end, .. } = Tail::read(&*file, &header, 0).unwrap();
             assert_eq!(next_sequence, 3, "{}", vector.name);
             let start = (header::LENGTH, header.first_sequence);
             let at = |floor| {

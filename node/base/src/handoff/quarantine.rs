@@ -15,11 +15,12 @@ use serde::Serialize;
 
 use super::outcome::Terminal;
 use super::queue::ANY_ACK;
-use crate::disk::{Disk, DiskFile, Open};
+use crate::disk::{self, Disk, DiskFile, Open};
 use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::record::RecordMeta;
+use crate::segment::tail::{self, Tail};
 use crate::segment::writer::FlushError;
-use crate::segment::{Found, Reader, Writer, name};
+use crate::segment::{Found, Reader, Writer, name, proof};
 
 /// The name of the directory inside a queue's.
 pub(super) const DIRECTORY: &str = "quarantine";
@@ -119,7 +120,10 @@ impl Quarantine {
         push(writer, self.next_record, hints);
         let result = writer.flush();
         match &result {
-            Ok(()) => self.next_record += hints.len() as u64,
+            Ok(()) => {
+                writer.prove();
+                self.next_record += hints.len() as u64;
+            }
             Err(_) => self.writer = None,
         }
         result
@@ -151,7 +155,7 @@ impl Quarantine {
             number,
             first_sequence: 1,
             capacity: 0,
-            salt: self.salt,
+            salt: proof::salt(self.salt),
         }
     }
 
@@ -168,24 +172,36 @@ impl Quarantine {
         let path = self.directory.join(name::of(number));
         if hints.is_empty() {
             self.disk.remove(&path).map_err(failed)?;
-        } else {
-            let new = path.with_extension(NEW);
-            match self.disk.remove(&new) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-                _ => {}
-            }
-            let writer = Writer::create(&*self.disk, &new, self.header(number));
-            let mut writer = writer.map_err(failed)?;
-            push(&mut writer, 1, hints);
-            writer.flush()?;
-            self.disk.rename(&new, &path).map_err(failed)?;
+            return self.disk.sync_directory(&self.directory).map_err(failed);
         }
-        self.disk.sync_directory(&self.directory).map_err(failed)
+        let new = path.with_extension(NEW);
+        match self.disk.remove(&new) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            _ => {}
+        }
+        let mut writer = Writer::create(&*self.disk, &new, self.header(number)).map_err(failed)?;
+        push(&mut writer, 1, hints);
+        writer.flush()?;
+        writer.prove();
+        disk::rename(&*self.disk, &new, &path).map_err(failed)
     }
 }
 
+/// Clears an unfinished write from the newest file of a queue's quarantine. Its hints are still pending in the queue.
+///
+/// # Errors
+/// Any I/O error.
+pub(super) fn settle(disk: &dyn Disk, queue: &Path) -> io::Result<()> {
+    let Some(number) = numbers(disk, queue)?.pop() else { return Ok(()) };
+    let directory = &queue.join(DIRECTORY);
+    let file = disk.open(&directory.join(name::of(number)), Open::Existing)?;
+    let Parsed::Header(header) = Header::read(&*file)? else { return Ok(()) };
+    let quarantine = tail::Quarantine { disk, directory, max_bytes: u64::MAX };
+    Tail::read(&*file, &header, 0)?.settle(&*file, quarantine).map(drop)
+}
+
 fn failed(error: io::Error) -> FlushError {
-    if crate::disk::is_full(&error) { FlushError::Full } else { FlushError::Failed(error) }
+    if disk::is_full(&error) { FlushError::Full } else { FlushError::Failed(error) }
 }
 
 fn push(writer: &mut Writer, first_record: u64, hints: &[Quarantined]) {

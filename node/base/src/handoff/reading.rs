@@ -166,9 +166,11 @@ impl Queue {
                             return Ok(());
                         }
                     }
-                    Ok(Found::Damaged(damage)) => self.lose(&segment, damage, &reader),
+                    Ok(Found::Damaged(damage)) if damage.first_sequence < sequences_end => {
+                        self.lose(&segment, damage, sequences_end, &reader);
+                    }
                     // This is the end of the segment, or the remains of a failed append after it.
-                    Ok(Found::Record(_) | Found::End { .. }) => break,
+                    Ok(Found::Record(_) | Found::Damaged(_) | Found::End { .. }) => break,
                     Err(error) => {
                         if !self.give_up(&segment) {
                             return Err(error.into());
@@ -243,9 +245,10 @@ impl Queue {
         Step::On
     }
 
-    fn lose(&self, segment: &Segment, damage: Damage, reader: &Reader<'_>) {
+    fn lose(&self, segment: &Segment, damage: Damage, sequences_end: u64, reader: &Reader<'_>) {
         let mut state = self.state();
-        let sequences = damage.first_sequence..damage.first_sequence + damage.records;
+        let sequences =
+            damage.first_sequence..sequences_end.min(damage.first_sequence + damage.records);
         state.cursor.offset = reader.position();
         state.cursor.sequence = sequences.end;
         state.lost.push(Lost {

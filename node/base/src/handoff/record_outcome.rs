@@ -16,7 +16,7 @@ use super::log::{HandoffLog, Tail};
 use super::outcome::{DiscardReason, QuarantineReason, Terminal};
 use super::quarantine::{self, Quarantined};
 use super::queue::{RecordLocation, Segment};
-use crate::disk::Disk;
+use crate::disk::{self, Disk};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::{Found, Reader, header, trailer};
@@ -264,11 +264,13 @@ impl Tail {
             let directory = self.quarantine.directory();
             disk.create_directory(directory)?;
             let file = path.file_name().unwrap_or_default().to_string_lossy();
-            disk.rename(&path, &directory.join(format!("{}{file}", quarantine::UNREADABLE)))?;
-            disk.sync_directory(directory)?;
-        } else {
-            disk.remove(&path)?;
+            return disk::rename(
+                disk,
+                &path,
+                &directory.join(format!("{}{file}", quarantine::UNREADABLE)),
+            );
         }
+        disk.remove(&path)?;
         disk.sync_directory(&self.queue.directory)
     }
 

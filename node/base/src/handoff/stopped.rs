@@ -13,12 +13,13 @@ use quorate_protocol::{cold::ColdSort, id::NodeId};
 
 use super::inspect::Look;
 use super::ledger;
-use super::open::{end_of, target_of};
+use super::open::target_of;
 use super::queue::{Queue, QueueState, Segment};
 use super::verify::{self, Limit};
 use crate::disk::{Disk, Open};
 use crate::executor::Executor;
 use crate::segment::header::{Header, Kind, Parsed};
+use crate::segment::tail::Tail;
 use crate::segment::{Reader, name};
 
 /// The queues in a directory.
@@ -96,7 +97,7 @@ pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::
     }
     if let Some(last) = segments.last_mut() {
         let file = disk.open(&directory.join(name::of(last.header.number)), Open::Read)?;
-        let (next_sequence, end, _) = end_of(&*file, &last.header)?;
+        let Tail { next_sequence, end, .. } = Tail::read(&*file, &last.header, accounts.next())?;
         accounts.accept(next_sequence);
         last.end = end;
     }

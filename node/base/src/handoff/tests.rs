@@ -6,6 +6,7 @@ mod flipped;
 mod many;
 mod operators;
 mod outage;
+mod power_cuts;
 mod purge;
 mod room;
 mod tally;

@@ -21,7 +21,7 @@ use super::{Handoff, HandoffError, stopped};
 use crate::disk::{Disk, DiskFile, Open};
 use crate::marks::{self, Mark};
 use crate::segment::header::{self, Header, Kind, Parsed};
-use crate::segment::{Found, Reader, Record, name, record, trailer};
+use crate::segment::{Found, Reader, Record, name, record, tail, trailer};
 
 /// The most problems that are described, and the longest description in bytes.
 const MAX_PROBLEMS: usize = 100;
@@ -246,7 +246,7 @@ fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io
         let bare = unread.unwrap_or(&entry.name);
         let bare = bare.strip_suffix(&format!(".{NEW}")).unwrap_or(bare);
         let Some(number) = name::parse(bare).filter(|_| !entry.directory) else {
-            report.unknown += 1;
+            report.unknown += u64::from(tail::number_of_copy(bare).is_none());
             continue;
         };
         if unread.is_some() {
@@ -418,8 +418,8 @@ impl Walk<'_> {
                     let records = damage.records;
                     problem(report, format!("{what}: bytes {from}..{to}: {records} records lost"));
                 }
-                // These are the remains of a failed append after the last valid record.
-                Found::Record(_) | Found::Damaged(_) => return Ok(walked),
+                // These are the remains of a failed or unfinished append after the last valid record.
+                Found::Record(_) | Found::Damaged(_) => return Ok(Walked { torn: true, ..walked }),
                 Found::End { torn, blank, .. } => {
                     walked.torn = torn || !blank;
                     return Ok(walked);

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use metrics::{counter, gauge};
@@ -23,9 +24,9 @@ use crate::disk::{Disk, is_full};
 use crate::poison::Poison;
 use crate::segment::commit::Log;
 use crate::segment::header::{Header, Kind};
-use crate::segment::name;
 use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, Writer, capacity_for};
+use crate::segment::{name, proof};
 
 /// A request to the committer.
 pub(super) enum Item {
@@ -126,9 +127,18 @@ impl Log for JournalLog {
         outputs
     }
 
+    fn proof_due(&self) -> Option<Instant> {
+        self.active.as_ref().filter(|_| !self.poison.is_set())?.proof_due()
+    }
+
+    fn prove(&mut self) {
+        self.active.iter_mut().filter(|_| !self.poison.is_set()).for_each(Writer::prove);
+    }
+
     fn close(&mut self) {
         // A failure here has poisoned the journal, and was logged.
         let _ = self.sync();
+        self.active.iter_mut().filter(|_| !self.poison.is_set()).for_each(Writer::close);
     }
 }
 
@@ -227,7 +237,7 @@ impl JournalLog {
     }
 
     /// Syncs the records that were answered before their sync.
-    fn sync(&mut self) -> Result<(), JournalError> {
+    pub(super) fn sync(&mut self) -> Result<(), JournalError> {
         if self.unsynced == 0 || self.poison.is_set() {
             return Ok(());
         }
@@ -298,7 +308,7 @@ impl JournalLog {
             number,
             first_sequence: self.next_sequence,
             capacity,
-            salt: self.home.salt,
+            salt: proof::salt(self.home.salt),
         };
         (self.home.directory.join(name::of(number)), header)
     }

@@ -1,8 +1,8 @@
 //! Opens a journal: it reads every intact record in order, copies damaged bytes to quarantine, and starts a new
 //! segment.
 //!
-//! Invariant: no acknowledged record is skipped silently. A torn end is dropped only if nothing intact follows
-//! it. Damaged bytes go to `quarantine/` and are never served. What the previous process left only in the page
+//! Invariant: no acknowledged record is skipped silently. Only the last segment can have an unfinished write,
+//! whose intact records move to the new segment. Damaged bytes go to `quarantine/` and are never served. What the previous process left only in the page
 //! cache is written again and synced before anything depends on it. Files of another node or of a newer format
 //! are refused and not touched. Called once, by [`Journal::open`].
 //!
@@ -14,12 +14,13 @@ use std::path::{Path, PathBuf};
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::log::{JournalLog, Sealed};
+use super::skipped::SegmentEnd;
 use super::spare::is_spare;
-use super::{Committed, JournalDamage, JournalError, JournalOpenError, Recovery};
-use crate::disk::{DiskFile, Open};
+use super::{Committed, Durability, JournalDamage, JournalError, JournalOpenError, Recovery};
+use crate::disk::{self, DiskFile, Open, is_full};
 use crate::segment::header::{self, Header, Kind, Parsed};
-use crate::segment::renew::renew;
-use crate::segment::{Damage, Found, Reader, name};
+use crate::segment::tail::{Quarantine, Tail};
+use crate::segment::{Damage, FlushError, Found, Reader, Record, RecordMeta, name, proof, record};
 
 /// The most damaged ranges that are described. All of them are counted.
 const DESCRIBED: usize = 1000;
@@ -28,6 +29,15 @@ const QUARANTINE: &str = "quarantine";
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> JournalOpenError {
     let path = path.to_owned();
     move |source| JournalOpenError::Io { path, source }
+}
+
+/// How far the journal has been read.
+#[derive(Default)]
+struct Progress {
+    /// The highest sequence so far; `None` before the first segment.
+    last: Option<u64>,
+    /// The last segment with records, and the empty ones after it. Without any, the next segment may follow a gap.
+    ends: Vec<SegmentEnd>,
 }
 
 impl JournalLog {
@@ -44,43 +54,126 @@ impl JournalLog {
         let mut segments = Vec::new();
         for number in &numbers {
             let path = directory.join(name::of(*number));
-            let parsed = self
-                .disk
-                .open(&path, Open::Read)
-                .and_then(|file| Header::read(&*file))
-                .map_err(failed(&path))?;
-            segments.push((*number, self.check(&path, *number, parsed)?, path));
+            let file = self.disk.open(&path, Open::Read).map_err(failed(&path))?;
+            let parsed = Header::read(&*file).map_err(failed(&path))?;
+            let is_reused = self.is_reused(&*file, *number, parsed).map_err(failed(&path))?;
+            let parsed = if is_reused { None } else { Some(self.check(&path, *number, parsed)?) };
+            segments.push((*number, parsed, path));
         }
-        let (mut last, mut tail) = (None, None);
-        for (number, parsed, path) in segments {
+        let newest = segments.iter().rposition(|(_, it, _)| matches!(it, Some(Parsed::Header(_))));
+        let (mut progress, mut intact, mut may_skip) = (Progress::default(), Vec::new(), false);
+        for (index, (number, parsed, path)) in segments.into_iter().enumerate() {
             self.next_number = self.next_number.max(number + 1);
             match parsed {
-                Parsed::Header(header) => {
-                    let end =
-                        self.read_segment(&path, &header, &mut last, &mut recovery, recovered)?;
-                    tail = end.map(|end| (path, end)).or(tail);
+                Some(Parsed::Header(header)) => {
+                    let mut end = u64::MAX;
+                    if Some(index) == newest {
+                        may_skip =
+                            self.home.durability != Durability::Commit && proof::is_in(&header);
+                        let tail;
+                        (tail, intact) =
+                            self.settle(&path, &header, may_skip).map_err(failed(&path))?;
+                        (end, recovery.torn) = (tail.end + proof::MARK, tail.is_torn);
+                    }
+                    self.read_segment(
+                        (&path, &header, end),
+                        &mut progress,
+                        &mut recovery,
+                        recovered,
+                    )?;
                 }
-                Parsed::Blank => self.disk.remove(&path).map_err(failed(&path))?,
-                Parsed::Damaged | Parsed::Newer(_) => {
+                Some(Parsed::Blank) => self.disk.remove(&path).map_err(failed(&path))?,
+                Some(Parsed::Damaged | Parsed::Newer(_)) => {
                     self.quarantine_segment(&path, &mut recovery)?
+                }
+                // Its records were released, so they are not missing. The file stays to say so until those before it go.
+                None => {
+                    let bytes = self.disk.open(&path, Open::Read).and_then(|file| file.length());
+                    let (bytes, last) = (bytes.map_err(failed(&path))?, progress.last.unwrap_or(0));
+                    self.sealed.push_back(Sealed { path, last, bytes, empty: false });
+                    progress.ends.clear();
                 }
             }
         }
-        if let Some((path, end)) = tail {
-            let file = self.disk.open(&path, Open::Existing).map_err(failed(&path))?;
-            renew(&*file, end).map_err(failed(&path))?;
-            self.disk.sync_directory(&directory).map_err(failed(&directory))?;
-        }
+        self.next_sequence = progress.last.unwrap_or(0).max(self.home.applied.0) + 1;
         // A shard has folded a record that the journal no longer has. The records before it may be those of other shards.
-        if let Some(last) = last.filter(|last| *last < self.home.applied.0) {
+        if let Some(last) = progress.last.filter(|last| *last < self.home.applied.0) {
             let (records, first_sequence) = (self.home.applied.0 - last, last + 1);
-            let damage = Damage { range: 0..0, records, first_sequence, header: None };
-            note(&mut recovery, self.next_number - 1, &damage);
+            if may_skip {
+                tracing::warn!(records, "a power cut has taken records that were not synced yet");
+                self.skip(&progress.ends).map_err(failed(&directory))?;
+            } else {
+                let damage = Damage { range: 0..0, records, first_sequence, header: None };
+                note(&mut recovery, self.next_number - 1, &damage);
+            }
         }
-        self.next_sequence = last.unwrap_or(0).max(self.home.applied.0) + 1;
+        self.start(&intact)?;
+        for record in self.append_again(intact).map_err(failed(&directory))? {
+            recovery.records += 1;
+            recovery.bytes += record.payload.len() as u64;
+            recovered(record);
+        }
         recovery.highest = Sequence(self.next_sequence - 1);
-        self.start()?;
         Ok(recovery)
+    }
+
+    /// Whether this is a released segment that has got its next header, while a power cut has undone its renaming.
+    fn is_reused(&self, file: &dyn DiskFile, number: u64, parsed: Parsed) -> io::Result<bool> {
+        let Parsed::Header(header) = parsed else { return Ok(false) };
+        Ok((header.kind, header.owner) == (Kind::Journal, self.home.node.0)
+            && header.number > number
+            && matches!(Reader::new(file, &header)?.next_found()?, Found::End { .. }))
+    }
+
+    /// Clears an unfinished write from the last segment, and returns its intact records.
+    fn settle(
+        &self,
+        path: &Path,
+        header: &Header,
+        may_skip: bool,
+    ) -> io::Result<(Tail, Vec<Record>)> {
+        let file = self.disk.open(path, Open::Existing)?;
+        // A fold proves that its records were synced, unless the journal shows them to the shards before the sync.
+        let durable = if may_skip { 0 } else { self.home.applied.0.saturating_add(1) };
+        let tail = Tail::read(&*file, header, durable)?;
+        let directory = &self.home.directory.join(QUARANTINE);
+        let intact =
+            tail.settle(&*file, Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX })?;
+        self.disk.sync_directory(&self.home.directory)?;
+        Ok((tail, intact))
+    }
+
+    /// Notes that the sequences before the next one are not missing.
+    fn skip(&self, ends: &[SegmentEnd]) -> io::Result<()> {
+        match ends.iter().try_for_each(|end| end.skip_to(&*self.disk, self.next_sequence)) {
+            // The node must start on a full disk, even if its next start then reports the gap.
+            Err(error) if is_full(&error) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Appends the intact records of an unfinished write to the new segment. Nobody was promised them, so a full disk drops them.
+    fn append_again(&mut self, intact: Vec<Record>) -> io::Result<Vec<Committed>> {
+        let Some(active) = self.active.as_mut().filter(|_| !intact.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let mut records = Vec::new();
+        for (Record { meta, payload, .. }, sequence) in intact.into_iter().zip(self.next_sequence..)
+        {
+            active.push(&RecordMeta { sequence, ..meta }, &payload);
+            records.push(Committed {
+                shard: ShardId(meta.shard),
+                sequence: Sequence(sequence),
+                payload,
+            });
+        }
+        match active.flush() {
+            Ok(()) => active.prove(),
+            Err(FlushError::Full) => records.clear(),
+            Err(FlushError::Failed(error)) => return Err(error),
+        }
+        self.next_sequence += records.len() as u64;
+        Ok(records)
     }
 
     /// The segment numbers in the directory, ascending; adopts spares on the way.
@@ -123,26 +216,28 @@ impl JournalLog {
         }
     }
 
-    /// Hands out the records of a segment. Returns the end of the last record, if there is one.
+    /// Hands out the records of a segment that lie before an offset.
     fn read_segment(
         &mut self,
-        path: &Path,
-        header: &Header,
-        last: &mut Option<u64>,
+        (path, header, limit): (&Path, &Header, u64),
+        progress: &mut Progress,
         recovery: &mut Recovery,
         recovered: &mut dyn FnMut(Committed),
-    ) -> Result<Option<u64>, JournalOpenError> {
+    ) -> Result<(), JournalOpenError> {
         let file = self.disk.open(path, Open::Read).map_err(failed(path))?;
         recovery.segments += 1;
-        let before = header.first_sequence.saturating_sub(1);
-        if let Some(lost) = last.and_then(|last| before.checked_sub(last)).filter(|lost| *lost > 0)
+        let (first, before) = (header.first_sequence, header.first_sequence.saturating_sub(1));
+        if let Some((last, end)) = progress.last.zip(progress.ends.last())
+            && last < before
+            && !end.skips_to(&*self.disk, first).map_err(failed(&end.path))?
         {
-            let first_sequence = header.first_sequence - lost;
-            let damage = Damage { range: 0..0, records: lost, first_sequence, header: None };
+            let (records, first_sequence) = (before - last, last + 1);
+            let damage = Damage { range: 0..0, records, first_sequence, header: None };
             note(recovery, header.number, &damage);
         }
-        let mut seen = last.unwrap_or(before).max(before);
-        let mut reader = Reader::new(&*file, header).map_err(failed(path))?;
+        let mut seen = progress.last.unwrap_or(before).max(before);
+        let bytes = file.length().map_err(failed(path))?;
+        let mut reader = Reader::within(&*file, header, header::LENGTH, limit.min(bytes), first);
         let end = loop {
             match reader.next_found().map_err(failed(path))? {
                 Found::Record(record) => {
@@ -163,17 +258,17 @@ impl JournalLog {
                     self.copy_to_quarantine(&*file, header.number, &damage)
                         .map_err(failed(path))?;
                 }
-                Found::End { torn, offset, .. } => {
-                    recovery.torn = torn;
-                    break offset;
-                }
+                Found::End { offset, .. } => break offset,
             }
         };
-        *last = Some(seen);
-        let bytes = file.length().map_err(failed(path))?;
         let empty = seen == before;
         self.sealed.push_back(Sealed { path: path.to_owned(), last: seen, bytes, empty });
-        Ok((!empty).then_some(end))
+        progress.last = Some(seen);
+        if !empty {
+            progress.ends.clear();
+        }
+        progress.ends.push(SegmentEnd { path: path.to_owned(), seed: header.seed(), offset: end });
+        Ok(())
     }
 
     fn quarantine(&self) -> io::Result<PathBuf> {
@@ -198,26 +293,14 @@ impl JournalLog {
         if self.disk.open(&path, Open::Read).is_ok() {
             return Ok(());
         }
-        let copied = (|| {
-            let copy = self.disk.open(&path, Open::Create)?;
-            let mut buffer = vec![0; 1 << 20];
-            let mut at = damage.range.start;
-            while at < damage.range.end {
-                let want = buffer.len().min((damage.range.end - at) as usize);
-                let count = file.read_at(at, buffer.get_mut(..want).unwrap_or_default())?;
-                if count == 0 {
-                    break;
-                }
-                copy.write_at(at - damage.range.start, buffer.get(..count).unwrap_or_default())?;
-                at += count as u64;
-            }
-            copy.sync_data()?;
-            self.disk.sync_directory(&directory)
-        })();
+        let mut bytes =
+            vec![0; usize::try_from(damage.range.end - damage.range.start).unwrap_or(0)];
+        let copied = file.read_at(damage.range.start, &mut bytes).and_then(|count| {
+            disk::replace(&*self.disk, &path, bytes.get(..count).unwrap_or_default())
+        });
         if let Err(error) = copied {
             // The original stays where it is until its segment is released.
             tracing::warn!(%error, path = %path.display(), "damaged bytes could not be copied");
-            let _ = self.disk.remove(&path);
         }
         Ok(())
     }
@@ -230,17 +313,17 @@ impl JournalLog {
     ) -> Result<(), JournalOpenError> {
         let directory = self.quarantine().map_err(failed(path))?;
         let file = path.file_name().unwrap_or_default();
-        self.disk.rename(path, &directory.join(file)).map_err(failed(path))?;
-        self.disk.sync_directory(&directory).map_err(failed(path))?;
+        disk::rename(&*self.disk, path, &directory.join(file)).map_err(failed(path))?;
         recovery.unreadable_segments += 1;
         Ok(())
     }
 
-    /// Opens the segment for new records, and then releases the empty segments. Their headers had to preserve the
-    /// sequence until the new one exists.
-    fn start(&mut self) -> Result<(), JournalOpenError> {
+    /// Opens the segment for new records, with room for `first`, and then releases the empty segments. Their headers had
+    /// to preserve the sequence until the new one exists.
+    fn start(&mut self, first: &[Record]) -> Result<(), JournalOpenError> {
         let directory = self.home.directory.clone();
-        match self.rotate(0) {
+        let bytes = first.iter().map(|it| record::total(it.payload.len() as u64) as usize).sum();
+        match self.rotate(bytes) {
             // The next append tries again.
             Err(JournalError::DiskFull) => return Ok(()),
             Err(JournalError::Io(error)) => {

@@ -456,4 +456,5 @@ async fn concurrent_appends_on_a_real_disk_share_syncs_and_reach_the_sink_in_ord
 
 mod busy;
 mod interval;
+mod power_cuts;
 mod trim;

@@ -18,7 +18,8 @@ impl JournalLog {
     /// and there is nothing above it.
     pub(super) fn trim(&mut self, upto: Sequence) {
         let idle = upto.0 + 1 >= self.next_sequence && self.sealed.is_empty();
-        if !idle || self.poison.is_set() {
+        // A later segment proves that the earlier ones were synced.
+        if !idle || self.poison.is_set() || self.sync().is_err() {
             return;
         }
         if let Err(error) = self.shrink() {

@@ -131,7 +131,7 @@ async fn a_crash_at_every_operation_keeps_what_was_acknowledged() {
                 }
             }
         }
-        for keep in [Keep::All, Keep::Synced, Keep::First(30)] {
+        for keep in [Keep::All, Keep::Synced, Keep::First(30), Keep::Sectors(stop)] {
             let found = open(memory.crash(keep)).list();
             assert!(acked.iter().all(|mark| found.contains(mark)), "stop {stop} {keep:?}");
         }

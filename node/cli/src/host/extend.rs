@@ -18,7 +18,10 @@ use quorate_certs::{
 };
 use rustix::{fs::Mode, process::umask};
 
-use super::{ADMIN, DIR_VARIABLE, Host, lasting, service::PUBLIC_CA, unusable};
+use super::{
+    ADMIN, DIR_VARIABLE, Host, lasting,
+    service::{PUBLIC_CA, publish_ca},
+};
 use crate::{fail::Fail, output::Output, tell};
 
 const EXAMPLES: &str = "\
@@ -91,11 +94,11 @@ impl Host {
         let has_changed = Authority::open(&pki, lasting())
             .and_then(|ca| ca.extend(&pki, &holders))
             .map_err(Fail::failed)?;
-        let public = Path::new(PUBLIC_CA);
-        if has_changed && self.is_system() && public.exists() {
-            fs::read(pki.join(CA_CERT))
-                .and_then(|text| fs::write(public, text))
-                .map_err(unusable(public))?;
+        // A power cut soon after the `init` of an earlier release has left the copy empty.
+        if self.is_system()
+            && fs::metadata(PUBLIC_CA).is_ok_and(|copy| has_changed || copy.len() == 0)
+        {
+            publish_ca(&pki)?;
         }
         Ok(Some(has_changed))
     }

@@ -5,7 +5,7 @@
 use std::{
     fs::{self, File},
     net::{SocketAddr, TcpStream, UdpSocket},
-    os::unix::{fs::PermissionsExt, process::CommandExt},
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
@@ -14,6 +14,7 @@ use std::{
 use quorate_certs::files::CA_CERT;
 use quorate_client::Client;
 use quorate_gateway::ListenAddress;
+use quorate_node::disk;
 use quorate_protocol::name::shell_word;
 use quorate_status::Survey;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,6 +42,13 @@ fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
             String::from_utf8_lossy(&ended.stderr).trim()
         ))),
     }
+}
+
+/// Copies the `ca.crt` of a directory to [`PUBLIC_CA`], durably. Only root can do that.
+pub(super) fn publish_ca(directory: &Path) -> Result<(), Fail> {
+    let (source, public) = (directory.join(CA_CERT), Path::new(PUBLIC_CA));
+    let text = fs::read(&source).map_err(unusable(&source))?;
+    disk::replace_with_mode(public, &text, 0o644).map_err(unusable(public))
 }
 
 impl Host {
@@ -124,7 +132,7 @@ impl Host {
         tool("chown", &["root:quorate", &dir, &config])?;
         tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
         tool("chown", &["-R", "quorate:", &certs])?;
-        tool("install", &["-m", "644", &format!("{certs}/{CA_CERT}"), PUBLIC_CA])?;
+        publish_ca(&self.certs())?;
         // A node that runs already loads the certificates at once.
         let _ = tool("systemctl", &["reload", "--no-block", "quorate"]);
         let mut command = Command::new("systemctl");
@@ -138,13 +146,10 @@ impl Host {
         let program = std::env::current_exe().map_err(unusable(Path::new("this program")))?;
         let [program, config, certs] = [program, self.config(), self.certs()].map(|it| quoted(&it));
         let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
-        write(
-            &script,
-            &format!(
-                "#!/bin/sh\n# Runs the node in the foreground.\nexec {program} node --config {config} --certs {certs} {flags}\n"
-            ),
-        )?;
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).map_err(unusable(&script))
+        let text = format!(
+            "#!/bin/sh\n# Runs the node in the foreground.\nexec {program} node --config {config} --certs {certs} {flags}\n"
+        );
+        disk::replace_with_mode(&script, text.as_bytes(), 0o755).map_err(unusable(&script))
     }
 
     /// Starts that script in the background, unless the node's port is taken.

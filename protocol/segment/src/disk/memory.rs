@@ -24,6 +24,59 @@ pub enum Keep {
     First(usize),
     /// The last so many bytes, in the order of writing: caches write back in any order.
     Last(usize),
+    /// A random subset of the sectors, which this seed chooses, with the old bytes in the others. A sector that was
+    /// written several times may have any of its states. The unsynced directory entries are all there, or all gone.
+    Sectors(u64),
+}
+
+/// The unit that a disk stores whole or not at all.
+const SECTOR: usize = 512;
+
+/// Draws what a power cut keeps. The generator is SplitMix64.
+struct Dice {
+    state: u64,
+    /// The chance of each sector, in eighths.
+    eighths: u64,
+}
+
+impl Dice {
+    fn new(seed: u64) -> Self {
+        let mut dice = Self { state: seed, eighths: 0 };
+        dice.eighths = 1 + dice.next() % 7;
+        dice
+    }
+
+    fn next(&mut self) -> u64 {
+        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.state ^ (self.state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    fn keeps(&mut self) -> bool {
+        self.next() % 8 < self.eighths
+    }
+
+    /// The file as the cut leaves it.
+    fn cut(&mut self, content: &Content) -> Vec<u8> {
+        let (mut image, mut cached) = (content.synced.clone(), content.synced.clone());
+        for (_, change) in &content.pending {
+            change.apply(&mut cached);
+            match change {
+                Change::Length(_) if self.keeps() => change.apply(&mut image),
+                Change::Length(_) => {}
+                Change::Write(offset, bytes) => {
+                    let (from, to) = (*offset as usize, *offset as usize + bytes.len());
+                    for at in (from / SECTOR * SECTOR..to).step_by(SECTOR).filter(|_| self.keeps())
+                    {
+                        let sector = cached.iter().skip(at).take(SECTOR).copied().collect();
+                        Change::Write(at as u64, sector).apply(&mut image);
+                    }
+                }
+            }
+        }
+        image
+    }
 }
 
 /// Files in memory; clones share them.
@@ -110,11 +163,17 @@ impl MemoryDisk {
     pub fn crash(&self, keep: Keep) -> Self {
         let after = Self::new();
         let tree = lock(&self.tree);
-        let names = if keep == Keep::Synced { &tree.synced } else { &tree.live };
+        let mut dice = if let Keep::Sectors(seed) = keep { Some(Dice::new(seed)) } else { None };
+        let has_names = dice.as_mut().map_or(keep != Keep::Synced, Dice::keeps);
+        let names = if has_names { &tree.live } else { &tree.synced };
         let mut pending: Vec<(u64, PathBuf, Change)> = Vec::new();
         let mut images = BTreeMap::new();
         for (path, file) in names {
             let content = lock(&file.content);
+            if let Some(dice) = &mut dice {
+                images.insert(path.clone(), dice.cut(&content));
+                continue;
+            }
             images.insert(path.clone(), content.synced.clone());
             pending.extend(content.pending.iter().map(|(at, c)| (*at, path.clone(), c.clone())));
         }
@@ -122,7 +181,7 @@ impl MemoryDisk {
         let total: usize = pending.iter().map(|(.., change)| change.size()).sum();
         let kept = match keep {
             Keep::All => 0..total,
-            Keep::Synced => 0..0,
+            Keep::Synced | Keep::Sectors(_) => 0..0,
             Keep::First(count) => 0..count.min(total),
             Keep::Last(count) => total.saturating_sub(count)..total,
         };
@@ -353,6 +412,20 @@ mod tests {
         assert_eq!(disk.crash(Keep::All).paths().len(), 2);
         assert_eq!(disk.crash(Keep::First(2)).content(&path).unwrap(), b"syncedta");
         assert_eq!(disk.crash(Keep::Last(2)).content(&path).unwrap(), b"synced\0\0il");
+    }
+
+    #[test]
+    fn a_power_cut_keeps_any_subset_of_the_sectors_and_old_bytes_in_the_others() {
+        let (disk, path) = (MemoryDisk::new(), Path::new("/f"));
+        disk.replace(path, vec![1; 3 * SECTOR]);
+        disk.open(path, Open::Existing).unwrap().write_at(0, &[2; 3 * SECTOR]).unwrap();
+        let sectors = |seed| -> Vec<u8> {
+            let image = disk.crash(Keep::Sectors(seed)).content(path).unwrap();
+            assert!(image.chunks(SECTOR).all(|it| it == [1; SECTOR] || it == [2; SECTOR]));
+            image.into_iter().step_by(SECTOR).collect()
+        };
+        assert_eq!((0..100).map(sectors).collect::<BTreeSet<_>>().len(), 8);
+        assert_eq!(sectors(5), sectors(5));
     }
 
     #[test]

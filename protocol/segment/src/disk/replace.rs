@@ -1,11 +1,13 @@
-//! Replaces a small file as a whole.
+//! Writes a file for later use: under a temporary name, synced, and then renamed.
 //!
-//! Invariant: a crash leaves the old content or the new one. When [`replace`] has succeeded, it leaves the new one.
+//! Invariant: a crash leaves the old content or the new one. When a function here has succeeded, it leaves the new one.
+//! Nodes, clients and commands write all such files through this module.
 
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Disk, Open};
+use super::{Disk, DiskFile, Open, SystemDisk};
 
 /// The file in which [`replace`] prepares the content of `path`. A crash may leave it behind.
 #[must_use]
@@ -22,18 +24,74 @@ pub fn draft_of(path: &Path) -> PathBuf {
 pub fn replace(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let draft = draft_of(path);
     let file = disk.open(&draft, Open::Create)?;
-    let written = file
-        .set_length(0)
-        .and_then(|()| file.write_at(0, bytes))
-        .and_then(|()| file.sync_data())
-        .and_then(|()| disk.rename(&draft, path));
-    if let Err(error) = written {
-        // A partial file would waste space on a disk that may be full.
-        let _ = disk.remove(&draft);
-        return Err(error);
+    fill(disk, &draft, &*file, bytes)?;
+    install(disk, &draft, path)
+}
+
+/// As [`replace`], on the system's disk. On Unix the file has exactly this mode, whatever the umask is.
+///
+/// # Errors
+/// As [`replace`].
+#[doc(hidden)]
+pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let draft = draft_of(path);
+    // Another user may have opened a draft that was left behind. If it stays, the next step fails.
+    let _ = fs::remove_file(&draft);
+    let file = create(&draft, mode)?;
+    #[cfg(unix)]
+    file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+    fill(&SystemDisk, &draft, &file, bytes)?;
+    install(&SystemDisk, &draft, path)
+}
+
+/// Writes and syncs a draft that must not exist yet, for a caller that names several files together. On Unix it has
+/// this mode, less the umask.
+///
+/// # Errors
+/// Any I/O error. This call then leaves no file.
+#[doc(hidden)]
+pub fn write_draft(draft: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    fill(&SystemDisk, draft, &create(draft, mode)?, bytes)
+}
+
+/// Renames a file or directory whose content is durable, and makes its new name durable.
+///
+/// # Errors
+/// Any I/O error. It then has either name.
+#[doc(hidden)]
+pub fn rename(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    disk.rename(from, to)?;
+    disk.sync_directory(directory_of(to))?;
+    if directory_of(from) == directory_of(to) {
+        return Ok(());
     }
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    disk.sync_directory(directory.unwrap_or(Path::new(".")))
+    disk.sync_directory(directory_of(from))
+}
+
+/// The directory that must be synced to make this name durable.
+#[doc(hidden)]
+#[must_use]
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn create(draft: &Path, mode: u32) -> io::Result<fs::File> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
+    #[cfg(not(unix))]
+    let _ = mode;
+    options.write(true).create_new(true).open(draft)
+}
+
+fn fill(disk: &dyn Disk, draft: &Path, file: &dyn DiskFile, bytes: &[u8]) -> io::Result<()> {
+    let written = file.set_length(0).and_then(|()| file.write_at(0, bytes));
+    // A partial file would waste space on a disk that may be full.
+    written.and_then(|()| file.sync_data()).inspect_err(|_| drop(disk.remove(draft)))
+}
+
+fn install(disk: &dyn Disk, draft: &Path, path: &Path) -> io::Result<()> {
+    rename(disk, draft, path).inspect_err(|_| drop(disk.remove(draft)))
 }
 
 #[cfg(test)]
@@ -52,5 +110,29 @@ mod tests {
             (after.content(path), after.paths()),
             (Some(b"new".to_vec()), vec![path.into()])
         );
+    }
+
+    #[test]
+    fn a_file_that_moves_to_another_directory_has_only_its_new_name_after_a_power_cut() {
+        let (disk, from, to) = (MemoryDisk::new(), Path::new("/a/file"), Path::new("/b/file"));
+        disk.replace(from, b"content".to_vec());
+        rename(&disk, from, to).unwrap();
+        assert_eq!(disk.crash(Keep::Synced).paths(), [to]);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_file_gets_its_mode_whatever_the_umask_and_an_old_draft_say() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        for mode in [0o600, 0o666, 0o755] {
+            fs::write(draft_of(&path), "left behind").unwrap();
+            replace_with_mode(&path, b"new", mode).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
+            assert_eq!(fs::read(&path).unwrap(), b"new");
+            assert!(!draft_of(&path).exists());
+        }
     }
 }

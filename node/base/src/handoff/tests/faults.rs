@@ -46,7 +46,8 @@ async fn a_crash_at_every_operation_loses_no_hint_and_no_count() {
         disk.stop_after(stop);
         let mut told = Acknowledged::default();
         let outcome = run_until_stopped(&disk, &mut told).await;
-        for keep in [Keep::All, Keep::Synced, Keep::First(11), Keep::Last(60)] {
+        for keep in [Keep::All, Keep::Synced, Keep::First(11), Keep::Last(60), Keep::Sectors(stop)]
+        {
             let after = memory.crash(keep);
             for _ in 0..2 {
                 let (handoff, report) = open_with(Arc::new(after.clone()), config());

@@ -402,10 +402,13 @@ async fn a_flipped_bit_is_found_wherever_it_is() {
     let kept = aside().join(name::of(1));
     for path in [&segment(1), &segment(2), &PathBuf::from(current), &kept] {
         let bytes = disk.content(path).unwrap();
-        // Free space means nothing, and neither does what was there before.
+        // Free space means nothing, and neither does what was there before. A crash may leave the mark in any state.
         let last = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         let records = bytes[..bytes.len() - 8].iter().rposition(|byte| *byte != 0).unwrap();
-        let ours = (0..=records).chain((last > records).then_some(last));
+        let mark =
+            bytes.windows(4).rposition(|window| window == b"QSYN").map_or(0..0, |at| at..at + 8);
+        let ours =
+            (0..=records).chain((last > records).then_some(last)).filter(|at| !mark.contains(at));
         for at in ours.step_by(3) {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1 << (at % 8);

@@ -104,8 +104,8 @@ async fn every_hint_before_a_tear_is_delivered_whatever_stands_behind_it() {
                 Tail::Zeros | Tail::Past => false,
             };
             if is_torn && cut >= header::LENGTH as usize {
-                let left = damaged.content(&path).is_none_or(|left| left == torn);
-                assert!(left, "cut {cut} {tail:?}: it was written to");
+                let kept = damaged.content(&path).map_or(0, |left| self::ends(&left).len() as u64);
+                assert_eq!(before + kept, last, "cut {cut} {tail:?}: it was appended to");
             }
             let length = |path: &PathBuf| damaged.content(path).unwrap().len() as u64;
             let files: u64 = segments(&damaged).iter().map(length).sum();

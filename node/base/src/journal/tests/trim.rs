@@ -63,7 +63,7 @@ async fn a_crash_at_every_operation_of_a_trim_keeps_sequence_and_records() {
         disk.stop_after(stop);
         journal.trim(Sequence(100)).await.unwrap();
         let acked = append(&journal, 101).await.is_ok();
-        for keep in [Keep::All, Keep::Synced, Keep::First(9), Keep::Last(90)] {
+        for keep in [Keep::All, Keep::Synced, Keep::First(9), Keep::Last(90), Keep::Sectors(stop)] {
             let after = memory.crash(keep);
             let again = open(&after);
             check(&again.records);

@@ -1,0 +1,37 @@
+//! Notes the sequences that a power cut has taken from a journal that syncs at intervals, although a shard had folded one.
+//!
+//! Invariant: the next segment begins after the folded sequence, so the journal has a gap that looks like a lost file. The
+//! segments before the gap get a note that names its end, and later starts accept exactly that gap. The note is durable
+//! before the next segment exists.
+
+use std::io;
+use std::path::PathBuf;
+
+use crate::disk::{Disk, Open};
+use crate::segment::proof;
+
+const MAGIC: [u8; 4] = *b"QGAP";
+
+/// The end of the records of a segment.
+#[derive(Clone, Debug)]
+pub(super) struct SegmentEnd {
+    pub(super) path: PathBuf,
+    pub(super) seed: u32,
+    pub(super) offset: u64,
+}
+
+impl SegmentEnd {
+    /// Notes durably that the journal continues with the sequence `next`.
+    pub(super) fn skip_to(&self, disk: &dyn Disk, next: u64) -> io::Result<()> {
+        let file = disk.open(&self.path, Open::Existing)?;
+        file.write_at(self.offset + proof::MARK, &proof::word(MAGIC, self.seed, next))?;
+        file.sync_data()
+    }
+
+    /// Whether the segment has that note.
+    pub(super) fn skips_to(&self, disk: &dyn Disk, next: u64) -> io::Result<bool> {
+        let mut found = [0; proof::MARK as usize];
+        disk.open(&self.path, Open::Read)?.read_at(self.offset + proof::MARK, &mut found)?;
+        Ok(found == proof::word(MAGIC, self.seed, next))
+    }
+}
