@@ -242,7 +242,8 @@ async fn a_disk_that_is_full_in_the_middle_of_an_append_keeps_nothing_of_it() {
                 assert!(matches!(refused, Err(HandoffError::DiskFull)), "{what}: {refused:?}");
                 assert_eq!(stats(&handoff).accepted, 1, "{what}");
                 let written = file.metadata().unwrap().len();
-                assert_eq!(written, header::LENGTH + record::total(12_000), "{what}: some is left");
+                let kept = header::LENGTH + record::total(12_000) + crate::segment::proof::MARK;
+                assert_eq!(written, kept, "{what}: some is left");
             }
             let handoff = if restart {
                 drop(handoff);

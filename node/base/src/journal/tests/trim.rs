@@ -18,6 +18,7 @@ async fn what_is_idle_and_applied_takes_one_header_and_goes_on_where_it_was() {
     let disk = MemoryDisk::new();
     let journal = open(&disk).journal;
     used(&journal, 200).await;
+    journal.release(Sequence(190)).await.unwrap();
     assert!(journal.stats().spare_segments > 0);
     // Not while anything is not applied.
     for upto in [0, 150, 199] {
