@@ -118,8 +118,8 @@ struct CommitState<L: Log> {
     /// `None` during a commit, and after closing.
     log: Option<L>,
     stopping: bool,
-    /// Whether the thread wakes by itself in time for any proof that becomes due.
-    has_timer: bool,
+    /// Whether the thread waits without a timer, so that it must be woken when a proof becomes due.
+    is_asleep: bool,
     /// The log panicked.
     died: bool,
 }
@@ -163,7 +163,7 @@ impl<L: Log> Committer<L> {
             jobs: VecDeque::new(),
             log: Some(log),
             stopping: false,
-            has_timer: false,
+            is_asleep: false,
             died: false,
         };
         let shared = Arc::new(Shared {
@@ -346,12 +346,12 @@ impl<L: Log> Shared<L> {
                 drop(state);
                 return log.close();
             } else if let Some(left) = left {
-                state.has_timer = true;
                 (state, _) =
                     self.wanted.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
-                state.has_timer = false;
             } else {
+                state.is_asleep = true;
                 state = self.wanted.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state.is_asleep = false;
             }
         }
     }
@@ -397,7 +397,7 @@ impl<L: Log> Drop for Round<'_, L> {
         let mut state = self.shared.lock();
         match self.log.take() {
             Some(log) => {
-                let needs_timer = !state.has_timer && log.proof_due().is_some();
+                let needs_timer = state.is_asleep && log.proof_due().is_some();
                 state.log = Some(log);
                 if state.jobs.is_empty() && !state.stopping && !needs_timer {
                     return;
