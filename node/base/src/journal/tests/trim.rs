@@ -18,6 +18,7 @@ async fn what_is_idle_and_applied_takes_one_header_and_goes_on_where_it_was() {
     let disk = MemoryDisk::new();
     let journal = open(&disk).journal;
     used(&journal, 200).await;
+    journal.release(Sequence(190)).await.unwrap();
     assert!(journal.stats().spare_segments > 0);
     // Not while anything is not applied.
     for upto in [0, 150, 199] {
@@ -63,7 +64,7 @@ async fn a_crash_at_every_operation_of_a_trim_keeps_sequence_and_records() {
         disk.stop_after(stop);
         journal.trim(Sequence(100)).await.unwrap();
         let acked = append(&journal, 101).await.is_ok();
-        for keep in [Keep::All, Keep::Synced, Keep::First(9), Keep::Last(90)] {
+        for keep in [Keep::All, Keep::Synced, Keep::First(9), Keep::Last(90), Keep::Sectors(stop)] {
             let after = memory.crash(keep);
             let again = open(&after);
             check(&again.records);
