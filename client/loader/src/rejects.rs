@@ -178,7 +178,7 @@ impl Rejects {
         Ok(())
     }
 
-    /// Flushes the file without syncing it.
+    /// Flushes the file and syncs it.
     pub(crate) fn finish(&mut self) -> Result<(), Error> {
         if let Some((path, file)) = &mut self.file {
             let flushed = file.flush().and_then(|()| file.get_ref().sync_data());

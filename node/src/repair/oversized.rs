@@ -15,6 +15,7 @@ use crate::{
     data::DataDir,
     marks::{MarkReason, SeenMark},
     notice::notice,
+    segment::tail::number_of_copy,
 };
 
 /// How often the node checks whether the reported files still exist.
@@ -24,8 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output = ()> + use<> {
     let mut marks = repairs.marks.seen();
     marks.retain(|it| it.mark.owner == repairs.cx.node && it.mark.reason == MarkReason::Damaged);
-    let lost_records = data.join("journal").join("quarantine");
-    marks.retain(|_| !lost_records.read_dir().is_ok_and(|mut all| all.next().is_some()));
+    if has_lost_records(data) {
+        marks.clear();
+    }
     async move {
         let shards = &repairs.shards;
         loop {
@@ -40,6 +42,14 @@ pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output 
             }
         }
     }
+}
+
+/// Whether the quarantine of the journal holds anything but unfinished writes, which are no loss.
+fn has_lost_records(data: &DataDir) -> bool {
+    let mut copies = data.join("journal").join("quarantine").read_dir().into_iter().flatten();
+    copies.any(|copy| {
+        !copy.is_ok_and(|it| number_of_copy(&it.file_name().to_string_lossy()).is_some())
+    })
 }
 
 async fn end(repairs: &Repairs, seen: SeenMark) {

@@ -3,8 +3,8 @@
 //! Invariants: folds go before merges, and merges before dense passes, but a shard with too many unmerged runs is
 //! merged before it is folded again. With two or more threads, one is always free for folds, and dense passes have
 //! a further thread, because they take minutes. Shards are merged in round-robin order. A shard has at most one fold,
-//! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick, or longer if it has made an unreadable block. All threads end when
-//! the store is closed.
+//! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick, or longer if it has
+//! made an unreadable block. All threads end when the store is closed.
 //!
 //! The folds of a shard rest for a while when pruning or healing needs the time, and live writes slow down with them.
 //!

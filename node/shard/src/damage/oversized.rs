@@ -47,6 +47,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+#[doc(hidden)]
 impl ShardStore {
     /// Waits until [`Self::take_cleared`] or [`Self::removed_oversized`] may have something new. Only one task may wait.
     #[boxed]
