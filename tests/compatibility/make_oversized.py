@@ -9,6 +9,7 @@ has read it.
 """
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -55,7 +56,8 @@ def until(holds: Callable[[], bool]) -> None:
 
 
 def has_metric(line: str) -> bool:
-    return f"\nquorate_{line}\n" in send("/metrics", None, HTTP)[1]
+    name, value = line.split()
+    return re.search(rf"^quorate_{name}({{.*}})? {value}$", send("/metrics", None, HTTP)[1], re.M) is not None
 
 
 @contextmanager

@@ -6,7 +6,7 @@ use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     archive::extract,
     limit::real_within,
-    observe::{TIME_LIMIT, statuses, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, wait_for, wait_healthy},
     process::Processes,
 };
 
@@ -21,8 +21,10 @@ fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
         let (client, nodes) = (cluster.client().await, [NodeId(1)]);
         wait_healthy(&client, &nodes).await;
         wait_for("the end of the damage", TIME_LIMIT, async || {
-            let all = statuses(&client, &nodes).await?;
-            let damage = all.values().flat_map(|it| &it.notices).find(|it| it.kind == "damaged");
+            let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let said = report.members.into_iter().find_map(|(_, said)| said.ok());
+            let notices = said.ok_or("it does not answer")?.notices.unwrap_or_default();
+            let damage = notices.iter().find(|notice| notice.kind == "damaged");
             damage.map_or(Ok(()), |notice| Err(notice.detail.clone()))
         })
         .await;
