@@ -114,4 +114,6 @@ with tempfile.TemporaryDirectory() as root:
         write_rig("unread")
     with node(500, NEVER):
         until(lambda: has_metric("shard_fresh_bytes 0"))
+    for segment in Path("data-n1/journal").iterdir():
+        subprocess.run(["fallocate", "--dig-holes", segment], check=True)
     subprocess.run(["tar", "--sparse", "-I", "zstd -19 --long", "-cf", ARCHIVE, "pki", "data-n1"], check=True)
