@@ -9,6 +9,7 @@ has read it.
 """
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -55,7 +56,8 @@ def until(holds: Callable[[], bool]) -> None:
 
 
 def has_metric(line: str) -> bool:
-    return f"\nquorate_{line}\n" in send("/metrics", None, HTTP)[1]
+    name, value = line.split()
+    return re.search(rf"^quorate_{name}({{.*}})? {value}$", send("/metrics", None, HTTP)[1], re.M) is not None
 
 
 @contextmanager
@@ -112,4 +114,6 @@ with tempfile.TemporaryDirectory() as root:
         write_rig("unread")
     with node(500, NEVER):
         until(lambda: has_metric("shard_fresh_bytes 0"))
+    for segment in Path("data-n1/journal").iterdir():
+        subprocess.run(["fallocate", "--dig-holes", segment], check=True)
     subprocess.run(["tar", "--sparse", "-I", "zstd -19 --long", "-cf", ARCHIVE, "pki", "data-n1"], check=True)
