@@ -90,5 +90,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
     hosts, reports = setup.pick((10_000, arguments.reports), (100, 10))
     with setup.cluster({"memory": "256MiB", **setup.compaction(10_000)}) as cluster:
-        rows = ([name, f"{it.seconds:.0f}", f"{it.bytes // MIB} MiB"] for name, it in phases(setup, cluster, hosts, hosts * reports))
-        print_table(["phase", "seconds", "highest anonymous memory"], rows)
+        measured = phases(setup, cluster, hosts, hosts * reports)
+        cells = ([name, f"{it.seconds:.0f}", f"{it.processor_seconds:.0f}", str(it.bytes // MIB)] for name, it in measured)
+        print_table(["phase", "elapsed, s", "processor, s", "highest anonymous memory, MiB"], cells)
