@@ -60,3 +60,25 @@ fn long_strings_among_short_ones_are_exported_backed_up_restored_and_refilled() 
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_point_that_exceeds_the_memory_of_all_reads_is_exported_and_backed_up() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| {
+            (config.limits.query_bytes, config.shard.merge_runs) = (4 << 20, 16);
+        });
+        let mut cluster = Cluster::simulated_with(plan, 7509).await;
+        let (client, dir) = (cluster.client().await, TempDir::new().unwrap());
+        create_database(&client, DATABASE, 1).await;
+        // Each value is in a run of its own, so one window needs all of them.
+        for field in 0..6 {
+            let text = field.to_string().repeat(LONG_BYTES);
+            let point = Point::builder("m").field(format!("text{field}"), text).at(EPOCH).unwrap();
+            client.write(DATABASE, &batch_of(&[point]), &WriteOptions::default()).await.unwrap();
+            cluster.node(NodeId(1)).fold().await;
+        }
+        assert!(lines(&client, DATABASE).await.len() > 6 * LONG_BYTES);
+        assert_eq!(back_up(&client, &dir).await.values, 6);
+        cluster.finish().await;
+    });
+}

@@ -5,7 +5,8 @@
 //! last series that it has sent.
 //!
 //! Invariants: a read never waits for a read of a higher class to end. Each class serves its reads in order of arrival. A
-//! seat stays taken until the thread that works for it has stopped.
+//! seat stays taken until the thread that works for it has stopped. A read is refused only for what its request needs, and
+//! never for the shape of the stored data, because everything that was acknowledged must remain readable.
 
 use std::{
     sync::{
@@ -76,7 +77,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// A read needs more memory than all reads together have.
+/// A request needs more memory than all reads together have.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the read needs {} MiB on this node, and `limits.query_bytes` is {} MiB; use a smaller condition, fewer regular expressions \
@@ -100,7 +101,8 @@ struct Taken {
 /// The claim of one read to a seat.
 pub struct Seat {
     store: Arc<Inner>,
-    /// The bytes that the read was expected to need, and those that it has turned out to need besides.
+    /// The bytes that the read was expected to need, and those that it has turned out to need besides. The second never
+    /// takes their sum beyond the memory of all reads.
     need: (usize, usize),
     /// The lowest class in which the read may sit.
     least: Class,
@@ -191,7 +193,8 @@ impl Seat {
     /// Moves the read to the seat that it needs by now. Returns false if it must drop its state and leave instead.
     pub fn may_stay(&mut self) -> bool {
         let Some(Taken { class, bytes, .. }) = self.taken.as_deref() else { return false };
-        let (is_low, is_small) = (*class < self.class(), *bytes < self.need.0 + self.need.1);
+        let is_low = *class < self.class();
+        let is_small = *class < self.least || *bytes < self.need.0 + self.need.1;
         if self.idle >= PATIENCE && self.is_awaited() {
             return false;
         }
@@ -225,7 +228,11 @@ impl Seat {
         if overdraft > self.need.1 {
             // The slack keeps a read that grows from beginning again and again.
             let headroom = self.store.reads().total.saturating_sub(self.need.0);
-            self.need.1 = (2 * overdraft).min(headroom).max(overdraft);
+            self.need.1 = (2 * overdraft).min(headroom);
+            if overdraft > headroom {
+                // The read takes all seats of one class, so only one such read works at a time, and cheap ones pass it.
+                self.least = Class::Long;
+            }
         }
         Ok(result)
     }
@@ -284,19 +291,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_read_that_overdraws_waits_for_a_larger_seat_or_is_refused() {
+    async fn a_read_that_overdraws_waits_for_a_larger_seat_and_only_a_large_request_is_refused() {
         let dir = scratch();
         let store = small(dir.path());
-        let mut seat = store.seat(Class::Long, 4096, 0);
+        let mut seat = store.seat(Class::Quick, 4096, 0);
+        let mut others = [Class::Medium, Class::Long].map(|class| store.seat(class, 4096, 0));
+        assert!(others.iter_mut().all(Seat::try_take));
         seat.take().await.unwrap();
         seat.run(|time_slice| time_slice.overdraw(5 << 20)).await.unwrap();
         assert!(!seat.may_stay());
         seat.take().await.unwrap();
         seat.run(|time_slice| time_slice.overdraw(6 << 20)).await.unwrap();
         assert!(seat.may_stay());
-        seat.run(|time_slice| time_slice.overdraw(9 << 20)).await.unwrap();
+
+        seat.run(|time_slice| time_slice.overdraw(90 << 20)).await.unwrap();
         assert!(!seat.may_stay());
-        let error = seat.take().await.unwrap_err().to_string();
+        assert!(poll!(pin!(seat.take())).is_pending(), "it waits for the other long read");
+        drop(others);
+        seat.take().await.unwrap();
+        seat.run(|time_slice| time_slice.overdraw(95 << 20)).await.unwrap();
+        assert!(seat.may_stay() && store.seat(Class::Quick, 4096, 0).try_take());
+        assert!(!store.seat(Class::Long, 4096, 0).try_take());
+
+        let error = store.seat(Class::Long, 4096, 9 << 20).take().await.unwrap_err().to_string();
         assert!(error.contains("`limits.query_bytes` is 9 MiB"), "{error}");
     }
 }
