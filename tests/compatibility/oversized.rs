@@ -1,6 +1,6 @@
 //! A single node mends the blocks that 0.1.5 has stored too large, without a command. `make_oversized.py` describes the archive.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -17,17 +17,32 @@ fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
     real_within(std::time::Duration::from_secs(300), async {
         let archive = "released/5bd61798-oversized.tar.zst";
         let root = extract(&Path::new(env!("CARGO_MANIFEST_DIR")).join(archive));
+        // A block of the shard `marked` stands for one that 0.1.5 has removed from the shard `text`.
+        let shards = root.path().join("data-n1/shards");
+        let mut copies =
+            shards.join("1/quarantine").read_dir().unwrap().map(|it| it.unwrap().path());
+        let copy = copies.find(|it| it.extension().unwrap() == "block").unwrap();
+        let removed = shards.join("2/quarantine/0000000001-00000000000000000001--5.block");
+        fs::create_dir(removed.parent().unwrap()).unwrap();
+        fs::copy(copy, &removed).unwrap();
+
         let cluster = Processes::reopen(BINARY, root, 1, "").await;
         let (client, nodes) = (cluster.client().await, [NodeId(1)]);
         wait_healthy(&client, &nodes).await;
-        wait_for("the end of the damage", TIME_LIMIT, async || {
+        let shows = async |kind: &str, is_expected: bool| {
             let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
             let said = report.members.into_iter().find_map(|(_, said)| said.ok());
             let notices = said.ok_or("it does not answer")?.notices.unwrap_or_default();
-            let damage = notices.iter().find(|notice| notice.kind == "damaged");
-            damage.map_or(Ok(()), |notice| Err(notice.detail.clone()))
-        })
-        .await;
+            match notices.iter().any(|notice| notice.kind == kind) == is_expected {
+                true => Ok(()),
+                false => Err(format!("{notices:?}")),
+            }
+        };
+        wait_for("the end of the damage", TIME_LIMIT, async || shows("damaged", false).await).await;
+        let quarantined = "oversized_quarantined";
+        wait_for("the notice", TIME_LIMIT, async || shows(quarantined, true).await).await;
+        fs::remove_file(removed).unwrap();
+        wait_for("its end", TIME_LIMIT, async || shows(quarantined, false).await).await;
         client.close().await;
 
         for database in ["marked", "unread"] {

@@ -13,6 +13,7 @@ use quorate_protocol::{
         Value,
         key::{measurement_of, tags_of},
     },
+    rows::sparse::FEW_FIELDS,
     select::{Listed, Matcher},
 };
 
@@ -54,7 +55,7 @@ fn crumbs() -> Shape {
         rows: 6,
         versions: 6,
         ops: 40,
-        config: tiny(),
+        config: Config { block_bytes: 2 << 10, ..tiny() },
     }
 }
 
@@ -150,9 +151,24 @@ fn value() -> impl Strategy<Value = i64> {
     prop_oneof![6 => -3_i64..4, 1 => any::<i64>(), 1 => -5000_i64..5000]
 }
 
+/// A few wide rows of one series, whose fields appear and vanish: each row moves on by `drift` fields.
+fn burst(shape: Shape) -> impl Strategy<Value = Vec<Cell>> {
+    let width = prop_oneof![1..4_u8, FEW_FIELDS as u8 - 1..FEW_FIELDS as u8 + 2, Just(100)];
+    let rows = (0..shape.series, -shape.times..shape.times, 1..6_u8);
+    (rows, (0..50_u8, width, 0..20_u8), value()).prop_map(
+        |((series, start, rows), (first, width, drift), value)| {
+            let row = |row: u8| {
+                let (time, first) = (start + i64::from(row), first + row * drift);
+                (first..first + width).map(move |field| cell(series, time, field, value))
+            };
+            (0..rows).flat_map(row).collect()
+        },
+    )
+}
+
 fn cells(shape: Shape) -> impl Strategy<Value = Vec<Cell>> {
     let times = -shape.times..shape.times;
-    let one = (0..shape.series, times, 0_u8..5, value())
+    let one = (0..shape.series, times, 0_u8..5, prop_oneof![20 => value(), 1 => LONG_STRINGS])
         .prop_map(|(series, time, field, value)| cell(series, time, field, value));
     prop::collection::vec(one, 1..shape.cells)
 }
@@ -166,7 +182,7 @@ fn op(shape: Shape) -> impl Strategy<Value = Op> {
         (1_u8..32, value()),
     );
     prop_oneof![
-        8 => (shard.clone(), version, cells(shape))
+        8 => (shard.clone(), version, prop_oneof![5 => cells(shape), 1 => burst(shape)])
             .prop_map(|(shard, version, cells)| Op::Write { shard, version, cells }),
         3 => range.prop_map(|((shard, version, series), (start, step, rows), (fields, value))| {
             Op::Range { shard, version, series, start, step, rows, fields, value }

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     path::Path,
     pin::pin,
     sync::{
@@ -69,10 +70,16 @@ fn float(value: i64) -> f64 {
     }
 }
 
-/// Maps numbers to short text, empty text, or bytes that are not UTF-8.
+/// The numbers that stand for long strings. The distance from the first is the length.
+pub(super) const LONG_STRINGS: Range<i64> = i64::MIN + 1_000_000..i64::MIN + 1_010_000;
+
+/// Maps numbers to short text, long text, empty text, or bytes that are not UTF-8.
 fn string(value: i64) -> Bytes {
     match value {
         -3 => Bytes::new(),
+        _ if LONG_STRINGS.contains(&value) => {
+            vec![b'x'; (value - LONG_STRINGS.start) as usize].into()
+        }
         -1_000_000..1_000_000 => format!("value {value}").into(),
         _ => value.to_le_bytes().repeat((value & 7) as usize).into(),
     }
