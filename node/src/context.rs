@@ -86,7 +86,7 @@ impl Context {
         let meta_index = self.routing.index();
         let catches_up = code == Code::StaleMeta
             && self.disk.times().sync >= CATCH_UP / 8
-            && !self.meta.is_stuck();
+            && (self.meta.is_withdrawn() || !self.meta.is_stuck());
         Failure {
             code,
             retry_after_ms: if catches_up { 200 } else { 0 },

@@ -160,8 +160,12 @@ fn withdraws_and_returns(fault: DiskFault, cause: &str) {
             }
             wait_until("the return", async || !scene.is_withdrawn(sick)).await;
             wait_healthy(&scene.client, &scene.cluster.ids()).await;
-            let Vitals { is_withdrawn, sync_ms, blocked_read_ms, .. } = scene.vitals(sick).await;
-            assert_eq!((is_withdrawn, sync_ms, blocked_read_ms), (false, 0, 0));
+            wait_until("good vitals", async || {
+                let Vitals { is_withdrawn, sync_ms, blocked_read_ms, .. } =
+                    scene.vitals(sick).await;
+                (is_withdrawn, sync_ms, blocked_read_ms) == (false, 0, 0)
+            })
+            .await;
             wait_until("a write", async || write_at(&scene.client, 0, Level::All).await).await;
             scene.finish().await;
         });
@@ -251,6 +255,29 @@ fn a_withdrawn_node_serves_again_when_another_one_dies() {
         assert!(scene.health(TWO).contains("disk_slow"), "{}", scene.health(TWO));
         sleep(8 * SECOND).await;
         assert!(write_at(&scene.client, 0, Level::Quorum).await);
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_recovered_node_serves_at_once_and_keeps_from_the_lead_until_another_disk_stalls() {
+    simulated(async {
+        let mut scene = Scene::new(Plan::of(5), 5).await;
+        let to = scene.connect(TWO).await;
+        let login = || ask(&to, Tokens { meta_index: MetaIndex(0), edition: 0 }, Bytes::new());
+        scene.cluster.spoil_disk(TWO, DiskFault::HungSyncs);
+        scene.start_load(ONE);
+        wait_until("the withdrawal", async || scene.is_withdrawn(TWO)).await;
+        assert_eq!(login().await.err(), Some(Code::Io));
+        scene.cluster.heal_disk(TWO);
+        assert_eq!(login().await.err(), None);
+        assert!(write_at(&scene.client, 0, Level::All).await);
+        sleep(SECOND).await;
+        assert!(!scene.is_withdrawn(TWO));
+        assert!(scene.health(TWO).contains("does not lead yet"), "{}", scene.health(TWO));
+        scene.cluster.spoil_disk(THREE, DiskFault::HungSyncs);
+        sleep(5 * SECOND / 2).await;
+        assert!(!scene.health(TWO).contains("disk_slow"), "{}", scene.health(TWO));
         scene.finish().await;
     });
 }

@@ -35,6 +35,11 @@ impl Meta {
         self.stall.has_resigned()
     }
 
+    /// Whether the node leaves its shards to the others too.
+    pub fn is_withdrawn(&self) -> bool {
+        self.stall.is_withdrawn()
+    }
+
     /// Waits until this node has resigned.
     #[boxed]
     pub async fn resigned(&self) {

@@ -48,7 +48,14 @@ impl Core {
             if request.after == MetaIndex(0) {
                 sleep(2 * LOOK).await;
             }
-            self.cx.meta.resigned().await;
+            loop {
+                self.cx.meta.resigned().await;
+                // A node whose disk has recovered keeps up with the map, although it does not lead yet.
+                if self.withdrawal.is_sick() {
+                    break;
+                }
+                sleep(LOOK).await;
+            }
         };
         let code = tokio::select! {
             biased;

@@ -4,8 +4,9 @@
 //! quorum of owners that are well. `diagnosis` says whether the disk is sick, `probe` tries a disk that gets no writes, and
 //! `slow_leader` hands over a lead that is merely slow.
 //!
-//! Invariants: a node refuses only what the others can do without it, and keeps asking them for as long as it does. A node
-//! whose disk is well asks nobody and writes nothing for this. Every answer here comes from memory.
+//! Invariants: a node refuses only what the others can do without it, and keeps asking them for as long as it does. It refuses
+//! only while its disk fails or keeps a call waiting. Only the resignation outlasts a sickness. Otherwise, a node whose disk is
+//! well asks nobody and writes nothing for this. Every answer here comes from memory.
 
 mod diagnosis;
 pub(crate) mod probe;
@@ -45,6 +46,8 @@ const ANSWER: Duration = Duration::from_secs(1);
 const PROOF: Duration = Duration::from_millis(1_500);
 /// The same for a member that was seen to be unwell, so that a shaky member does not make this node flap.
 const PROOF_AFTER_FAULT: Duration = Duration::from_secs(5);
+/// The pause after which a caller that needs this node should ask again.
+const RETRY_MS: u32 = 200;
 
 /// What this node has found out about its disk.
 #[derive(Default)]
@@ -66,6 +69,11 @@ impl Withdrawal {
 
     pub(super) fn is_on(&self) -> bool {
         self.verdict().is_withdrawn
+    }
+
+    /// Whether the disk fails or stalls now.
+    pub(super) fn is_sick(&self) -> bool {
+        self.verdict().symptoms.cause().is_some()
     }
 }
 
@@ -89,10 +97,12 @@ impl Core {
     pub(super) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
         let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
         let cause = symptoms.cause()?;
+        // The verdict may be a round old, and the disk may have recovered since.
+        let times = self.cx.disk.times();
+        let cannot_sync = self.has_failed() || symptoms.syncs_stall && times.small >= SUSPECT;
+        let cannot_read = symptoms.reads_stall && times.read >= SUSPECT;
         let is_refused = match op {
-            Write::OP | Deliver::OP | Mark::OP | Ingest::OP => {
-                is_withdrawn && (symptoms.syncs_stall || symptoms.has_failed)
-            }
+            Write::OP | Deliver::OP | Mark::OP | Ingest::OP => is_withdrawn && cannot_sync,
             Scan::OP
             | Select::OP
             | List::OP
@@ -102,19 +112,34 @@ impl Core {
             | Digest::OP
             | Compare::OP
             | Pull::OP
-            | Span::OP => is_withdrawn && symptoms.reads_stall,
+            | Span::OP => is_withdrawn && cannot_read,
             // A gateway that polls an old map would never hear of a revocation.
-            Tokens::OP | ListDefinitions::OP | CheckPassword::OP => self.cx.meta.has_resigned(),
+            Tokens::OP | ListDefinitions::OP | CheckPassword::OP => {
+                self.cx.meta.has_resigned() && (cannot_sync || cannot_read)
+            }
             _ => false,
         };
-        let code = if self.replicas.journal.poison().is_set() { Code::Poisoned } else { Code::Io };
-        is_refused.then(|| self.cx.failure(code, format!("{cause}; see 'quorate status'")))
+        let is_poisoned = self.replicas.journal.poison().is_set();
+        let (code, retry_after_ms) =
+            if is_poisoned { (Code::Poisoned, 0) } else { (Code::Io, RETRY_MS) };
+        is_refused.then(|| {
+            let failure = self.cx.failure(code, format!("{cause}; see 'quorate status'"));
+            Failure { retry_after_ms, ..failure }
+        })
     }
 
     /// Reports a withdrawal, or a stall in spite of which the node serves. A failure has the notice of its store too.
     pub(super) fn withdrawal_notice(&self) -> Option<Notice> {
         let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
-        let (cause, path) = (symptoms.cause()?, self.cx.config.data.display());
+        let path = self.cx.config.data.display();
+        let Some(cause) = symptoms.cause() else {
+            return self.cx.meta.has_resigned().then(|| {
+                let detail = format!(
+                    "the disk of this node has just recovered, so it serves again, but does not lead yet: check the disk of {path}"
+                );
+                notice("disk_slow", false, detail)
+            });
+        };
         if is_withdrawn {
             let next = match self.replicas.journal.poison().is_set() {
                 true => "then restart the node",
@@ -143,12 +168,14 @@ impl Core {
     }
 
     /// Gives up as much of its work as the members that are `well` can do, or takes it back.
-    fn stand_back(&self, symptoms: Symptoms, well: BTreeSet<NodeId>) {
+    fn stand_back(&self, symptoms: Symptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
         let (cx, map) = (Arc::clone(&self.cx), self.cx.meta.map());
-        let resigns = symptoms.cause().is_some() && is_majority(&cx, &well);
+        let is_spared = symptoms.cause().is_some() && is_majority(&cx, &well);
+        let resigns = is_spared || stays_resigned;
         let with_room = well.iter().copied().filter(|it| !map.is_nearly_full(*it)).collect();
         let mut own = map.shards().map(|it| it.shard).filter(|it| it.owners.contains(&cx.node));
-        let is_withdrawn = resigns && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
+        let is_withdrawn =
+            is_spared && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
         *self.withdrawal.verdict() = Verdict { symptoms, is_withdrawn };
         let has_led = cx.meta.leads().is_some();
         cx.meta.set_resigned(resigns, is_withdrawn);
@@ -173,28 +200,34 @@ pub(crate) async fn run(core: Arc<Core>) {
         if symptoms.syncs_stall || times.bulk >= 2 * SUSPECT {
             core.withdrawal.probe.request();
         }
-        if symptoms.cause().is_none() && times.small.max(times.read) < SUSPECT {
+        let is_well = symptoms.cause().is_none();
+        let is_calming =
+            is_well && diagnosis.is_shaky(Instant::now()) && core.cx.meta.has_resigned();
+        if is_well && !is_calming && times.small.max(times.read) < SUSPECT {
             proved.clear();
-            core.stand_back(symptoms, BTreeSet::new());
+            core.stand_back(symptoms, false, BTreeSet::new());
             sleep(REST).await;
             continue;
         }
         let (answers, mut well) = (vitals_of_others(&core.cx, ANSWER).await, BTreeSet::new());
-        let now = Instant::now();
+        let (now, others) = (Instant::now(), answers.len());
+        let needs_reads = symptoms.reads_stall || is_calming;
         for (node, vitals) in answers {
             let from = proved.entry(node).or_insert(now + PROOF);
-            if !vitals.is_some_and(|vitals| can_stand_in(&vitals, symptoms)) {
+            if !vitals.is_some_and(|vitals| can_stand_in(&vitals, needs_reads)) {
                 *from = now + PROOF_AFTER_FAULT;
             }
             well.extend((*from <= now).then_some(node));
         }
-        core.stand_back(symptoms, well);
+        // A fault of any other member ends the calm time. Otherwise, disks that stall in turn could leave no node that may lead.
+        let stays_resigned = is_calming && well.len() == others;
+        core.stand_back(symptoms, stays_resigned, well);
         sleep(ROUND).await;
     }
 }
 
-fn can_stand_in(other: &Vitals, own: Symptoms) -> bool {
-    let read_ms = if own.reads_stall { other.blocked_read_ms } else { 0 };
+fn can_stand_in(other: &Vitals, needs_reads: bool) -> bool {
+    let read_ms = if needs_reads { other.blocked_read_ms } else { 0 };
     !other.is_withdrawn && Duration::from_millis(other.sync_ms.max(read_ms).into()) < SUSPECT
 }
 

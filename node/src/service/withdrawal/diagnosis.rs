@@ -1,7 +1,7 @@
 //! Decides from the times of the disk whether it is sick. This is pure.
 //!
-//! Invariant: a sickness begins at a much longer wait than it ends at, and ends only after a calm time that doubles with
-//! each relapse. So a node does not flap.
+//! Invariants: symptoms describe the present, so a stall ends as soon as the disk is quick again. The disk then stays *shaky*
+//! for a calm time that doubles with each relapse, so that the lead does not flap.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use tokio::time::Instant;
 
 use crate::disk_watch::{SUSPECT, Times};
 
-/// A small sync or a read that waits for this long is a stall.
+/// A stall begins when a small sync or a read has waited for this long. It ends when they take less than [`SUSPECT`].
 const STALL: Duration = Duration::from_secs(4);
 /// The first and the longest calm time.
 const CALM: Duration = Duration::from_secs(5);
 const LONGEST_CALM: Duration = Duration::from_secs(80);
-/// A sickness that begins this soon after the last one is a relapse.
+/// A sickness that begins this soon after a calm time is a relapse.
 const RELAPSE: Duration = Duration::from_secs(60);
 
-/// What was wrong since the disk was last well.
+/// What is wrong with the disk now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Symptoms {
     pub(super) has_failed: bool,
@@ -41,29 +41,33 @@ impl Symptoms {
 pub(super) struct Diagnosis {
     symptoms: Symptoms,
     calm: Duration,
-    /// When the present sickness will end if the disk stays calm, or when the last one ended.
+    /// When the calm time will end if the disk stays well, or when the last one ended.
     ends: Option<Instant>,
 }
 
 impl Diagnosis {
     pub(super) fn update(&mut self, times: &Times, has_failed: bool, now: Instant) -> Symptoms {
-        let was_well = self.symptoms.cause().is_none();
-        self.symptoms.has_failed |= has_failed;
-        self.symptoms.syncs_stall |= times.sync >= STALL;
-        self.symptoms.reads_stall |= times.read >= STALL;
-        if self.symptoms.cause().is_none() {
-            return self.symptoms;
-        }
-        if was_well {
+        let stalls =
+            |has_stalled: bool, wait: Duration| wait >= if has_stalled { SUSPECT } else { STALL };
+        self.symptoms = Symptoms {
+            has_failed,
+            syncs_stall: stalls(self.symptoms.syncs_stall, times.sync),
+            reads_stall: stalls(self.symptoms.reads_stall, times.read),
+        };
+        let (is_sick, was_shaky) = (self.symptoms.cause().is_some(), self.is_shaky(now));
+        if is_sick && !was_shaky {
             let is_relapse = self.ends.is_some_and(|ended| now < ended + RELAPSE);
             self.calm = if is_relapse { LONGEST_CALM.min(2 * self.calm) } else { CALM };
         }
-        if has_failed || times.sync.max(times.read) >= SUSPECT {
+        if is_sick || was_shaky && times.sync.max(times.read) >= SUSPECT {
             self.ends = Some(now + self.calm);
-        } else if self.ends.is_none_or(|ends| ends <= now) {
-            self.symptoms = Symptoms::default();
         }
         self.symptoms
+    }
+
+    /// Whether the disk is sick, or has not been well for its calm time since.
+    pub(super) fn is_shaky(&self, now: Instant) -> bool {
+        self.ends.is_some_and(|ends| now < ends)
     }
 }
 
@@ -72,14 +76,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_stalls_again_and_again_stays_sick() {
+    fn a_disk_that_stalls_again_and_again_stays_shaky_but_is_sick_only_during_its_stalls() {
         let (mut diagnosis, start) = (Diagnosis::default(), Instant::now());
         let mut states = Vec::from_iter((0..600).map(|second| {
-            let sync = if second % 15 == 0 && second < 500 { STALL } else { Duration::ZERO };
+            let stalls = second % 15 == 0 && second < 500;
+            let sync = if stalls { STALL } else { Duration::ZERO };
             let times = Times { sync, bulk: LONGEST_CALM, ..Times::default() };
-            diagnosis.update(&times, false, start + Duration::from_secs(second)).syncs_stall
+            let now = start + Duration::from_secs(second);
+            assert_eq!(diagnosis.update(&times, false, now).syncs_stall, stalls, "at {second} s");
+            diagnosis.is_shaky(now)
         }));
         states.dedup();
         assert_eq!(states, [true, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn a_stall_begins_at_a_longer_wait_than_it_ends_at() {
+        let (mut diagnosis, now) = (Diagnosis::default(), Instant::now());
+        let states = [SUSPECT, STALL, SUSPECT, SUSPECT / 2, SUSPECT].map(|read| {
+            diagnosis.update(&Times { read, ..Times::default() }, false, now).reads_stall
+        });
+        assert_eq!(states, [false, true, true, false, false]);
     }
 }
