@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{EPOCH, sample, write},
     net::Uplink,
-    observe::{create_database, export_query, wait_healthy, wait_until},
+    observe::{create_database, export_query, queues, total, wait_healthy, wait_until},
     raw::Raw,
 };
 use tokio::{
@@ -280,6 +280,38 @@ fn a_recovered_node_serves_at_once_and_keeps_from_the_lead_until_another_disk_st
         assert!(!scene.health(TWO).contains("disk_slow"), "{}", scene.health(TWO));
         scene.finish().await;
     });
+}
+
+#[test]
+fn a_call_that_needs_a_withdrawn_node_asks_again_and_any_other_leaves_a_hint() {
+    for fault in [DiskFault::HungSyncs, DiskFault::HungReads] {
+        simulated(async {
+            let mut scene = Scene::new(Plan::of(3), 3).await;
+            scene.cluster.spoil_disk(TWO, fault);
+            scene.start_load(TWO);
+            wait_until("the withdrawal", async || scene.is_withdrawn(TWO)).await;
+            // The node refuses more writes than would open its circuit breaker.
+            for _ in 0..20 {
+                sleep(SECOND / 5).await;
+                let peers = scene.client.usage().peers;
+                assert!(peers.iter().all(|peer| peer.state.name() == "up"), "{peers:?}");
+            }
+            let hints = total(&queues(&scene.client, &[ONE, THREE]).await.unwrap());
+            assert_eq!(hints.pending > 0, fault == DiskFault::HungSyncs);
+            let all = Query { level: Level::All, ..Query::all("db") };
+            let recovery = async {
+                sleep(3 * SECOND).await;
+                scene.cluster.heal_disk(TWO);
+            };
+            let (is_written, read, ()) = tokio::join!(
+                write_at(&scene.client, 0, Level::All),
+                export_query(&scene.client, all),
+                recovery
+            );
+            assert!(is_written && read.is_ok(), "{fault:?}: {read:?}");
+            scene.finish().await;
+        });
+    }
 }
 
 #[test]

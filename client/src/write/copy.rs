@@ -3,7 +3,8 @@
 //! Invariant: a down owner and a slow owner are treated differently. An owner without a live connection gets a hint at
 //! once, on any live node. An owner that is busy or slow gets a repair mark instead, because hints would amplify an
 //! overload. The client waits for a slow owner until the deadline, or until the level is reached and other writes need
-//! the budget or the client is closed ([`crate::core::backlog`]). The part's collector starts these tasks.
+//! the budget or the client is closed ([`crate::core::backlog`]). An owner that has withdrawn is asked again for as long as the
+//! level depends on it, and then gets a hint. The part's collector starts these tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,8 +17,9 @@ use quorate_protocol::{
 use quorate_transport::{backoff::Backoff, patience::stretch};
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use self::message::{Refusal, write};
@@ -41,6 +43,9 @@ mod message;
 
 /// Delay before a retry if the node's answer suggested none.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
+/// The first and the longest pause before a withdrawn owner is asked again. Each attempt sends the whole part.
+const WITHDRAWN_PAUSE: Duration = Duration::from_millis(200);
+const LONGEST_WITHDRAWN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The holder and position of a hint, or the reason why no node will keep it, with the index of the refusing node's
 /// map.
@@ -68,6 +73,8 @@ pub(crate) struct CopyTask {
     pub(crate) index: usize,
     pub(crate) owner: NodeId,
     pub(crate) events: mpsc::Sender<Event>,
+    /// Cancelled when the level no longer depends on any copy.
+    pub(crate) decided: CancellationToken,
     /// Records the outcome of the copy.
     pub(crate) span: Span,
 }
@@ -167,6 +174,7 @@ impl CopyTask {
 
     /// Sends the copy, and retries while the owner answers "not now", until the deadline of `goal`.
     async fn store(&self, pass: Option<Pass>, carry: &mut Vec<Carry>, goal: Goal) -> Attempt {
+        let mut pauses = Backoff::new(WITHDRAWN_PAUSE, LONGEST_WITHDRAWN_PAUSE);
         loop {
             let error =
                 match write(&self.core, &self.part, self.patient(goal), self.owner, true, carry)
@@ -236,8 +244,22 @@ impl CopyTask {
                 continue;
             }
             carry.clear();
+            // Only a node that has withdrawn gives this code without having tried its disk. It may be back at any moment.
+            let is_withdrawn = error.code == Code::Io && !error.sent;
+            if is_withdrawn {
+                self.core.doubt(self.owner);
+                let pause = pauses.step().max(error.retry_after);
+                if Instant::now() + pause < goal.deadline
+                    && timeout(pause, self.decided.cancelled()).await.is_err()
+                {
+                    metrics::counter!("quorate_client_copy_retries_total").increment(1);
+                    self.part.notes.of(self.owner, || Step::NotNow { code: error.code, pause });
+                    continue;
+                }
+            }
             self.core.refusals.note(self.owner, error.code);
             if cannot_store(error.code)
+                && !is_withdrawn
                 && let Some(pass) = pass
             {
                 pass.failed();

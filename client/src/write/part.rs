@@ -34,6 +34,7 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, field::Empty};
 
 use crate::{
@@ -173,6 +174,7 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         unanimous: None,
         hopeless: BTreeSet::new(),
         failure: None,
+        decided: CancellationToken::new(),
         caller: Some(caller),
         span: tracing::debug_span!("part", %shard, rows, bytes, outcome = Empty),
         part: Arc::new(part),
@@ -214,6 +216,8 @@ struct Collector {
     outdated: bool,
     /// After a refusal that may be specific to one owner, the deadline for learning whether all owners refuse.
     unanimous: Option<Instant>,
+    /// Tells the copies of withdrawn owners that they need not ask again.
+    decided: CancellationToken,
     /// Taken when the caller is answered, or when another attempt takes over.
     caller: Option<Caller>,
     span: Span,
@@ -255,6 +259,9 @@ impl Collector {
         while let Some(event) = self.next(&mut events).await {
             self.note(event);
             self.decide();
+            if self.is_decided() {
+                self.decided.cancel();
+            }
         }
         // Every copy has ended without a verdict: the level is out of reach.
         if self.caller.is_some() {
@@ -334,6 +341,7 @@ impl Collector {
             index,
             owner: self.part.owners[index],
             events,
+            decided: self.decided.clone(),
         }
     }
 
@@ -376,7 +384,10 @@ impl Collector {
             Event::Failed { owner, sent, code, detail } => {
                 let copy = if sent { Copy::Lost } else { Copy::Refused };
                 self.tracker.copy(owner, copy);
-                self.failure = Some((code, detail));
+                // The copy of a withdrawn owner ends last, and must not hide why the other owners have refused.
+                if sent || code != Code::Io || self.failure.is_none() {
+                    self.failure = Some((code, detail));
+                }
             }
             Event::Refused { owner, code, index, detail } => {
                 self.states[owner] = CopyState::Refused;
@@ -455,6 +466,14 @@ impl Collector {
                 self.reply(certainty);
             }
         }
+    }
+
+    /// Whether no further answer can help the caller. If all other owners have refused the part for good, so would the last.
+    fn is_decided(&self) -> bool {
+        let refused = self.states.iter().filter(|it| matches!(it, CopyState::Refused)).count();
+        self.caller.is_none()
+            || self.tracker.verdict() != Verdict::Waiting
+            || refused > 0 && refused + 1 >= self.states.len()
     }
 
     fn certainty(&self) -> Certainty {
