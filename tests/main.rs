@@ -168,6 +168,7 @@ mod random_faults {
     mod events;
     mod network;
     mod sick_node;
+    mod stalls;
     mod ten_years;
     pub(crate) mod workload;
 }
