@@ -326,6 +326,12 @@ impl Node {
         self.core.membership.gateway.set(Arc::new(peers));
     }
 
+    /// Lets the node report the nodes that the gateway in its process asks last. `slow_nodes` returns them.
+    #[doc(hidden)]
+    pub fn report_slow_nodes(&self, slow_nodes: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) {
+        self.core.membership.gateway.set_slow_nodes(Arc::new(slow_nodes));
+    }
+
     /// A handle for health checks and metrics, which may outlive the node.
     #[doc(hidden)]
     #[must_use]

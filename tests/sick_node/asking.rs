@@ -7,12 +7,13 @@ use futures_util::future::join_all;
 use quorate_backup::{BackupOptions, backup};
 use quorate_client::{Client, Level, Point, Query, WriteOptions};
 use quorate_protocol::{change::Change, id::NodeId};
+use quorate_status::Snapshot;
 use quorate_tests::harness::{
     cluster::{Cluster, DiskFault, client_host, host},
     gauges::Gauges,
     limit::simulated,
     load::{EPOCH, batch_of, large, sample},
-    net::{Link, Uplink},
+    net::{Link, LinkFault, Uplink},
     observe::{create_database, export, export_query, wait_until},
 };
 use tokio::time::{Instant, sleep};
@@ -109,6 +110,35 @@ fn a_read_leaves_a_narrow_link_whose_queue_is_short() {
         cluster.net().set_uplink(host(FIRST), Uplink::new(512_000, 0));
         let client = cluster.client().await;
         assert_eq!(within(SECOND, "the read", rows(&client)).await, 6);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_status_names_a_bad_link_until_it_is_mended_although_the_gateway_is_idle_by_then() {
+    simulated(async {
+        let (mut cluster, operator) = start(2, 6, 40_000).await;
+        let (gateway, name) = (cluster.gateway(NodeId(2)), operator.map().name_of(FIRST));
+        cluster.wait_up(&gateway, &cluster.ids()).await;
+        let finding = format!("finds {name} much slower");
+        let is_named = async || {
+            let notices = Snapshot::take(&operator).await.survey.notices;
+            notices
+                .values()
+                .flatten()
+                .any(|it| it.kind == "slow_node" && it.detail.contains(&finding))
+        };
+        assert!(!is_named().await);
+        cluster.net().spoil_link(host(FIRST), LinkFault::Narrow(256_000));
+        wait_until("the notice", async || rows(&gateway).await == 6 && is_named().await).await;
+
+        // A client outside the nodes has no notice, and names the node in its own status.
+        let mut own = Snapshot::take(&gateway).await.survey;
+        own.notices.clear();
+        assert!(own.slow_line().is_some_and(|line| line.contains(&finding)), "{:?}", own.slow);
+
+        cluster.net().heal_link(host(FIRST));
+        wait_until("the end of the notice", async || !is_named().await).await;
         cluster.finish().await;
     });
 }

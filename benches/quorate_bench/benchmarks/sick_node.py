@@ -125,8 +125,8 @@ def named_by_status(cluster: Deployment, node: Node) -> str:
         return "fails"
     if entry["state"] == "down":
         return "down"
-    kinds = sorted({f"`{notice['kind']}`" for notice in entry["notices"] or []})
-    return ", ".join(kinds) or ("poisoned" if entry["poisoned"] else "unreached" if entry["unreached"] else "no")
+    kinds = sorted({f"`{notice['kind']}`" for notice in entry["notices"] or [] if notice["kind"] != "slow_node"})
+    return ", ".join(kinds) or next((word for word in ("poisoned", "unreached", "slow") if entry[word]), "no")
 
 
 def named_by_health(node: Node) -> str:

@@ -29,11 +29,13 @@ class Deployment(Cluster):
         return Gateway(node.host.address, self.token, self.tls)
 
     def status(self, node: Node) -> dict[str, Any]:
-        """The node's entry in `quorate status`, with the further keys `leads` and `unreached`."""
+        """The node's entry in `quorate status`, with the further keys `leads`, `unreached` and `slow`."""
         status = json.loads(self.command("status", "--json", seconds=120))
         entry = next(entry for entry in status["nodes"] if entry["name"] == node.name)
         unreached = any(direction["to"] == entry["id"] for direction in status["unreached"])
-        return {**entry, "leads": status["leader"] == entry["id"], "unreached": unreached}
+        notices = [notice for other in status["nodes"] for notice in other["notices"] or [] if notice["kind"] == "slow_node"]
+        slow = entry["id"] in status.get("slow", []) or any(node.name in notice["detail"] for notice in notices)
+        return {**entry, "leads": status["leader"] == entry["id"], "unreached": unreached, "slow": slow}
 
     def leader(self) -> Node:
         def find() -> Node:

@@ -65,6 +65,13 @@ impl<'a> Admin<'a> {
         Error::refused(Code::Unavailable, format!("node {name} has stalled; see 'quorate status'"))
     }
 
+    /// The nodes that this client asks last, because their disks or links are much slower than those of the others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slow_nodes(self) -> Vec<NodeId> {
+        self.core.slow_nodes()
+    }
+
     /// The nodes to which this client has a live connection.
     #[must_use]
     pub fn connected_nodes(self) -> Vec<NodeId> {

@@ -96,6 +96,13 @@ impl Core {
         self.probes.with(|ranking| ranking.suspect(node, gap, Instant::now()));
     }
 
+    /// The nodes that probes have found slow or stalled. A finding says nothing about a node that is down or has started again.
+    pub(crate) fn slow_nodes(&self) -> Vec<NodeId> {
+        let mut sick = self.probes.with(|ranking| ranking.sick(Instant::now()));
+        sick.retain(|(node, id)| self.connection(*node).is_some_and(|it| it.stable_id() == *id));
+        sick.into_iter().map(|(node, _)| node).collect()
+    }
+
     /// Returns when a node is stalled while other nodes can take its place. Run this beside a request to the node.
     pub(crate) async fn stalled(&self, node: NodeId, is_replaceable: impl Fn() -> bool) {
         let begun = Instant::now();
@@ -177,6 +184,7 @@ impl Core {
             _ => index = MetaIndex(0),
         }
         self.compare((node, before), &up, index).await;
+        self.probes.with(|ranking| ranking.compared_over.insert(node, connection.stable_id()));
     }
 
     /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank. No node needs a

@@ -160,6 +160,8 @@ pub(super) struct Ranking {
     /// When each node was last probed, and when a request to it was last hedged.
     probed: BTreeMap<NodeId, Instant>,
     hedged: BTreeMap<NodeId, Instant>,
+    /// The connection over which each node was last compared with the others.
+    pub(super) compared_over: BTreeMap<NodeId, u64>,
     /// The counters of each connection from which its losses count.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: Savings,
@@ -179,8 +181,20 @@ impl Ranking {
     pub(super) fn requested(&mut self, now: Instant) {
         self.probes.add(1);
         self.hedges.add(1);
+        self.want_due_probes(Rank::Doubted, now);
+    }
+
+    /// The nodes that are slow or stalled, each with the connection that has shown it. This also wants their probes that are due,
+    /// so that a report of an idle client ends when its cause has.
+    pub(super) fn sick(&mut self, now: Instant) -> Vec<(NodeId, u64)> {
+        self.want_due_probes(Rank::Slow, now);
+        let all = self.compared_over.iter().map(|(node, connection)| (*node, *connection));
+        all.filter(|(node, _)| self.rank(*node) >= Rank::Slow).collect()
+    }
+
+    fn want_due_probes(&mut self, least: Rank, now: Instant) {
         for (node, demotion) in &mut self.demoted {
-            if now - demotion.since >= demotion.pause {
+            if demotion.rank >= least && now - demotion.since >= demotion.pause {
                 (demotion.since, demotion.pause) = (now, LONGEST_PAUSE.min(demotion.pause * 2));
                 self.wanted.push(*node);
             }
@@ -256,6 +270,7 @@ impl Ranking {
         self.probed.retain(|node, _| members.contains(node));
         self.counted_from.retain(|node, _| members.contains(node));
         self.hedged.retain(|node, _| members.contains(node));
+        self.compared_over.retain(|node, _| members.contains(node));
     }
 }
 

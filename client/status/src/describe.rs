@@ -23,6 +23,7 @@ pub fn describe(status: &Snapshot) -> Value {
         "asked": survey.asked,
         "joining": survey.joining,
         "unreached": Vec::from_iter(survey.failing.iter().map(direction)),
+        "slow": survey.slow,
         "shards": shards,
         "hints": accounting(&survey.hints()),
         "queues": queues,

@@ -52,6 +52,9 @@ pub struct Survey {
     pub minors: BTreeMap<NodeId, u16>,
     /// The directions in which a node that has answered is not reached; see [`Self::try_directions`].
     pub failing: Vec<Direction>,
+    /// The nodes that the asking client has found much slower than the others.
+    #[doc(hidden)]
+    pub slow: Vec<NodeId>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -72,6 +75,7 @@ impl Survey {
                 let map = caught_up(client, report.meta_index, timeout).await;
                 let (mut survey, replicas) = Self::of_report(map, report);
                 survey.minors = minors(client, survey.answers().map(|it| it.node).collect()).await;
+                survey.slow = client.admin().slow_nodes();
                 (survey, replicas)
             }
             Err(error) => {
@@ -189,6 +193,19 @@ impl Survey {
             format!(
                 "the upgrade is unfinished, so new features are refused; upgrade {}",
                 first_few(&older, 3)
+            )
+        })
+    }
+
+    /// Names the nodes that the asking client has found slow. That client may be a node's gateway, so a notice takes precedence.
+    #[doc(hidden)]
+    pub fn slow_line(&self) -> Option<String> {
+        let has_notice = self.notices.values().flatten().any(|it| it.kind == "slow_node");
+        let names = Vec::from_iter(self.slow.iter().map(|node| self.name(*node)));
+        (!has_notice && !names.is_empty()).then(|| {
+            format!(
+                "this client finds {} much slower than the other nodes, and asks there last: check the link and the disk",
+                first_few(&names, 3)
             )
         })
     }

@@ -81,6 +81,7 @@ add keys. While a node is down, values that only the node itself knows are null.
   unreached   [{by: client|node|gateway, from, to, reason}]: the directions that fail
               from, to: ids of nodes; from is null for this command
               reason: null if nothing has answered
+  slow        ids of nodes that this command has found much slower than the others
   shards      [{id, owners, database, policy, group, start, end, sound, wanted,
               quorum, replicas: [{node, name, behind, hints, marks, compared, proved,
               bytes, state: ok|empty|down|damaged|stopped|incomplete}]}]

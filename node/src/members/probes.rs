@@ -37,17 +37,32 @@ const UNREACHED_AFTER: Duration = Duration::from_secs(15);
 /// Returns the handle that a gateway's client has for a node.
 pub(crate) type Peers = Arc<dyn Fn(NodeId) -> Option<PeerHandle> + Send + Sync>;
 
+/// Returns the nodes that a gateway's client asks last.
+pub(crate) type SlowNodes = Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>;
+
 /// The gateway in this node's process, if there is one.
 #[derive(Default)]
-pub(crate) struct HostedGateway(Mutex<Option<Peers>>);
+pub(crate) struct HostedGateway {
+    peers: Mutex<Option<Peers>>,
+    slow_nodes: Mutex<Option<SlowNodes>>,
+}
 
 impl HostedGateway {
     pub(crate) fn set(&self, peers: Peers) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+        *self.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+    }
+
+    pub(crate) fn set_slow_nodes(&self, slow_nodes: SlowNodes) {
+        *self.slow_nodes.lock().unwrap_or_else(PoisonError::into_inner) = Some(slow_nodes);
     }
 
     fn peers(&self) -> Option<Peers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn slow_nodes(&self) -> Vec<NodeId> {
+        let ask = self.slow_nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        ask.map_or_else(Vec::new, |ask| ask())
     }
 }
 
@@ -111,6 +126,20 @@ impl Membership {
         });
         pool.shutdown_endpoint().await;
         Ok(DialledBack { unreached })
+    }
+
+    /// Reports members that the gateway of this node has found much slower than the others.
+    pub(crate) fn slow_node_notice(&self) -> Option<Notice> {
+        let names =
+            Vec::from_iter(self.gateway.slow_nodes().into_iter().map(|it| self.cx.name_of(it)));
+        (!names.is_empty()).then(|| {
+            let detail = format!(
+                "the gateway of this node finds {} much slower than the other nodes, and asks there last: check the link and \
+                 the disk",
+                names.join(", ")
+            );
+            notice("slow_node", false, detail)
+        })
     }
 
     /// Reports members that are running, and that the gateway of this node does not reach.

@@ -34,6 +34,8 @@ impl Cluster {
         let client = client.connect_lazy().unwrap();
         let watched = client.clone();
         self.node(id).host_gateway(move |node| watched.admin().peer(node));
+        let ranking = client.clone();
+        self.node(id).report_slow_nodes(move || ranking.admin().slow_nodes());
         self.clients.push(client.clone());
         client
     }

@@ -94,6 +94,8 @@ impl Hosted {
         let client = client.certificates(certs).env(env).connect_lazy()?;
         let watched = client.clone();
         node.host_gateway(move |id| watched.admin().peer(id));
+        let ranking = client.clone();
+        node.report_slow_nodes(move || ranking.admin().slow_nodes());
         let gateway = Gateway::start_at(client, addr, config).await.map_err(refused)?;
         let view = node.view();
         gateway.report_host(move || view.withdrawn_for());

@@ -36,6 +36,7 @@ fn nodes(status: &Snapshot) -> String {
     text.extend(survey.unreached().iter().map(|line| paragraph(line)));
     text.extend(status.notices().iter().map(|(notice, _)| paragraph(notice)));
     text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));
+    text.extend(survey.slow_line().as_deref().map(paragraph));
     text.extend(survey.unfinished_upgrade().as_deref().map(paragraph));
     text
 }

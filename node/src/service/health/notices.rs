@@ -55,6 +55,7 @@ impl Core {
         all.extend(self.membership.address_notice());
         all.extend(self.membership.alone_notice());
         all.extend(self.membership.unreached_notice());
+        all.extend(self.membership.slow_node_notice());
         all.extend(self.departure.leaving_notice());
         all.extend(self.membership.majority_notice());
         all.extend(self.membership.kept_notice());
