@@ -31,7 +31,7 @@ use self::{
     trusted::Trusted,
 };
 
-/// How long a node may take to find the others before it reports that it knows no median.
+/// How long a node may take to find the others, or to get the time, before it reports that it knows no median.
 const STARTUP_GRACE_NS: u64 = 15 * 1_000_000_000;
 
 /// The members' clocks as this node knows them.
@@ -189,7 +189,11 @@ impl Clocks {
             }
             return troubles;
         };
-        if own.saturating_sub(latest) > tolerance {
+        if self.is_unset(latest) && self.uptime_ns() >= STARTUP_GRACE_NS {
+            troubles.push(format!(
+                "the cluster's clock shows a date before this program's release, so no data expires; on each node, {SET}"
+            ));
+        } else if own.saturating_sub(latest) > tolerance {
             let by = span(own - latest);
             troubles.push(format!("the clock of {name} is {by} ahead of the cluster's; {SET}"));
         } else if earliest.saturating_sub(own) > tolerance {

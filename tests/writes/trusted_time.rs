@@ -207,6 +207,33 @@ fn a_cluster_that_was_off_for_months_works_at_once_and_says_what_waits() {
 }
 
 #[test]
+fn a_start_before_the_release_makes_retention_wait_for_nothing() {
+    // The simulated clocks begin before the release, so the right time of this test lies years ahead of them.
+    const RIGHT: i64 = 3 * YEARS;
+    simulated(async {
+        let mut scene = Scene::start(Plan::of(1), 7306).await;
+        scene.cluster.set_all_clocks(RIGHT);
+        sleep(A_WHILE).await;
+        scene.cluster.confirm_time().await;
+        sleep(A_WHILE).await;
+        scene.begun += RIGHT.unsigned_abs() / 1_000;
+        scene.put(0).await;
+        scene.put(20).await;
+        scene.cut_power().await;
+        scene.start_at(0).await;
+        sleep(2 * A_WHILE).await;
+        assert!(notices(&scene.client, "clock").await.contains("no data expires"));
+        scene.cluster.set_all_clocks(RIGHT);
+        sleep(A_WHILE).await;
+        assert_eq!((scene.notice().await, scene.points().await), (String::new(), 2));
+        ql(&scene.client, "ALTER RETENTION POLICY raw ON metrics DURATION 7d").await;
+        sleep(A_WHILE).await;
+        assert_eq!(scene.points().await, 1);
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
 fn the_day_adds_up_over_power_cuts_and_further_jumps() {
     const RATE: u32 = 600;
     for nodes in [1, 3] {

@@ -134,3 +134,20 @@ fn the_only_clock_that_is_set_ahead_deletes_nothing_until_it_is_confirmed() {
     hands.set(NOW);
     assert_eq!(clocks.trusted(), Some(NOW));
 }
+
+#[test]
+fn nothing_expires_by_a_clock_that_has_lost_its_setting_and_people_are_told_after_a_while() {
+    let (hands, right) = (Arc::new(Hands::default()), trust::RELEASE_NS + DAY);
+    hands.set(right);
+    let clocks = Clocks::new(hands.clone());
+    clocks.judge_by(&[]);
+    clocks.advance_trust(0);
+    hands.set(DAY);
+    clocks.advance_trust(0);
+    assert_eq!((clocks.trusted(), clocks.troubles("n1", TOLERANCE)), (None, Vec::new()));
+    hands.pass(STARTUP_GRACE_NS);
+    assert!(clocks.troubles("n1", TOLERANCE)[0].contains("no data expires"));
+    hands.set(right + STARTUP_GRACE_NS);
+    assert_eq!(clocks.trusted(), Some(right + STARTUP_GRACE_NS));
+    assert!(clocks.troubles("n1", TOLERANCE).is_empty());
+}

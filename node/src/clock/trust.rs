@@ -2,7 +2,8 @@
 //!
 //! Pure. Invariants: the trusted time follows the median back at once, and ahead by steps of up to an hour. After a larger
 //! jump it goes on by the steady clock, until the new time has held for a day of running. Each jump has its own wait, so a
-//! machine that is off every night lags by a few days and no more.
+//! machine that is off every night lags by a few days and no more. A median that has fallen behind this program's release is no
+//! correction, and counts as unknown.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ const JUMP_NS: u64 = 60 * MINUTE_NS;
 const HOLD_NS: u64 = 24 * JUMP_NS;
 /// A further jump replaces the latest one, which delays no earlier one.
 const MAX_JUMPS: usize = 32;
+/// 2026-12-01, shortly before this release. A machine without a battery starts in 1970, or on the day its system was built.
+pub(super) const RELEASE_NS: u64 = 20_788 * 24 * 60 * MINUTE_NS;
 
 /// The trusted time, and the later times that wait to be believed. This is also the content of the saved file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +24,7 @@ pub(super) struct Trust {
     /// Ascending by time.
     jumps: Vec<Jump>,
     /// The median has fallen before the trusted time, and has not jumped since. Such a median does not contradict the jumps,
-    /// or a machine that starts in 1970 every morning would never finish a wait.
+    /// or a machine that starts with the same old date every morning would never finish a wait.
     #[serde(skip)]
     is_behind: bool,
 }
@@ -43,6 +46,12 @@ impl Trust {
         self.time_ns
     }
 
+    /// Whether clocks with this median have lost their setting. A cluster that has never trusted a later time goes by them
+    /// all the same, or one that has no source of time would fill its disks.
+    pub(super) const fn is_unset(&self, median_ns: u64) -> bool {
+        median_ns < RELEASE_NS && RELEASE_NS <= self.time_ns
+    }
+
     /// The running time that is left until the next jump is believed, if one waits.
     pub(super) fn wait_ns(&self) -> Option<u64> {
         let held = self.jumps.iter().map(|jump| jump.held_ns).max();
@@ -55,6 +64,7 @@ impl Trust {
         for jump in &mut self.jumps {
             jump.time_ns = jump.time_ns.saturating_add(ns);
         }
+        let median = median.filter(|(_, latest)| !self.is_unset(*latest));
         let Some((earliest, latest)) = median else { return };
         self.is_behind |= latest.saturating_add(MINUTE_NS) < self.time_ns;
         self.time_ns = self.time_ns.min(latest);
@@ -106,7 +116,7 @@ mod tests {
 
     const HOUR: u64 = 60 * MINUTE_NS;
     const DAY: u64 = 24 * HOUR;
-    const NOW: u64 = 20_000 * DAY;
+    const NOW: u64 = RELEASE_NS + 100 * DAY;
     const WRONG: u64 = NOW + 1_000 * DAY;
 
     /// Starts a node whose clock says `from`, and runs it for `ns`. Returns the trusted time.
@@ -115,7 +125,8 @@ mod tests {
         for minute in 1..=ns / MINUTE_NS {
             let median = from + minute * MINUTE_NS;
             trust.advance(MINUTE_NS, Some((median, median)));
-            assert!(trust.time_ns <= median && trust.jumps.len() <= MAX_JUMPS);
+            assert!(trust.time_ns <= median || median < RELEASE_NS);
+            assert!(trust.jumps.len() <= MAX_JUMPS);
         }
         trust.time_ns
     }
@@ -147,16 +158,35 @@ mod tests {
     }
 
     #[test]
+    fn only_a_time_before_the_release_is_no_correction() {
+        for (start, wait) in [(0, None), (RELEASE_NS - HOUR, None), (RELEASE_NS, Some(DAY))] {
+            let mut trust = Trust::new(NOW);
+            run(&mut trust, start, MINUTE_NS);
+            let time = run(&mut trust, NOW + HOUR, 0);
+            assert_eq!((time == NOW + HOUR, trust.wait_ns()), (wait.is_none(), wait), "{start}");
+        }
+    }
+
+    #[test]
+    fn a_start_in_1970_protects_no_wrong_time_from_its_correction() {
+        let mut trust = Trust::new(WRONG);
+        run(&mut trust, 0, MINUTE_NS);
+        assert_eq!(run(&mut trust, NOW, 0), NOW);
+        run(&mut trust, 0, MINUTE_NS);
+        assert_eq!((run(&mut trust, WRONG, 0), trust.wait_ns()), (NOW + MINUTE_NS, Some(DAY)));
+    }
+
+    #[test]
     fn a_machine_that_is_off_every_night_keeps_up_also_if_it_starts_in_1970() {
         for (daily, lag) in [(8 * HOUR, 3 * DAY), (20 * MINUTE_NS, 120 * DAY)] {
-            for has_clock in [true, false] {
+            for start in [None, Some(0), Some(RELEASE_NS)] {
                 let (mut trust, mut reached) = (Trust::new(NOW), NOW);
                 for morning in (1..400).map(|day| NOW + day * DAY) {
-                    if !has_clock {
-                        run(&mut trust, 0, MINUTE_NS);
+                    if let Some(start) = start {
+                        run(&mut trust, start, MINUTE_NS);
                     }
                     reached = reached.max(run(&mut trust, morning, daily));
-                    assert!(reached + lag >= morning, "{daily} {has_clock} {trust:?}");
+                    assert!(reached + lag >= morning, "{daily} {start:?} {trust:?}");
                 }
             }
         }

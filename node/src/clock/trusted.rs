@@ -88,9 +88,20 @@ impl Clocks {
         Ok(())
     }
 
-    /// The time by which this node may give anything up for its age. Returns `None` if too few clocks are known.
+    /// The time by which this node may give anything up for its age. Returns `None` if too few clocks are known, or if
+    /// they have lost their setting.
     pub(crate) fn trusted(&self) -> Option<u64> {
-        self.trusted_up_to(self.earliest()?)
+        self.trusted_up_to(self.earliest().filter(|median| !self.is_unset(*median))?)
+    }
+
+    /// Whether clocks with this median have lost their setting.
+    pub(super) fn is_unset(&self, median_ns: u64) -> bool {
+        self.trust().as_ref().is_some_and(|(trust, _)| trust.is_unset(median_ns))
+    }
+
+    /// For how long this node has run, in ns.
+    pub(super) fn uptime_ns(&self) -> u64 {
+        self.own.steady_ns().saturating_sub(self.trusted.started.1)
     }
 
     /// The trusted time for clients and members. Without a median, this node's best estimate bounds it.
