@@ -155,6 +155,21 @@ tests:
           - { labels: '{alertname="QuorateClockWrong", instance="n2"}', value: 1 }
           - { labels: '{alertname="QuorateCertificateExpiring", instance="n2"}', value: 1 }
 
+  - name: a jump of the clocks is an alert only if it leads to a wrong time
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="n1"}', values: 1+0x8 }
+      - { series: 'quorate_information{instance="n1", kind="clock_jump"}', values: 1+0x8 }
+      - { series: 'quorate_clock_median_seconds{instance="n1"}', values: 0+60x8 }
+      - { series: 'quorate_clock_median_seconds{instance="n2"}', values: 7200+60x8 }
+      - { series: 'quorate_notice{instance="n3", kind="disk_low"}', values: 1+0x8 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="QuorateClusterClockWrong", instance="n2"}', value: 1 }
+          - { labels: '{alertname="QuorateNotice", instance="n3"}', value: 1 }
+
   - name: a continuous query that keeps failing
     interval: 1m
     input_series:

@@ -106,6 +106,14 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the others by {{ $value | humanizeDuration }}."
           description: Check the time synchronisation of that host.
+      - alert: QuorateClusterClockWrong
+        # The nodes cannot tell a jump of all their clocks from a night without power. The clock of Prometheus can.
+        expr: abs(quorate_clock_median_seconds - timestamp(quorate_clock_median_seconds)) > 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster's time on {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}."
+          description: Check the time synchronisation of all hosts. A cluster that stays ahead for a day deletes data too early.
       - alert: QuorateCertificateExpiring
         expr: quorate_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

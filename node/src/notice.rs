@@ -1,6 +1,7 @@
-//! Builds notices: problems of this node that an operator should see.
+//! Builds notices: conditions of this node that an operator should see.
 //!
-//! Invariant: each module builds the notices about its own subject from memory, and each notice says what to do.
+//! Invariant: each module builds the notices about its own subject from memory, and each notice says what to do. A kind
+//! that asks nothing of an operator belongs in [`Notice::is_information`]. Any other notice ends when its cause has.
 
 use quorate_protocol::message::Notice;
 

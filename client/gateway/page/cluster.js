@@ -10,7 +10,7 @@ import { brief, count, localTime, size } from "./format.js";
 
 /**
  * The parts of the gateway's answer that the view uses. `quorate status --help` explains most keys.
- * @typedef {{kind: string, detail: string, stops: boolean}} Notice
+ * @typedef {{kind: string, detail: string, stops: boolean, information: boolean}} Notice
  * @typedef {{id: number, name: string, addr: string, zone: ?string, state: string, role: ?string, lag: ?number,
  *   version: ?string, poisoned: ?boolean, shard_bytes: ?number, journal_bytes: ?number,
  *   certificate_expires_s: ?number, notices: ?Notice[]}} Member
@@ -28,7 +28,7 @@ import { brief, count, localTime, size } from "./format.js";
  * @typedef {{cluster: string, leader: ?number, nodes: Member[], shards: Shard[], policies: Policy[], queues: Queue[],
  *   moves: ?Plan, advice: ?string, continuous_queries: Continuous[], running_queries?: Running[],
  *   hints: {pending: number, delivered: number}, problems: {severity: Tone, text: string}[]}} Status
- * @typedef {"good" | "warning" | "error"} Tone
+ * @typedef {"good" | "plain" | "warning" | "error"} Tone
  */
 
 /** Milliseconds between two looks. */
@@ -227,7 +227,11 @@ function queueRows({ nodes, queues }) {
 
 /** @param {Member} node */
 function noticeRows({ name, notices }) {
-  return (notices ?? []).map(({ kind, detail, stops }) => [name, badge(stops ? "error" : "warning", kind), detail]);
+  return (notices ?? []).map(({ kind, detail, stops, information }) => [
+    name,
+    badge(stops ? "error" : information ? "plain" : "warning", kind),
+    detail,
+  ]);
 }
 
 /**

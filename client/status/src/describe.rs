@@ -66,10 +66,13 @@ fn node(status: &Snapshot, node: &Node) -> Value {
         "sync_interval_ms": answer.map(|answer| answer.sync_interval_ms),
         "certificate_expires_s": answer.map(|answer| answer.certificate_expires_s),
         "notices": status.survey.notices.get(&node.id).map(|notices| {
-            let notice = |it: &Notice| json!({"kind": it.kind, "detail": it.detail, "stops": it.stops});
             notices.iter().map(notice).collect::<Vec<_>>()
         }),
     })
+}
+
+fn notice(it: &Notice) -> Value {
+    json!({"kind": it.kind, "detail": it.detail, "stops": it.stops, "information": it.is_information()})
 }
 
 fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {

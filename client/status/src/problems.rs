@@ -45,7 +45,8 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     }));
     errors.extend(failed_nodes(status));
     errors.extend(status.survey.unreached());
-    let (stopping, other): (Vec<_>, Vec<_>) = status.notices().into_iter().partition(|it| it.1);
+    let notices = status.notices_where(|it| !it.is_information());
+    let (stopping, other): (Vec<_>, Vec<_>) = notices.into_iter().partition(|it| it.1);
     errors.extend(stopping.into_iter().map(|(text, _)| text));
     errors.extend(unusable_replicas(status));
 

@@ -4,7 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{cold::ColdSort, id::NodeId, map::ShardPlace, message::QueueStatus};
+use quorate_protocol::{
+    cold::ColdSort,
+    id::NodeId,
+    map::ShardPlace,
+    message::{Notice, QueueStatus},
+};
 
 use crate::{Snapshot, words::count};
 
@@ -32,11 +37,21 @@ impl Snapshot {
     /// The text of each notice behind the names of the nodes that report it, and whether it stops some of their work.
     /// Notices of missing copies are left out, because the shards show those.
     pub fn notices(&self) -> Vec<(String, bool)> {
+        self.notices_where(|_| true)
+    }
+
+    /// The texts of the notices that ask nothing of an operator. They are not among the problems.
+    #[doc(hidden)]
+    pub fn information(&self) -> Vec<String> {
+        self.notices_where(Notice::is_information).into_iter().map(|(text, _)| text).collect()
+    }
+
+    pub(crate) fn notices_where(&self, is_wanted: fn(&Notice) -> bool) -> Vec<(String, bool)> {
         let mut by_text: BTreeMap<&str, (Vec<String>, bool)> = BTreeMap::new();
         for (node, notices) in &self.survey.notices {
             // The status has its own sentences for these two kinds.
-            for notice in notices.iter().filter(|it| !["copies", "unreached"].contains(&&*it.kind))
-            {
+            let shown = notices.iter().filter(|it| !["copies", "unreached"].contains(&&*it.kind));
+            for notice in shown.filter(|it| is_wanted(it)) {
                 let (nodes, stops) = by_text.entry(&notice.detail).or_default();
                 nodes.push(self.survey.name(*node));
                 *stops |= notice.stops;

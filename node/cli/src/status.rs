@@ -69,14 +69,16 @@ add keys. While a node is down, values that only the node itself knows are null.
               reason, role: leader|follower|candidate|learner, lag, version,
               protocol, poisoned, meta_index, log_index, applied_index, fresh_bytes,
               shard_bytes, journal_bytes, sync_interval_ms, certificate_expires_s,
-              memory_limit_bytes, memory_used_bytes, notices: [{kind, detail, stops}]}]
+              memory_limit_bytes, memory_used_bytes,
+              notices: [{kind, detail, stops, information}]}]
               reason: why the node is down
               shard_bytes: size of its shard files on disk
               memory_*: the limit of its process, and the anonymous memory in use
               lag: log_index of the leader - applied_index of the node
               certificate_expires_s: when its certificate expires (s since 1970)
-              notices: what needs attention on the node; null if its version cannot say.
+              notices: what the node has to report; null if its version cannot say.
               stops: whether the node cannot do some of its work because of it
+              information: whether it asks nothing of an operator
   joining     names of nodes that are joining the cluster
   unreached   [{by: client|node|gateway, from, to, reason}]: the directions that fail
               from, to: ids of nodes; from is null for this command

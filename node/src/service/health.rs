@@ -38,6 +38,8 @@ pub struct Health {
     reasons: Vec<Trouble>,
     /// The problems that need an operator while the node still works.
     warnings: Vec<Trouble>,
+    /// The notices that ask nothing of an operator.
+    information: Vec<Trouble>,
 }
 
 /// One problem of a node, with a name for programs and a text for people.
@@ -86,6 +88,7 @@ impl Health {
             version: env!("CARGO_PKG_VERSION"),
             reasons,
             warnings: Vec::new(),
+            information: Vec::new(),
         }
     }
 }
@@ -137,6 +140,7 @@ impl View {
         set("quorate_meta_applied_index", log.applied as f64);
         let expires = core.cx.pool.dialer().credentials().not_after();
         set("quorate_tls_certificate_expiry_timestamp_seconds", expires.0 as f64);
+        set("quorate_clock_median_seconds", core.cx.clocks.now() as f64 / 1e9);
         let times = core.cx.disk.times();
         set("quorate_disk_sync_seconds", times.sync.as_secs_f64());
         set("quorate_disk_oldest_sync_seconds", times.small.max(times.bulk).as_secs_f64());
@@ -161,8 +165,10 @@ impl Core {
         if self.cx.cancel.is_cancelled() {
             return Health::stopping();
         }
-        let (stops, warns): (Vec<Notice>, Vec<Notice>) =
+        let (stops, others): (Vec<Notice>, Vec<Notice>) =
             self.notices().into_iter().partition(|notice| notice.stops);
+        let (informs, warns): (Vec<Notice>, Vec<Notice>) =
+            others.into_iter().partition(Notice::is_information);
         let told = |notices: Vec<Notice>| {
             let trouble = |notice: Notice| Trouble { reason: notice.kind, detail: notice.detail };
             notices.into_iter().map(trouble).collect::<Vec<_>>()
@@ -181,6 +187,7 @@ impl Core {
             leader: leader.map(|peer| peer.id),
             meta_index: Some(self.cx.routing.index()),
             warnings: told(warns),
+            information: told(informs),
             ..Health::of(reasons)
         }
     }

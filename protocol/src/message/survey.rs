@@ -28,7 +28,7 @@ pub struct Surveyed {
     pub meta_index: MetaIndex,
 }
 
-/// A problem of a node that needs an operator.
+/// A condition of a node that an operator should see. Most need an action, and the others are information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// What it is about: a short word that stays the same, for programs and labels of metrics.
@@ -37,6 +37,24 @@ pub struct Notice {
     pub detail: String,
     /// Whether the node cannot do some of its own work because of it.
     pub stops: bool,
+}
+
+impl Notice {
+    /// Whether the notice asks nothing of an operator, so that it is neither a problem nor an alert. The kind decides, which
+    /// also covers the notices of earlier nodes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_information(&self) -> bool {
+        matches!(
+            self.kind.as_str(),
+            "clock_jump"
+                | "copy_kept"
+                | "field_inventory"
+                | "refilling"
+                | "restoring"
+                | "versions_ahead"
+        )
+    }
 }
 
 /// The anonymous memory of a node's process, in bytes.

@@ -82,6 +82,7 @@ pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
         policy_section(status),
         shard_section(status),
         queue_section(status),
+        information_section(status, size.columns),
     ];
     let mut footer = footer(status, size.columns);
     sections.iter_mut().for_each(|section| section.shown = section.entries.len());
@@ -101,8 +102,9 @@ fn height(sections: &[Section]) -> usize {
     sections.iter().map(|section| section.lines().len()).sum()
 }
 
-/// Decides how many entries of each section are shown: first the problems, then the nodes, then the others in turn.
-fn share_lines(sections: &mut [Section; 5], room: usize) {
+/// Decides how many entries of each section are shown: first the problems, then the nodes and the information, then the
+/// others in turn.
+fn share_lines(sections: &mut [Section; 6], room: usize) {
     sections.iter_mut().for_each(|section| section.shown = 0);
     // The worst problem is shown even on a tiny screen, where it pushes the footer out.
     sections[0].shown = sections[0].entries.len().min(1);
@@ -115,20 +117,13 @@ fn share_lines(sections: &mut [Section; 5], room: usize) {
     };
     while grow(0) {}
     while grow(1) {}
+    while grow(5) {}
     while grow(2) | grow(3) | grow(4) {}
 }
 
 fn headline(status: &Snapshot, problems: &[(Severity, String)]) -> Line {
-    // Every cluster that was off for a night waits, and that needs no operator.
-    let is_wait = |text: &str| {
-        let mut notices = status.survey.notices.values().flatten();
-        notices.any(|it| it.kind == "clock_jump" && text.contains(&it.detail))
-    };
     let (style, verdict) = match problems.first() {
         None => (GOOD, "healthy".to_owned()),
-        Some(_) if problems.iter().all(|(_, text)| is_wait(text)) => {
-            (WARNING, "healthy, but retention waits".to_owned())
-        }
         Some((worst, _)) => (colour(*worst).bold(), count(problems.len(), "problem", "problems")),
     };
     (style, format!("{}: {verdict}", title(status)))
@@ -147,6 +142,11 @@ fn problem_section(problems: &[(Severity, String)], columns: usize) -> Section {
         (colour(*severity), wrap(&format!("{label}: {}", printable(text)), columns))
     };
     Section::new(problems.iter().map(entry).collect(), ("problem", "problems"))
+}
+
+fn information_section(status: &Snapshot, columns: usize) -> Section {
+    let entry = |text: &String| (PLAIN, wrap(&format!("note: {}", printable(text)), columns));
+    Section::new(status.information().iter().map(entry).collect(), ("note", "notes"))
 }
 
 fn node_section(status: &Snapshot) -> Section {

@@ -338,6 +338,18 @@ fn the_overview_names_damaged_and_lagging_replicas_and_otherwise_says_healthy() 
     let lines = screen(&status, Some(21), 80);
     assert_eq!(lines[0], "cluster 'production-east', leader storage-1: healthy");
     assert!(lines.iter().all(|line| !line.contains("--all")), "{lines:?}");
+
+    for (kind, verdict, label) in
+        [("versions_ahead", ": healthy", "note"), ("clock", ": 1 problem", "warning")]
+    {
+        let notice = Notice { kind: kind.to_owned(), detail: "words".to_owned(), stops: false };
+        status.survey.notices.insert(NodeId(2), vec![notice]);
+        let lines = screen(&status, Some(21), 80);
+        let shown = Vec::from_iter(lines.iter().filter(|line| line.contains("words")).cloned());
+        assert_eq!(shown, [format!("  {label}: storage-2: words")]);
+        assert!(lines[0].ends_with(verdict) && report(&status).contains("words"), "{lines:?}");
+        assert_eq!(describe(&status)["nodes"][1]["notices"][0]["information"], label == "note");
+    }
 }
 
 /// Collects the keys of an object and of all objects within it.

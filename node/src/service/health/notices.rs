@@ -1,4 +1,4 @@
-//! The notices: everything on this node that needs attention, for `quorate status`, `/health`, the metrics and
+//! The notices: everything on this node that an operator should see, for `quorate status`, `/health`, the metrics and
 //! the log.
 //!
 //! Invariants: every notice comes from memory at once, and says what to do. The log has a line when a notice
@@ -109,15 +109,23 @@ pub(crate) async fn watch(core: Arc<Core>) {
         for (kind, notice) in now.iter().filter(|(kind, _)| !known.contains_key(*kind)) {
             if notice.stops {
                 tracing::error!(kind, "{}", notice.detail);
+            } else if notice.is_information() {
+                tracing::info!(kind, "{}", notice.detail);
             } else {
                 tracing::warn!(kind, "{}", notice.detail);
             }
-            metrics::gauge!("quorate_notice", "kind" => kind.clone()).set(1.0);
+            gauge(notice).set(1.0);
         }
-        for kind in known.keys().filter(|kind| !now.contains_key(*kind)) {
+        for (kind, notice) in known.iter().filter(|(kind, _)| !now.contains_key(*kind)) {
             tracing::info!(kind, "over");
-            metrics::gauge!("quorate_notice", "kind" => kind.clone()).set(0.0);
+            gauge(notice).set(0.0);
         }
         known = now;
     }
+}
+
+/// Information has a metric of its own, so that no rule for notices alerts on it.
+fn gauge(notice: &Notice) -> metrics::Gauge {
+    let name = if notice.is_information() { "quorate_information" } else { "quorate_notice" };
+    metrics::gauge!(name, "kind" => notice.kind.clone())
 }

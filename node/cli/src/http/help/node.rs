@@ -9,6 +9,11 @@ use super::{
 
 pub(super) const METRICS: &[Metric] = &[
     (
+        "quorate_clock_median_seconds",
+        Gauge,
+        "The median of the members' clocks, in seconds since 1970.",
+    ),
+    (
         "quorate_clock_offset_seconds",
         Gauge,
         "Seconds that this node's clock is ahead of the median of the members' clocks.",
@@ -114,6 +119,11 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_image_bytes_total",
         Counter,
         "Bytes of shard files that requests have read or written, by way.",
+    ),
+    (
+        "quorate_information",
+        Gauge,
+        "1 while this node has a notice that asks nothing of an operator, by kind.",
     ),
     (
         "quorate_journal_failures_total",
