@@ -117,7 +117,7 @@ fn series_fields_and_policies_are_reported_until_one_is_dropped() {
 #[test]
 fn field_ids_are_reported_and_a_deletion_by_time_takes_none() {
     simulated(async {
-        let (cluster, client) = start(7343).await;
+        let (mut cluster, client) = start(7343).await;
         // A restore takes over the next id of its source.
         let mut metadata = client.admin().export_metadata(TIME_LIMIT).await.unwrap();
         metadata.next_field = FieldId(1_717_986_917);
@@ -129,6 +129,10 @@ fn field_ids_are_reported_and_a_deletion_by_time_takes_none() {
         }
         expect_notice(&client, "limit_field_ids", &["1717986918 of", "condition on time"]).await;
         assert_eq!(client.admin().deletions("metrics").await.unwrap().len(), 1);
+        // The notice ends once no ids are taken. A restart stands in for the day that this needs.
+        cluster.stop(NodeId(1)).await;
+        cluster.restart(NodeId(1)).await;
+        expect_notice(&client, "limit_field_ids", &[]).await;
         cluster.finish().await;
     });
 }

@@ -1,9 +1,10 @@
 //! Reports the limits that are nearly full: those of the cluster's metadata, and this node's own.
 //!
-//! Invariant: the node measures at most once in [`PAUSE`] however often it is asked, and goes through the names only if the map
-//! or the members' versions have changed.
+//! Invariants: the node measures at most once in [`PAUSE`] however often it is asked, and goes through the names only if the map
+//! or the members' versions have changed. A limit in which nobody can make room is reported only while it is filling.
 
 use std::{
+    collections::BTreeMap,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -14,6 +15,8 @@ use tokio::time::Instant;
 use crate::{meta::NearlyFull, notice::notice, service::Core};
 
 const PAUSE: Duration = Duration::from_secs(10);
+/// For how long a count is filling after it has risen. That is longer than the period of a daily job.
+const FILLING_FOR: Duration = Duration::from_secs(25 * 3_600);
 
 /// The last measurement.
 #[derive(Default)]
@@ -26,6 +29,34 @@ struct Measured {
     basis: (MetaIndex, Option<u16>),
     metadata: NearlyFull,
     own: NearlyFull,
+    rises: Rises,
+}
+
+/// The counts that never fall, by the kind of their notice, and when this node last saw each of them rise.
+#[derive(Default)]
+struct Rises(BTreeMap<&'static str, (usize, Option<Instant>)>);
+
+impl Rises {
+    fn measure(&mut self, map: &ClusterMap) {
+        // The first map that a node gets is no rise.
+        if map.index.0 > 0 {
+            let certificates = map.definitions.iter().filter_map(|it| it.as_certificate());
+            self.note("limit_certificates", certificates.count());
+            self.note("limit_field_ids", map.next.field as usize);
+        }
+    }
+
+    fn note(&mut self, kind: &'static str, count: usize) {
+        let known = self.0.entry(kind).or_insert((count, None));
+        if count > known.0 {
+            *known = (count, Some(Instant::now()));
+        }
+    }
+
+    /// Whether this is the kind of such a count, and that has stopped rising.
+    fn is_at_rest(&self, kind: &str) -> bool {
+        self.0.get(kind).is_some_and(|(_, at)| at.is_none_or(|at| at.elapsed() >= FILLING_FOR))
+    }
 }
 
 impl Core {
@@ -38,12 +69,14 @@ impl Core {
             if known.basis != (map.index, spoken) {
                 known.basis = (map.index, spoken);
                 known.metadata = NearlyFull::of(&map, |minor| Some(minor) <= spoken);
+                known.rises.measure(&map);
             }
             known.own = self.nearly_full_groups(&map);
             self.check_metadata_file(&mut known.own);
             known.at = Some(Instant::now());
         }
         let all = known.metadata.0.iter().chain(&known.own.0);
+        let all = all.filter(|(kind, ..)| !known.rises.is_at_rest(kind));
         all.map(|(kind, _, text)| notice(kind, false, text)).collect()
     }
 
@@ -79,4 +112,21 @@ impl Core {
 
 fn size(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_count_that_never_falls_is_reported_only_while_it_rises() {
+        let mut rises = Rises::default();
+        let half = FILLING_FOR / 2;
+        for (count, is_at_rest) in [(8, true), (9, false), (9, false), (9, true), (10, false)] {
+            tokio::time::advance(half).await;
+            rises.note("limit_field_ids", count);
+            assert_eq!(rises.is_at_rest("limit_field_ids"), is_at_rest, "{count}");
+        }
+        assert!(!rises.is_at_rest("limit_tokens"));
+    }
 }
