@@ -1,10 +1,11 @@
 //! The state of a gateway that its endpoints, listeners and jobs use.
 //!
-//! `counters` counts requests, and `usages` keeps the measured sizes of databases.
+//! `counters` counts requests, and `usages` keeps the measured sizes of databases. `loss_log` reports data that was not stored.
 //!
 //! Invariant: a gateway has one such value, which lives until its last request has ended.
 
 pub(crate) mod counters;
+pub(crate) mod loss_log;
 mod usages;
 
 use std::{

@@ -63,9 +63,9 @@ impl Delivery {
         };
         tokio::select! {
             () = working => {}
-            () = self.losses.keep_reporting() => {}
+            () = self.losses.log.keep_reporting() => {}
         }
-        self.losses.report(Duration::ZERO).await;
+        self.losses.log.report(Duration::ZERO).await;
     }
 
     /// `unwritten` has the sender and the number of the points that are parsed, but neither stored nor counted as lost.

@@ -1,0 +1,127 @@
+//! Tells the log and the nodes why a gateway has not stored data, because its senders hear no answer or hide it.
+//!
+//! Invariants: the log gets at most one line a minute for each kind of loss, with the number of losses since the last line,
+//! and a last line when the gateway stops. Each kind is a notice of its own, so that a frequent loss hides no other. A
+//! kind is forgotten when its notice ends.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_client::Client;
+use quorate_protocol::{message::ReportLoss, text::abridged};
+use tokio::time::{Instant, sleep};
+
+const WARN_EVERY: Duration = Duration::from_secs(60);
+/// How long a loss stays a notice, how often the nodes are told meanwhile, and how long they have to answer.
+const SHOWN_FOR: Duration = Duration::from_millis(ReportLoss::MAX_MS as u64);
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How one way to write speaks of its losses.
+pub(crate) trait Wording: Sized {
+    /// Losses of one kind share their log lines and their notice.
+    type Kind: PartialEq;
+    type Sender;
+
+    /// Writes the log line about `count` losses.
+    fn log(&self, latest: &Latest<Self>, count: u64);
+
+    /// The text of the notice about `total` losses, if their kind has one.
+    fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String>;
+}
+
+/// The latest loss of one kind.
+pub(crate) struct Latest<W: Wording> {
+    pub(crate) kind: W::Kind,
+    pub(crate) sender: W::Sender,
+    pub(crate) why: String,
+}
+
+/// The losses of one kind since its notice began.
+struct Entry<W: Wording> {
+    latest: Latest<W>,
+    at: Instant,
+    /// Tells the reports of this entry from all others.
+    source: u64,
+    total: u64,
+    /// When the log was last told, and the number of losses since then.
+    logged: Instant,
+    unlogged: u64,
+}
+
+/// The recent losses of one way to write.
+pub(crate) struct LossLog<W: Wording> {
+    wording: W,
+    client: Client,
+    entries: Mutex<Vec<Entry<W>>>,
+}
+
+impl<W: Wording> LossLog<W> {
+    pub(crate) fn new(wording: W, client: Client) -> Self {
+        Self { wording, client, entries: Mutex::new(Vec::new()) }
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Vec<Entry<W>>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this kind is known, or fewer than `most` kinds are.
+    pub(crate) fn has_room(&self, kind: &W::Kind, most: usize) -> bool {
+        let entries = self.entries();
+        entries.len() < most || entries.iter().any(|it| it.latest.kind == *kind)
+    }
+
+    /// Notes `count` losses. The first of a kind is logged at once.
+    pub(crate) fn note(&self, kind: W::Kind, count: u64, sender: W::Sender, why: &str) {
+        let latest = Latest::<W> { kind, sender, why: abridged(why).into_owned() };
+        let (mut entries, at) = (self.entries(), Instant::now());
+        if let Some(entry) = entries.iter_mut().find(|it| it.latest.kind == latest.kind) {
+            entry.latest = latest;
+            entry.at = at;
+            entry.total += count;
+            entry.unlogged += count;
+            return;
+        }
+        self.wording.log(&latest, count);
+        let source = self.client.env().next_u128() as u64;
+        entries.push(Entry { latest, at, source, total: count, logged: at, unlogged: 0 });
+    }
+
+    /// Keeps the log and the nodes informed until it is dropped.
+    pub(crate) async fn keep_reporting(&self) {
+        loop {
+            sleep(REPORT_EVERY).await;
+            self.report(WARN_EVERY).await;
+        }
+    }
+
+    /// Tells the nodes of the recent losses, and logs those whose last line is at least `quiet` old.
+    pub(crate) async fn report(&self, quiet: Duration) {
+        let (reports, admin) = (self.review(quiet), self.client.admin());
+        join_all(reports.iter().map(|report| admin.report_loss(report, REPORT_TIMEOUT))).await;
+    }
+
+    /// Writes the log lines that are due, forgets the kinds that have ended, and returns the reports about the others.
+    fn review(&self, quiet: Duration) -> Vec<ReportLoss> {
+        let mut reports = Vec::new();
+        self.entries().retain_mut(|entry| {
+            if entry.unlogged > 0 && entry.logged.elapsed() >= quiet {
+                self.wording.log(&entry.latest, entry.unlogged);
+                (entry.logged, entry.unlogged) = (Instant::now(), 0);
+            }
+            let Some(left) = SHOWN_FOR.checked_sub(entry.at.elapsed()) else { return false };
+            if let Some(detail) = self.wording.notice(&entry.latest, entry.total) {
+                reports.push(ReportLoss {
+                    source: entry.source,
+                    for_ms: left.as_millis() as u32,
+                    detail: detail.chars().take(ReportLoss::MAX_DETAIL).collect(),
+                });
+            }
+            true
+        });
+        reports
+    }
+}
