@@ -36,6 +36,7 @@ mod own_results;
 mod owners;
 pub(crate) mod process;
 mod queries;
+mod refusal_notices;
 mod refused;
 mod remote;
 mod remote_read;

@@ -85,9 +85,9 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="quorate", instance="n1"}', values: 1+0x30 }
-      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n1"}', values: _x12 1+0x18 }
+      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n1", reason="limit"}', values: _x12 1+0x18 }
       - { series: 'up{job="quorate", instance="n2"}', values: 1+0x30 }
-      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n2"}', values: 5+0x26 6+0x3 }
+      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n2", reason="expired"}', values: 5+0x26 6+0x3 }
     promql_expr_test:
       - expr: *firing
         eval_time: 5m

@@ -159,12 +159,12 @@ groups:
           or (
             quorate_gateway_refused_points_total > 0
             unless quorate_gateway_refused_points_total offset 10m
-            and up offset 10m == 1
+            and on (job, instance) up offset 10m == 1
           )
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has refused points permanently."
-          description: These points are lost. The response to the sender gives the reason.
+          summary: "{{ $labels.instance }} has refused points permanently ({{ $labels.reason }})."
+          description: These points are lost. `quorate status` and the gateway's log name the database, a sender and the reason.
       - alert: QuorateListenerLosing
         # Senders use NaN to say that they have no value. A counter appears with its first loss.
         expr: |
@@ -184,7 +184,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} keeps answering {{ $labels.status }} to writes on {{ $labels.endpoint }}."
-          description: A sender is losing points. Check its token, its database and the format of its data.
+          description: A sender is losing points. The gateway's log names it, its database and the reason.
       - alert: QuorateGatewayCertificateExpiring
         expr: quorate_gateway_tls_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

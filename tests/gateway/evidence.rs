@@ -147,19 +147,34 @@ async fn metric(server: SocketAddr, name: &str) -> Option<f64> {
 fn lines_that_do_not_parse_count_as_refused_points() {
     real(async {
         let cluster = start_cluster(1).await;
-        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        let mut gateway = GatewayProcess::start(&cluster, &[]).await;
         let (mixed, many) = ("room t=21 1\nroom t=NaN 2\nroom t= 3", "room\n".repeat(100));
+        let refused = async |reason: &str| {
+            let name = format!(r#"quorate_gateway_refused_points_total{{reason="{reason}"}}"#);
+            metric(gateway.addr(), &name).await
+        };
         for (target, body, status, total) in [
             ("/write?db=metrics", "# a comment\n\nroom t=20 0", 204, None),
             ("/write?db=metrics", mixed, 400, Some(2.0)),
             ("/api/v2/write?bucket=metrics", &many, 400, Some(102.0)),
-            // The good line is lost with the bad ones.
-            ("/api/v3/write_lp?db=metrics&accept_partial=false", mixed, 400, Some(105.0)),
+            ("/api/v3/write_lp?db=metrics&accept_partial=false", mixed, 400, Some(104.0)),
         ] {
             let write = Request::new(&format!("POST {target}")).body(body);
             assert_eq!(ask(gateway.addr(), &write).await.unwrap().status, status, "{target}");
-            assert_eq!(metric(gateway.addr(), "quorate_gateway_refused_points_total").await, total);
+            assert_eq!(refused("malformed").await, total);
         }
+        // The good line is lost with the bad ones.
+        assert_eq!(refused("all_or_nothing").await, Some(1.0));
+
+        // The first refusal is logged at once, and the others together within a minute or at the stop.
+        gateway.terminate().await;
+        let log = gateway.log();
+        let lines = Vec::from_iter(log.lines().filter(|it| it.contains(r#"reason="malformed""#)));
+        let count =
+            |line: &&str| line.split_once("refused=")?.1.split(' ').next()?.parse::<u32>().ok();
+        assert_eq!(lines.iter().filter_map(count).sum::<u32>(), 104, "{log}");
+        let parts = [r#"database="metrics""#, r#"sender="127."#, "begins with 'room'"];
+        assert!(lines.len() == 2 && parts.iter().all(|part| lines[0].contains(part)), "{log}");
     });
 }
 

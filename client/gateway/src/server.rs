@@ -45,7 +45,7 @@ use crate::{
     http::{connection_memory::Connections, memory_budget::MemoryBudget, refusal::Refusal},
     jobs,
     listeners::Listener,
-    shared::{Shared, counters::Counters},
+    shared::{Shared, counters::Counters, refusals::Refusals},
     sockets::{accept, bind_all, listen},
     store::{
         Store, known_series::KnownSeries, series_cache_memory::Allowance,
@@ -111,6 +111,7 @@ impl Gateway {
         let shared = Arc::new(Shared {
             access: Access::start(&client, &config).await,
             engine: engine.with_statistics(move || vec![counted.1.statistic(&counted.0)]),
+            refusals: Refusals::new(client.clone()),
             store: Store::new(client, config.clone()),
             spare_batches: SpareBatches::new(lines),
             known_series: KnownSeries::new(prometheus, config.known_series_copies),
@@ -140,6 +141,10 @@ impl Gateway {
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.connections.spawn(freeing.map(drop).boxed());
+        let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
+        let reporting = stop
+            .run_until_cancelled_owned(async move { shared.refusals.log.keep_reporting().await });
+        gateway.connections.spawn(reporting.map(drop).boxed());
         for other in others {
             other.spawn(&service.shared, &gateway.connections, (&service.stop, &service.end));
         }
@@ -211,6 +216,7 @@ impl Gateway {
             self.service.end.cancel();
             let _ = timeout(LAST_COUNT, self.connections.wait()).await;
         }
+        self.service.shared.refusals.log.report(Duration::ZERO).await;
         if let Some((jobs, finish)) = self.jobs.take() {
             // The last writes get some time even if a request has taken all of it.
             let left = limit.saturating_sub(begun.elapsed()).max(limit / 5);

@@ -1,11 +1,13 @@
 //! The state of a gateway that its endpoints, listeners and jobs use.
 //!
-//! `counters` counts requests, and `usages` keeps the measured sizes of databases. `loss_log` reports data that was not stored.
+//! `counters` counts requests, and `usages` keeps the measured sizes of databases. `loss_log` reports data that was not stored,
+//! for the listeners and for the `refusals` of writes over HTTP.
 //!
 //! Invariant: a gateway has one such value, which lives until its last request has ended.
 
 pub(crate) mod counters;
 pub(crate) mod loss_log;
+pub(crate) mod refusals;
 mod usages;
 
 use std::{
@@ -16,7 +18,7 @@ use std::{
 use quorate_influxql::Engine;
 use tokio::time::{Instant, sleep};
 
-use self::{counters::Counters, usages::Usages};
+use self::{counters::Counters, refusals::Refusals, usages::Usages};
 use crate::{
     access::{Access, senders::Senders},
     config::GatewayConfig,
@@ -39,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) spare_batches: SpareBatches,
     pub(crate) senders: Arc<Senders>,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) refusals: Refusals,
     pub(crate) usages: Usages,
     pub(crate) started: (SystemTime, Instant),
     /// Makes the page of `/metrics`, if the program has one.

@@ -25,7 +25,10 @@ use self::series_cache_memory::UNUSED_FOR;
 use crate::{
     access::audit::Author,
     config::GatewayConfig,
-    http::refusal::{Refusal, stays},
+    http::{
+        causes::Cause,
+        refusal::{Refusal, stays},
+    },
 };
 
 mod active_series;
@@ -193,14 +196,14 @@ impl Store {
         for failed in &error.failed {
             // With any other code all rows have the same reason, so only the first row is named.
             let differ = matches!(failed.code, Code::SeriesLimit | Code::FutureTime);
-            let named = if differ { failed.rows.len() } else { 1 };
+            let (named, each) =
+                if differ { (failed.rows.len(), 1) } else { (1, failed.rows.len()) };
             for row in failed.rows.iter().take(named) {
-                written.rejected.refuse(1, || {
+                written.rejected.refuse(Cause::of_code(failed.code), each, || {
                     let point = batch.point(row.measurement as usize, row.row);
                     self.reason(to, failed.code, &failed.detail, point.as_ref())
                 });
             }
-            written.rejected.points += failed.rows.len().saturating_sub(named);
         }
         Ok(())
     }
@@ -231,7 +234,7 @@ impl Store {
                 Some(Ok(_)) => written.stored += 1,
                 Some(Err(error)) if stays(error.code) => {
                     let reason = || self.reason(to, error.code, &error.detail, Some(point));
-                    written.rejected.refuse(1, reason);
+                    written.rejected.refuse(Cause::of_code(error.code), 1, reason);
                 }
                 Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),
                 None => result = Err(late()),

@@ -1,4 +1,4 @@
-//! Keeps the losses that gateways have reported for their listeners, and shows them as notices.
+//! Keeps the losses that gateways have reported for their listeners and their writes over HTTP, and shows them as notices.
 //!
 //! Invariant: the number, the length and the age of the reports are bounded. Strangers choose parts of their texts, so no
 //! control character stays in them.
@@ -34,7 +34,7 @@ impl Reports {
         let source = (reporter.to_owned(), report.source);
         let time = Duration::from_millis(report.for_ms.min(ReportLoss::MAX_MS).into());
         let detail = report.detail.chars().take(ReportLoss::MAX_DETAIL);
-        let detail = detail.map(|it| if it.is_control() { ' ' } else { it }).collect();
+        let detail = detail.map(|it| if is_command(it) { ' ' } else { it }).collect();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|it| it.source != source);
         all.push(Report { source, until: Instant::now() + time, detail });
@@ -50,13 +50,18 @@ impl Reports {
     }
 }
 
+/// Whether a character steers a terminal, or turns the text around it.
+fn is_command(sign: char) -> bool {
+    sign.is_control() || matches!(sign, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn reports_are_bounded_and_harmless_on_a_terminal() {
-        let (reports, detail) = (Reports::default(), "\x1b\n".repeat(5_000));
+        let (reports, detail) = (Reports::default(), "\x1b\n\u{202e}".repeat(5_000));
         for source in (0..40).chain([39]) {
             reports.add("g", &ReportLoss { source, for_ms: u32::MAX, detail: detail.clone() });
         }

@@ -110,8 +110,11 @@ pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
     answer
 }
 
-/// Says in headers why something was refused, and what to do about it.
+/// Says in headers why something was refused, and what to do about it. The losses of a write go with the answer.
 pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
+    if let Some(losses) = refusal.losses() {
+        answer.extensions_mut().insert(losses);
+    }
     let headers = answer.headers_mut();
     headers.insert(ERROR_HEADER, header(&refusal.text));
     if let Some(seconds) = refusal.retry_after() {

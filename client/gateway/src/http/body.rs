@@ -17,6 +17,7 @@ use hyper::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{
+    causes::{Cause, Tallies},
     memory_budget::{MemoryBudget, Share},
     refusal::Refusal,
 };
@@ -159,7 +160,11 @@ async fn collect(
         let frame = match timeout_at(deadline, incoming.frame()).await {
             Ok(None) => break,
             Ok(Some(Ok(frame))) => frame,
-            Ok(Some(Err(_))) => return Err(Refusal::invalid("the body ended early")),
+            Ok(Some(Err(_))) => {
+                let told = "the body ended early";
+                let losses = Tallies::of_request(Cause::Incomplete, told);
+                return Err(Refusal::invalid(told).losing(losses));
+            }
             Err(_) => {
                 let told = "the body took longer than body_timeout_ms";
                 return Err(refused.unwrap_or_else(|| Refusal::passing(told)));

@@ -8,6 +8,8 @@ use hyper::StatusCode;
 use quorate_client::Code;
 use quorate_influxql::Error as QueryError;
 
+use super::causes::{Cause, Tallies};
+
 /// Seconds after which a sender may come back, if nobody knows better.
 const COME_BACK: u32 = 2;
 
@@ -28,11 +30,29 @@ pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
     /// One line for people; several if a write has several bad lines.
     pub(crate) text: String,
+    /// What an operator is told, unless the status and the text say it.
+    tallies: Tallies,
 }
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into() }
+        Self { status, text: text.into(), tallies: Tallies::default() }
+    }
+
+    /// Says what the request has lost.
+    pub(crate) fn losing(self, tallies: Tallies) -> Self {
+        Self { tallies, ..self }
+    }
+
+    /// What a write with this answer has lost. None if its sender is asked to repeat it.
+    pub(crate) fn losses(&self) -> Option<Tallies> {
+        if self.retry_after().is_some() {
+            return None;
+        }
+        if self.tallies.0.is_empty() {
+            return Some(Tallies::of_request(Cause::of_status(self.status), &self.text));
+        }
+        Some(self.tallies.clone())
     }
 
     /// The request is wrong, or a part of what it brought.

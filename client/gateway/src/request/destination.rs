@@ -7,7 +7,7 @@ use quorate_client::Level;
 
 use crate::{
     config::GatewayConfig,
-    http::{answer::Dialect, parameters::Parameters, refusal::Refusal},
+    http::{answer::Dialect, endpoint::Endpoint, parameters::Parameters, refusal::Refusal},
     store::Destination,
 };
 
@@ -55,6 +55,23 @@ pub(crate) fn of_metrics(
     })?;
     let policy = parameters.get("rp").map(str::to_owned);
     Ok(Destination { database: database.to_owned(), policy, level })
+}
+
+/// The database or bucket that a write names, also if its other parameters are wrong. None if the endpoint takes no points.
+pub(crate) fn named<'a>(
+    config: &'a GatewayConfig,
+    parameters: &'a Parameters,
+    endpoint: Endpoint,
+) -> Option<&'a str> {
+    let name = match endpoint {
+        Endpoint::Lines(Dialect::V2) => parameters.get("bucket"),
+        Endpoint::Lines(_) => parameters.get("db"),
+        Endpoint::Prometheus | Endpoint::Otlp => {
+            parameters.get("db").or(config.database.as_deref())
+        }
+        _ => return None,
+    };
+    Some(name.unwrap_or_default())
 }
 
 /// The level of a query. The setting `consistency` is for writes alone.

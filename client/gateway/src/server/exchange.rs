@@ -2,7 +2,7 @@
 //!
 //! Invariants: a caller who is not admitted is refused before the body is parsed, and nothing is sent to the cluster
 //! for that caller. Logs and metrics name endpoints and outcomes, never a URL or a header, because those contain
-//! passwords.
+//! passwords. Every write that loses points passes the gateway's `refusals` here.
 
 use std::{mem::replace, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -20,6 +20,7 @@ use crate::{
     http::{
         answer::{self, Answer, Dialect},
         body::{self, Body},
+        causes::Tallies,
         content::Unsent,
         endpoint::Endpoint,
         memory_budget::MemoryBudget,
@@ -29,8 +30,8 @@ use crate::{
     },
     monitoring::{health, overview, page, statistics, usage},
     read::{remote_read, statements},
-    request::Request,
-    shared::Shared,
+    request::{Request, destination},
+    shared::{Shared, refusals::Origin},
     write::{lines, otlp, prometheus},
 };
 
@@ -81,6 +82,7 @@ async fn at_endpoint(
 ) -> Answer {
     let headers = &head.headers;
     let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
+    let mut origin = None;
     let answered = match endpoint {
         Endpoint::Ping => Ok(health::ping(&parameters)),
         Endpoint::Health => Ok(health::health(shared)),
@@ -90,6 +92,9 @@ async fn at_endpoint(
             .ok_or_else(|| Refusal::missing("path not found")),
         _ => {
             let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
+            origin = destination::named(&shared.config, &parameters, endpoint).map(|database| {
+                Origin::new((endpoint, database), (peer.ip(), headers), admitted.as_ref().ok())
+            });
             let asked = (head.method.clone(), headers.clone(), parameters);
             serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
         }
@@ -100,6 +105,9 @@ async fn at_endpoint(
         refused => refused,
     };
     let mut answer = answered.unwrap_or_else(|refusal| refused(endpoint, headers, &refusal));
+    if let (Some(origin), Some(losses)) = (&origin, answer.extensions().get::<Tallies>()) {
+        shared.refusals.note(origin, losses);
+    }
     let status = answer.status();
     if status == StatusCode::UNAUTHORIZED && access::is_browser(&head.method, headers) {
         answer::avoid_dialog(&mut answer);

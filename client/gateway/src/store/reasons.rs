@@ -6,6 +6,8 @@ use quorate_client::{
     protocol::{point::key::SeriesName, schema::FieldType},
 };
 
+use crate::http::causes::{Cause, Tallies};
+
 /// Reasons that are told; the rest are counted.
 const MOST: usize = 20;
 /// Bytes of a name that are quoted.
@@ -13,6 +15,10 @@ const QUOTED: usize = 256;
 /// Times before this one, a month after 1970 began in ns, are those of senders that meant seconds, milliseconds or
 /// microseconds.
 const WRONG_UNIT: i64 = 31 * 86_400 * 1_000_000_000;
+
+const OLD: &str = "points beyond retention policy";
+const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
+const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type";
 
 /// Points that the cluster will never take.
 #[derive(Debug, Default)]
@@ -24,6 +30,8 @@ pub(crate) struct Rejected {
     /// Points that are older than their policy keeps, and whether all of them may have been sent in another unit.
     old: usize,
     old_is_early: bool,
+    /// The points by cause. These include lines that do not parse and native histograms, which answers count separately.
+    pub(crate) tallies: Tallies,
 }
 
 impl Rejected {
@@ -32,7 +40,7 @@ impl Rejected {
     }
 
     /// Takes in a reason; the points are counted by the caller.
-    pub(crate) fn note(&mut self, reason: String) {
+    fn note(&mut self, reason: String) {
         if self.reasons.contains(&reason) {
             return;
         }
@@ -44,11 +52,14 @@ impl Rejected {
     }
 
     /// Takes in points that did not even reach the cluster. The reason is put into words only if it will be told.
-    pub(crate) fn refuse(&mut self, points: usize, reason: impl FnOnce() -> String) {
+    pub(crate) fn refuse(&mut self, cause: Cause, points: usize, reason: impl FnOnce() -> String) {
         self.points += points;
-        if self.reasons.len() < MOST {
-            self.note(reason());
+        if self.reasons.len() < MOST || !self.tallies.has(cause) {
+            let reason = reason();
+            self.tallies.add(cause, points, || reason.clone());
+            self.note(reason);
         } else {
+            self.tallies.add(cause, points, String::new);
             self.more += 1;
         }
     }
@@ -58,19 +69,22 @@ impl Rejected {
         self.old_is_early = time.abs() < WRONG_UNIT && (self.old == 0 || self.old_is_early);
         self.points += 1;
         self.old += 1;
+        self.tallies.add(Cause::Expired, 1, || OLD.to_owned());
     }
 
     pub(crate) fn add_dropped(&mut self, dropped: Option<quorate_client::receipt::Dropped>) {
         let Some(dropped) = dropped else { return };
         self.add_old(dropped.min_time);
         self.old_is_early &= dropped.max_time.abs() < WRONG_UNIT;
-        self.points += dropped.points.saturating_sub(1);
+        let others = dropped.points.saturating_sub(1);
+        self.points += others;
+        self.tallies.add(Cause::Expired, others, String::new);
     }
 
     /// The points of a batch that have a field of another type than the policy knows.
     pub(crate) fn add_conflicts(&mut self, batch: &Batch, schema: Schema<'_>) {
         for reason in batch.points().filter_map(|point| conflict(schema, &point)) {
-            self.refuse(1, || reason);
+            self.refuse(Cause::TypeConflict, 1, || reason);
         }
     }
 
@@ -83,6 +97,24 @@ impl Rejected {
         self.old += other.old;
         self.more += other.more;
         other.reasons.into_iter().for_each(|reason| self.note(reason));
+        for tally in other.tallies.0 {
+            self.tallies.add(tally.cause, tally.points, || tally.why);
+        }
+    }
+
+    /// The tallies with their hints, for an operator.
+    pub(crate) fn losses(&self) -> Tallies {
+        let mut losses = self.tallies.clone();
+        for tally in &mut losses.0 {
+            match tally.cause {
+                Cause::Expired if self.old_is_early => tally.why.push_str(UNIT_HINT),
+                Cause::TypeConflict if tally.why.starts_with(Code::TypeConflict.text()) => {
+                    tally.why.push_str(TYPE_HINT);
+                }
+                _ => {}
+            }
+        }
+        losses
     }
 
     /// All reasons, a line each.
@@ -92,7 +124,7 @@ impl Rejected {
             lines.push(format!("and {} more", self.more));
         }
         if self.old > 0 {
-            lines.push("points beyond retention policy".to_owned());
+            lines.push(OLD.to_owned());
         }
         lines.join("\n")
     }
@@ -101,10 +133,10 @@ impl Rejected {
     pub(crate) fn hint(&self) -> String {
         let mut hint = String::new();
         if self.old > 0 && self.old_is_early {
-            hint.push_str("; all times lie in January 1970: did you forget precision=s?");
+            hint.push_str(UNIT_HINT);
         }
         if self.reasons.iter().any(|reason| reason.starts_with(Code::TypeConflict.text())) {
-            hint.push_str("; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type");
+            hint.push_str(TYPE_HINT);
         }
         hint
     }
@@ -170,6 +202,20 @@ mod tests {
         let text = rejected.reasons();
         assert_eq!(text.lines().count(), MOST + 1);
         assert!(text.ends_with("reason 19\nand 10 more"), "{text}");
+    }
+
+    #[test]
+    fn many_reasons_of_one_cause_hide_no_other_cause() {
+        let (mut all, mut batch) = (Rejected::default(), Rejected::default());
+        for number in 0..50 {
+            batch.refuse(Cause::Limit, 2, || format!("series {number}"));
+        }
+        batch.refuse(Cause::Deleted, 1, || "deleted".to_owned());
+        all.refuse(Cause::Limit, 1, || "first".to_owned());
+        all.join(batch);
+        let losses = all.losses();
+        let found = Vec::from_iter(losses.0.iter().map(|it| (it.points, it.why.as_str())));
+        assert_eq!(found, [(101, "first"), (1, "deleted")]);
     }
 
     #[test]

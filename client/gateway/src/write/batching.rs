@@ -58,8 +58,6 @@ pub(crate) struct Intake {
     pub(crate) left_out: usize,
     /// Points that were refused for good, here or by the cluster.
     pub(crate) rejected: Rejected,
-    /// Lines that do not parse, and native histograms. They are refused too, but answers count them separately.
-    pub(crate) unusable: usize,
 }
 
 impl Intake {
@@ -114,14 +112,7 @@ impl Intake {
         if self.left_out > 0 {
             metrics::counter!("quorate_gateway_left_out_total").increment(self.left_out as u64);
         }
-        count_refused(self.rejected.points + self.unusable);
-    }
-}
-
-/// Counts points that are refused permanently.
-pub(crate) fn count_refused(points: usize) {
-    if points > 0 {
-        metrics::counter!("quorate_gateway_refused_points_total").increment(points as u64);
+        self.rejected.tallies.count();
     }
 }
 

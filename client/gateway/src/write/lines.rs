@@ -13,7 +13,7 @@ use quorate_client::{
 };
 
 use super::{
-    batching::{BatchLimits, Batches, Intake, count_refused},
+    batching::{BatchLimits, Batches, Intake},
     pipeline,
 };
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
     http::{
         answer::{self, Answer, Dialect},
         body::{self, Body},
+        causes::Cause,
         parameters::Parameters,
         refusal::Refusal,
     },
@@ -167,12 +168,18 @@ impl<'a> Lines<'a> {
     }
 
     fn note(&mut self, error: &LineError) {
-        self.intake.unusable += 1;
+        let line = self.rest.get(error.range.clone()).unwrap_or_default();
+        // The values of a line are for its sender alone.
+        self.intake.rejected.tallies.add(Cause::Malformed, 1, || {
+            let mut words = line.trim_ascii_start().split(|byte| b", \t".contains(byte));
+            let name = quoted(words.next().unwrap_or_default());
+            format!("{} in a line that begins with '{name}'", reason(error.reason))
+        });
         if self.bad.len() >= MAX_QUOTED {
             self.more += 1;
             return;
         }
-        let line = quoted(self.rest.get(error.range.clone()).unwrap_or_default());
+        let line = quoted(line);
         self.bad.push(format!("unable to parse '{line}': {}", reason(error.reason)));
     }
 
@@ -185,11 +192,14 @@ impl<'a> Lines<'a> {
         if faults.is_empty() {
             return Ok(());
         }
-        count_refused(self.points + self.intake.unusable);
-        let hint = self.intake.rejected.hint();
-        Err(Refusal::invalid(format!(
-            "nothing is stored, because accept_partial=false: {faults}{hint}"
-        )))
+        let (rejected, told) =
+            (&self.intake.rejected, "nothing is stored, because accept_partial=false");
+        let (mut losses, hint) = (rejected.losses(), rejected.hint());
+        if self.points > rejected.points {
+            losses.add(Cause::AllOrNothing, self.points - rejected.points, || told.to_owned());
+        }
+        losses.count();
+        Err(Refusal::invalid(format!("{told}: {faults}{hint}")).losing(losses))
     }
 
     /// The bad lines and the reasons for refused points, one on each line.
@@ -210,10 +220,11 @@ impl<'a> Lines<'a> {
             return Ok(answer::done());
         }
         let (faults, dropped, hint) = (self.faults(), rejected.points, rejected.hint());
-        if self.points == 0 {
-            return Err(Refusal::invalid(faults));
-        }
-        Err(Refusal::invalid(format!("partial write: {faults} dropped={dropped}{hint}")))
+        let text = match self.points {
+            0 => faults,
+            _ => format!("partial write: {faults} dropped={dropped}{hint}"),
+        };
+        Err(Refusal::invalid(text).losing(rejected.losses()))
     }
 }
 
@@ -287,10 +298,11 @@ pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Optio
     };
     if kept.is_none() {
         let measurement = String::from_utf8_lossy(&name.measurement);
-        rejected.points += 1;
-        rejected.note(format!(
-            "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
-        ));
+        rejected.refuse(Cause::Malformed, 1, || {
+            format!(
+                "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
+            )
+        });
     }
     kept
 }

@@ -22,6 +22,7 @@ use crate::{
     http::{
         answer::{self, Answer, Dialect},
         body,
+        causes::Cause,
         memory_budget::MemoryBudget,
         refusal::Refusal,
     },
@@ -159,7 +160,7 @@ fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>)
 /// Fails if parts of a request will never be stored, and names those parts.
 fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
     let Mapping { intake, histograms, exemplars, .. } = mapping;
-    let mut lost = Vec::new();
+    let (mut lost, mut losses) = (Vec::new(), intake.rejected.losses());
     if !intake.rejected.is_empty() || *histograms > 0 {
         let (samples, reasons) =
             (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
@@ -168,15 +169,18 @@ fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
         ));
     }
     if *exemplars > 0 {
-        lost.push(format!(
+        let why = format!(
             "{exemplars} exemplars are dropped, because exemplars are not stored; let the sender leave them out, or use \
              remote write 1.0"
-        ));
+        );
+        losses.add(Cause::Unsupported, 0, || why.clone());
+        lost.push(why);
     }
     if lost.is_empty() {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("{} samples are stored; {}", intake.stored, lost.join("; "))))
+    let text = format!("{} samples are stored; {}", intake.stored, lost.join("; "));
+    Err(Refusal::invalid(text).losing(losses))
 }
 
 /// Adds the counts that version 2.0 asks for.

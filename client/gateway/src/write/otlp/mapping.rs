@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     encoding::{escape, protobuf::Malformed},
+    http::causes::Cause,
     store::quoted,
     write::batching::{self, Batches, Intake},
 };
@@ -47,6 +48,17 @@ enum Fault {
     Inexact(#[from] Inexact),
     #[error(transparent)]
     Point(#[from] PointError),
+}
+
+impl Fault {
+    const fn cause(&self) -> Cause {
+        match self {
+            Self::Exponential | Self::Inexact(Inexact::Integer(_)) => Cause::Unsupported,
+            Self::Buckets | Self::TooLong => Cause::Limit,
+            Self::Inexact(Inexact::Field(..)) => Cause::TypeConflict,
+            Self::NoTime | Self::Bounds | Self::Point(_) => Cause::Malformed,
+        }
+    }
 }
 
 /// Turns a request into batches.
@@ -89,7 +101,7 @@ impl<'a> Mapping<'a> {
             Ok(false) => self.intake.left_out += 1,
             Err(fault) => {
                 let reason = || format!("metric {}: {fault}", quoted(name));
-                self.intake.rejected.refuse(1, reason);
+                self.intake.rejected.refuse(fault.cause(), 1, reason);
             }
         }
         Ok(())

@@ -74,7 +74,9 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
         "rejectedDataPoints": rejected_data_points.to_string(), "errorMessage": reasons,
     } });
     let partial_success = Some(PartialSuccess { rejected_data_points, error_message: reasons });
-    encoded(encoding, StatusCode::OK, &Response { partial_success }, &value)
+    let mut answer = encoded(encoding, StatusCode::OK, &Response { partial_success }, &value);
+    answer.extensions_mut().insert(intake.rejected.losses());
+    answer
 }
 
 pub(super) fn refused(encoding: Encoding, refusal: &Refusal) -> Answer {

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     encoding::{escape, protobuf::Malformed},
+    http::causes::Cause,
     store::known_series::{CachedBatch, SeriesIndex, SeriesSlot},
     write::batching::{self, Batches, Intake},
 };
@@ -113,13 +114,16 @@ impl<'a> Mapping<'a> {
         let (labels, rejected) = (&self.labels, &mut self.intake.rejected);
         if series.histograms > 0 {
             self.histograms += series.histograms;
-            self.intake.unusable += series.histograms;
-            rejected.refuse(0, || format!("{}: native histograms are not stored", labels.text()));
+            let reason = || format!("{}: native histograms are not stored", labels.text());
+            rejected.refuse(Cause::Unsupported, 0, reason);
+            rejected.tallies.add(Cause::Unsupported, series.histograms, String::new);
         }
         self.exemplars += series.exemplars;
         self.samples = match labels.fault() {
             Some(fault) if series.sample_count > 0 => {
-                rejected.refuse(series.sample_count, || format!("{}: {fault}", labels.text()));
+                rejected.refuse(Cause::Malformed, series.sample_count, || {
+                    format!("{}: {fault}", labels.text())
+                });
                 Samples::default()
             }
             _ => series.samples,
@@ -152,7 +156,9 @@ impl<'a> Mapping<'a> {
         intake.count(seen);
         if let Some(reason) = reason {
             self.read_labels()?;
-            self.intake.rejected.refuse(refused, || format!("{}: {reason}", self.labels.text()));
+            self.intake
+                .rejected
+                .refuse(Cause::Malformed, refused, || format!("{}: {reason}", self.labels.text()));
         }
         Ok(())
     }

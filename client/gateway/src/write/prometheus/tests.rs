@@ -362,7 +362,7 @@ fn answers_say_what_is_stored() {
         (&b"0"[..], &b"0"[..])
     );
     assert_eq!(written(&answer(&mapping, Version::V1, Ok(()))), None);
-    mapping.intake.rejected.refuse(3, || "up: why".to_owned());
+    mapping.intake.rejected.refuse(Cause::Malformed, 3, || "up: why".to_owned());
     let partial = answer(&mapping, Version::V2, Ok(()));
     assert_eq!((partial.status().as_u16(), written(&partial).as_deref()), (400, Some("10")));
     let told = partial.headers()["x-influxdb-error"].to_str().unwrap();

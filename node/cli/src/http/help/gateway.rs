@@ -86,7 +86,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_gateway_refused_points_total",
         Counter,
-        "Points that the gateway or the cluster refused permanently, also lines that do not parse and points of OTLP requests that were answered 200.",
+        "Points that the gateway or the cluster refused permanently, by reason, also lines that do not parse and points of OTLP requests that were answered 200.",
     ),
     (
         "quorate_gateway_request_seconds",

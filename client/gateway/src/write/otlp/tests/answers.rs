@@ -1,7 +1,10 @@
 //! What senders are told.
 
 use super::*;
-use crate::write::otlp::response::{PartialSuccess, Response, Status};
+use crate::{
+    http::causes::Cause,
+    write::otlp::response::{PartialSuccess, Response, Status},
+};
 use hyper::header::{CONTENT_ENCODING, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 
 fn read(answer: Answer) -> (u16, String, Vec<u8>) {
@@ -15,7 +18,7 @@ fn intake(stored: usize, refused: usize) -> Intake {
     let mut intake = Intake::default();
     intake.stored = stored;
     if refused > 0 {
-        intake.rejected.refuse(refused, || "metric m: why".to_owned());
+        intake.rejected.refuse(Cause::Malformed, refused, || "metric m: why".to_owned());
     }
     intake
 }

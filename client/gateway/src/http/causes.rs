@@ -1,0 +1,122 @@
+//! Why the points of a request were refused, as an operator is told it. An answer carries this as an extension.
+//!
+//! Invariants: a request has one tally for each cause, however many points it has. The causes are a fixed list, so that
+//! they can label a metric.
+
+use hyper::StatusCode;
+use quorate_client::Code;
+
+/// The most characters of a reason that are kept.
+const MAX_WHY: usize = 700;
+
+/// Why points, or a whole request, will never be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// It does not parse, or is not valid.
+    Malformed,
+    /// It is valid, but of a kind that is not stored.
+    Unsupported,
+    TypeConflict,
+    /// It is older than its policy keeps.
+    Expired,
+    FutureTime,
+    Limit,
+    /// It was written before a deletion that covers it.
+    Deleted,
+    /// Its database or policy does not exist.
+    NotFound,
+    /// It is good, but its request wants all of its points stored or none.
+    AllOrNothing,
+    Forbidden,
+    Unauthorised,
+    /// The connection broke within the body.
+    Incomplete,
+}
+
+impl Cause {
+    /// The cause of a permanent refusal by the cluster.
+    pub(crate) const fn of_code(code: Code) -> Self {
+        match code {
+            Code::TypeConflict => Self::TypeConflict,
+            Code::FutureTime => Self::FutureTime,
+            Code::TooLarge | Code::LimitExceeded | Code::SeriesLimit => Self::Limit,
+            Code::Deleted => Self::Deleted,
+            Code::DatabaseNotFound | Code::PolicyNotFound => Self::NotFound,
+            _ => Self::Malformed,
+        }
+    }
+
+    /// The cause for which a whole request gets this status of 4xx.
+    pub(crate) const fn of_status(status: StatusCode) -> Self {
+        match status {
+            StatusCode::UNAUTHORIZED => Self::Unauthorised,
+            StatusCode::FORBIDDEN => Self::Forbidden,
+            StatusCode::NOT_FOUND => Self::NotFound,
+            StatusCode::PAYLOAD_TOO_LARGE => Self::Limit,
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => Self::Unsupported,
+            _ => Self::Malformed,
+        }
+    }
+
+    /// The name in metrics, notices and the log.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Malformed => "malformed",
+            Self::Unsupported => "unsupported",
+            Self::TypeConflict => "type_conflict",
+            Self::Expired => "expired",
+            Self::FutureTime => "future_time",
+            Self::Limit => "limit",
+            Self::Deleted => "deleted",
+            Self::NotFound => "not_found",
+            Self::AllOrNothing => "all_or_nothing",
+            Self::Forbidden => "forbidden",
+            Self::Unauthorised => "unauthorised",
+            Self::Incomplete => "incomplete",
+        }
+    }
+}
+
+/// What a request has lost for one cause.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Tally {
+    pub(crate) cause: Cause,
+    /// It is 0 if the refusal concerns the request, and no points were counted.
+    pub(crate) points: usize,
+    /// The reason of the first point. It quotes names, but never a whole line.
+    pub(crate) why: String,
+}
+
+/// What a request has lost, by cause.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tallies(pub(crate) Vec<Tally>);
+
+impl Tallies {
+    /// The refusal of a whole request.
+    pub(crate) fn of_request(cause: Cause, why: &str) -> Self {
+        Self(vec![Tally { cause, points: 0, why: why.chars().take(MAX_WHY).collect() }])
+    }
+
+    pub(crate) fn has(&self, cause: Cause) -> bool {
+        self.0.iter().any(|it| it.cause == cause)
+    }
+
+    /// Adds points. Only the first reason of a cause is put into words.
+    pub(crate) fn add(&mut self, cause: Cause, points: usize, why: impl FnOnce() -> String) {
+        match self.0.iter_mut().find(|it| it.cause == cause) {
+            Some(tally) => tally.points += points,
+            None => {
+                self.0.push(Tally { cause, points, why: why().chars().take(MAX_WHY).collect() });
+            }
+        }
+    }
+
+    /// Adds the points to the metric.
+    pub(crate) fn count(&self) {
+        for tally in self.0.iter().filter(|it| it.points > 0) {
+            let reason = tally.cause.label();
+            metrics::counter!("quorate_gateway_refused_points_total", "reason" => reason)
+                .increment(tally.points as u64);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Tells an operator of the writes over HTTP that were refused for good, because many senders hide their answers.
+//!
+//! Invariants: the number of kinds is bounded, whichever databases senders name. Of the URL and the headers, only the name
+//! of the database, the name of a valid login and a proxy's address of the sender are kept. A sender without a login
+//! raises no notice.
+
+use std::net::IpAddr;
+
+use hyper::HeaderMap;
+use quorate_client::Client;
+
+use super::loss_log::{Latest, LossLog, Wording};
+use crate::{
+    access::Caller,
+    http::{
+        causes::{Cause, Tallies},
+        endpoint::Endpoint,
+    },
+    store::quoted,
+};
+
+/// With so many kinds, further databases share one kind for each cause.
+const MAX_KINDS: usize = 8;
+
+/// The sender of a write, and where it writes to.
+#[derive(Clone)]
+pub(crate) struct Origin {
+    endpoint: Endpoint,
+    database: String,
+    peer: IpAddr,
+    /// The sender that a proxy has named. Anybody can claim it.
+    forwarded_for: Option<IpAddr>,
+    /// The name of the token or the user.
+    login: Option<String>,
+}
+
+impl Origin {
+    pub(crate) fn new(
+        (endpoint, database): (Endpoint, &str),
+        (peer, headers): (IpAddr, &HeaderMap),
+        caller: Option<&Caller>,
+    ) -> Self {
+        let hops = headers.get("x-forwarded-for").and_then(|it| it.to_str().ok());
+        Self {
+            endpoint,
+            database: quoted(without_password(database).as_bytes()),
+            peer: peer.to_canonical(),
+            forwarded_for: hops.and_then(|it| it.split(',').next()?.trim().parse().ok()),
+            login: caller.and_then(Caller::token_name).map(str::to_owned),
+        }
+    }
+
+    fn address(&self) -> String {
+        match self.forwarded_for {
+            Some(sender) => format!("{sender} via {}", self.peer),
+            None => self.peer.to_string(),
+        }
+    }
+}
+
+/// Cuts a text before the parameter `p`. A wrong separator in a URL makes that a part of the parameter before it.
+fn without_password(text: &str) -> &str {
+    let mut before = text.match_indices("p=").map(|(at, _)| &text[..at]);
+    before.find_map(|it| it.strip_suffix(['?', '&', ';'])).unwrap_or(text)
+}
+
+/// The refusals that share their log lines and their notice.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Kind {
+    cause: Cause,
+    /// Whether points or requests are counted.
+    unit: &'static str,
+    database: Option<String>,
+}
+
+/// The words for writes over HTTP.
+pub(crate) struct Http;
+
+impl Wording for Http {
+    type Kind = Kind;
+    type Sender = Origin;
+
+    fn log(&self, latest: &Latest<Self>, refused: u64) {
+        let Latest { kind, sender, why } = latest;
+        tracing::warn!(
+            endpoint = sender.endpoint.name(),
+            database = sender.database.as_str(),
+            reason = kind.cause.label(),
+            refused,
+            unit = kind.unit,
+            sender = sender.address().as_str(),
+            login = sender.login.as_deref(),
+            why = why.as_str(),
+            "a write was refused"
+        );
+    }
+
+    fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String> {
+        let Latest { kind, sender, why } = latest;
+        if is_only_logged(kind.cause) {
+            return None;
+        }
+        let (unit, reason, database) = (kind.unit, kind.cause.label(), &sender.database);
+        let (endpoint, address) = (sender.endpoint.name(), sender.address());
+        let login = sender.login.as_ref().map(|name| format!(" as {name:?}")).unwrap_or_default();
+        Some(format!(
+            "the endpoint {endpoint} has refused {unit} ({total} {reason}), most recently for database {database:?} \
+             from {address}{login}: {why}"
+        ))
+    }
+}
+
+/// Any stranger can send a wrong login, and a sender whose connection broke knows that. Neither asks anything of an operator.
+const fn is_only_logged(cause: Cause) -> bool {
+    matches!(cause, Cause::Unauthorised | Cause::Incomplete)
+}
+
+/// The recent refusals of a gateway.
+pub(crate) struct Refusals {
+    pub(crate) log: LossLog<Http>,
+}
+
+impl Refusals {
+    pub(crate) fn new(client: Client) -> Self {
+        Self { log: LossLog::new(Http, client) }
+    }
+
+    /// Notes what one request has lost.
+    pub(crate) fn note(&self, origin: &Origin, tallies: &Tallies) {
+        for tally in &tallies.0 {
+            let unit = if tally.points > 0 { "points" } else { "requests" };
+            let database = (!is_only_logged(tally.cause)).then(|| origin.database.clone());
+            let mut kind = Kind { cause: tally.cause, unit, database };
+            if !self.log.has_room(&kind, MAX_KINDS) {
+                kind.database = None;
+            }
+            let count = tally.points.max(1) as u64;
+            self.log.note(kind, count, origin.clone(), without_password(&tally.why));
+        }
+    }
+}

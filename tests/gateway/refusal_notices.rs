@@ -1,0 +1,94 @@
+//! What a gateway tells the cluster of the writes over HTTP that it refuses.
+//!
+//! Invariant: the cluster and the clock are simulated, and only the gateway's sockets are real.
+
+use std::time::Duration;
+
+use quorate_gateway::GatewayConfig;
+use quorate_tests::harness::{limit::simulated, observe::wait_until, ql::notices};
+use tokio::time::sleep;
+
+use super::{
+    distance::{gateway, one_node},
+    encoded::{field, snappy},
+    http::{Request, ask},
+};
+
+const KIND: &str = "listener_loss";
+
+fn post(target: &str, body: impl Into<Vec<u8>>) -> Request {
+    Request::new(&format!("POST {target}")).body(body)
+}
+
+#[test]
+fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
+    simulated(async {
+        let (cluster, client) = one_node(7711).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let addr = gateway.addr();
+        let status = async |request: Request| ask(addr, &request).await.unwrap().status;
+        assert_eq!(status(post("/write?db=metrics", "boiler pressure=1.5 1")).await, 204);
+        assert_eq!(status(post("/query", "")).await, 400);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(notices(&client, KIND).await, "");
+
+        let exponential = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
+            {"name":"checkout","exponentialHistogram":{"dataPoints":[{}]}}]}]}]}"#;
+        let name = field(1, [field(1, "__name__"), field(2, "latency")].concat());
+        let native = snappy(&field(1, [name, field(4, "")].concat()));
+        let conflict = post("/write?db=metrics", "boiler pressure=true 2");
+        for (request, answer, words) in [
+            (
+                conflict.header("X-Forwarded-For", "192.0.2.7"),
+                400,
+                r#"write has refused points (1 type_conflict), most recently for database "metrics" from 192.0.2.7 via 127."#,
+            ),
+            (
+                post("/api/v2/write?bucket=metrics", "door\x1b[2J code=hunter2"),
+                400,
+                "in a line that begins with 'door [2J'",
+            ),
+            (
+                post("/v1/metrics?db=metrics", exponential)
+                    .header("Content-Type", "application/json"),
+                200,
+                "metric checkout: exponential histograms are not stored",
+            ),
+            (
+                post("/api/v1/write?db=metrics", native),
+                400,
+                "prometheus has refused points (2 unsupported)",
+            ),
+            (
+                post("/api/v3/write_lp?db=metrics&accept_partial=false", "m v=1 1\nm v=2 2\nm"),
+                400,
+                "(2 all_or_nothing)",
+            ),
+            (
+                post("/write?db=typo?p=hunter2", "m v=1"),
+                404,
+                r#"requests (1 not_found), most recently for database "typo" from 127."#,
+            ),
+        ] {
+            assert_eq!(status(request).await, answer, "{words}");
+            wait_until(words, async || notices(&client, KIND).await.contains(words)).await;
+            assert!(!notices(&client, KIND).await.contains("hunter2"), "{words}");
+        }
+
+        // Five kinds are open. Three more databases get their own, and the others share one.
+        for number in 0..30 {
+            assert_eq!(status(post(&format!("/write?db=d{number}"), "m v=1")).await, 404);
+        }
+        let words = r#"(27 not_found), most recently for database "d29""#;
+        wait_until(words, async || notices(&client, KIND).await.contains(words)).await;
+        assert!(notices(&client, KIND).await.contains("type_conflict"));
+        sleep(Duration::from_secs(605)).await;
+        assert_eq!(notices(&client, KIND).await, "");
+
+        // The notice outlasts a gateway that stops at once.
+        assert_eq!(status(post("/write?db=metrics", "farewell")).await, 400);
+        gateway.stop().await;
+        assert!(notices(&client, KIND).await.contains("farewell"));
+        cluster.finish().await;
+    });
+}
