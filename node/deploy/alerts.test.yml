@@ -85,9 +85,9 @@ tests:
     interval: 1m
     input_series:
       - { series: 'up{job="quorate", instance="n1"}', values: 1+0x30 }
-      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n1"}', values: _x12 1+0x18 }
+      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n1", reason="limit"}', values: _x12 1+0x18 }
       - { series: 'up{job="quorate", instance="n2"}', values: 1+0x30 }
-      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n2"}', values: 5+0x26 6+0x3 }
+      - { series: 'quorate_gateway_refused_points_total{job="quorate", instance="n2", reason="expired"}', values: 5+0x26 6+0x3 }
     promql_expr_test:
       - expr: *firing
         eval_time: 5m
@@ -154,6 +154,21 @@ tests:
           - { labels: '{alertname="QuorateDiskFillingUp", instance="n1"}', value: 1 }
           - { labels: '{alertname="QuorateClockWrong", instance="n2"}', value: 1 }
           - { labels: '{alertname="QuorateCertificateExpiring", instance="n2"}', value: 1 }
+
+  - name: a jump of the clocks is an alert only if it leads to a wrong time
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="n1"}', values: 1+0x8 }
+      - { series: 'quorate_information{instance="n1", kind="clock_jump"}', values: 1+0x8 }
+      - { series: 'quorate_clock_median_seconds{instance="n1"}', values: 0+60x8 }
+      - { series: 'quorate_clock_median_seconds{instance="n2"}', values: 7200+60x8 }
+      - { series: 'quorate_notice{instance="n3", kind="disk_low"}', values: 1+0x8 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="QuorateClusterClockWrong", instance="n2"}', value: 1 }
+          - { labels: '{alertname="QuorateNotice", instance="n3"}', value: 1 }
 
   - name: a continuous query that keeps failing
     interval: 1m
