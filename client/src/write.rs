@@ -28,7 +28,8 @@
 
 // Reading order: `call` runs one write. `route` splits its batch into parts, and `part` and `copy` send a part to its
 // owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `dropped_fields`
-// handle the rows that meet a deletion, and `refused` those beside a row that nodes refuse.
+// handle the rows that meet a deletion, and `refused` those beside a row that nodes refuse. `new_fields` chooses the fields
+// to register, and `metadata` creates them and the shard groups.
 
 mod backpressure;
 mod budget;
@@ -39,6 +40,7 @@ mod covered;
 mod dropped_fields;
 mod hint_gate;
 mod metadata;
+mod new_fields;
 mod outcomes;
 mod part;
 mod redirect;

@@ -283,22 +283,14 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
-        let Some(mut rest) = self.check_drops((database, policy), rest, conflicts).await else {
-            return;
-        };
-        loop {
-            let rows = rest.count();
-            if rows == 0 {
-                return;
-            }
-            let not_created = self.complete(&mut rest).await;
-            if !not_created.is_empty() || rest.count() >= rows {
-                return self.give_up(rest, not_created).await;
-            }
+        let rest = self.check_drops((database, policy), rest, conflicts).await;
+        if let Some(rest) = rest.filter(|rest| rest.count() > 0) {
+            // The box keeps the future of every write small.
+            Box::pin(self.complete_all(rest)).await;
         }
     }
 
-    /// Like [`Self::send_ready`], but fails the rows with a type conflict.
+    /// Like [`Self::send_ready`], but fails the rows that this map refuses.
     pub(super) async fn send_known(
         &mut self,
         map: &ClusterMap,
@@ -311,8 +303,8 @@ impl<'a> Call<'a> {
         rest
     }
 
-    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows with a type
-    /// conflict.
+    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows that it
+    /// refuses.
     async fn send_ready(
         &mut self,
         map: &ClusterMap,

@@ -4,6 +4,8 @@
 //!
 //! - Rows that need no new metadata are sent before any command is proposed, unless a row of their series and time
 //!   waits. They then share its fate, except if its field is refused for good.
+//! - A row whose group is refused registers no field. So groups are created first, and the fields are chosen again after a
+//!   refusal, or if another write has given one of them another type.
 //! - Each command creates as much as it may, and the write proposes as many commands as it needs.
 //! - A write waits for another write's request for the same metadata, as long as that wait makes progress.
 //! - Rows are routed again each time half of the missing metadata has arrived, so the work stays proportional to the
@@ -19,6 +21,7 @@ use quorate_protocol::{
     map::ClusterMap,
     message::Proposed,
     name::shell_word,
+    schema::FieldType,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -72,15 +75,37 @@ type Refusal = (Code, String);
 
 /// Why some fields and some groups were not created.
 #[derive(Debug, Default)]
-pub(super) struct NotCreated {
+struct NotCreated {
     fields: Option<Refusal>,
     groups: Option<Refusal>,
 }
 
 impl Call<'_> {
-    /// Creates the metadata that these rows need, and sends the rows that become ready. Returns why some of it was not
-    /// created.
-    pub(super) async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
+    /// Creates the metadata that these rows need, and sends or fails all of them. The loop ends because each further
+    /// round has fewer rows.
+    pub(super) async fn complete_all(&mut self, mut rest: Rest) {
+        while rest.count() > 0 {
+            let rows = rest.count();
+            let mut not_created = self.complete(&mut rest).await;
+            if let Some((code, detail)) = not_created.groups.take() {
+                let map = self.core.topology.map();
+                let has_group = |time| !rest.lacks.lacks_group(&map, time);
+                let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
+                self.fail(row_ids(&groupless), code, detail);
+                let (database, policy) = (rest.lacks.database, rest.lacks.policy);
+                rest = self.send_known(&map, database, policy, Some(&others)).await;
+                // Not all fields were requested, so a permanent refusal of some says nothing about the others.
+                not_created.fields.take_if(|(code, _)| code.class() == Class::Never);
+            }
+            if not_created.fields.is_some() || rest.count() >= rows {
+                return self.give_up(rest, not_created.fields).await;
+            }
+        }
+    }
+
+    /// Creates the metadata that `rest` names, and sends the rows that become ready. Returns why some of it was not
+    /// created. `rest` then has the other rows, and what they still lack.
+    async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
         let core = self.core;
         let (database, policy) = (rest.lacks.database, rest.lacks.policy);
         let (mut step, mut not_created) = (Step::default(), NotCreated::default());
@@ -90,17 +115,20 @@ impl Call<'_> {
         }
         // The number of missing items at the last wait for another write's request.
         let mut heard = usize::MAX;
+        let now = i64::try_from(self.latest_time).unwrap_or(i64::MAX);
         loop {
-            rest.lacks.fill(&mut step, &core.topology.map());
+            let is_outdated =
+                rest.lacks.fill(&mut step, &core.topology.map(), now) && not_created.is_empty();
             let left = rest.lacks.len() + step.len();
-            if left * 2 <= lacked {
+            if is_outdated || left * 2 <= lacked {
                 lacked = left;
                 let map = core.topology.map();
-                let now = self.send_known(&map, database, policy, Some(&rest.rows)).await;
-                (rest.rows, rest.held) = (now.rows, now.held);
-            }
-            if step.len() == 0 {
-                return not_created;
+                let unsent = self.send_known(&map, database, policy, Some(&rest.rows)).await;
+                if is_outdated || left == 0 {
+                    *rest = unsent;
+                    return not_created;
+                }
+                (rest.rows, rest.held) = (unsent.rows, unsent.held);
             }
             let question = if left < heard {
                 match core.metadata_requests.begin(rest.lacks.names(&step, &core.topology.map())) {
@@ -120,18 +148,16 @@ impl Call<'_> {
         }
     }
 
-    /// Fails the rows that still lack metadata: rows without a group with the error for groups, and the other rows with
-    /// the error for fields.
-    pub(super) async fn give_up(&mut self, mut rest: Rest, not_created: NotCreated) {
+    /// Fails the rows that still lack metadata. Those that have their group get the error for fields.
+    async fn give_up(&mut self, mut rest: Rest, fields: Option<Refusal>) {
         let map = self.core.topology.map();
         // After any other code, a spool would send the failed rows later, with the same version.
-        if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = not_created.fields
-        {
+        if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = fields {
             self.release_held(&mut rest, &map).await;
         }
         let has_group = |time| !rest.lacks.lacks_group(&map, time);
         let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
-        for (rows, refusal) in [(groupless, not_created.groups), (others, not_created.fields)] {
+        for (rows, refusal) in [(groupless, None), (others, fields)] {
             // Without a refusal, the metadata was created and then dropped again.
             let (code, detail) = refusal.unwrap_or_else(|| {
                 let detail = "the database or policy changed during the write";
@@ -163,21 +189,13 @@ impl Call<'_> {
     }
 
     /// Proposes the commands of one step, and returns why some items were not created. After a failed command, no
-    /// further items of its kind are requested.
+    /// further items of its kind are requested. Without all groups, no further fields are.
     async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
         let Step { fields, times } = step;
         let counts = (fields.len(), times.len());
         self.notes.add(|| Note::MetaAsked { fields: counts.0, groups: counts.1 });
         let begun = Instant::now();
         let mut not_created = NotCreated::default();
-        if !fields.is_empty()
-            && let Err(refusal) =
-                self.register((lacks.database, lacks.policy), fields, &mut not_created.fields).await
-        {
-            lacks.fields.clear();
-            note(&mut not_created.fields, refusal);
-        }
-        // Rows that need only groups can still go.
         if !times.is_empty() {
             let change = Change::CreateGroups { policy: lacks.policy, times };
             match self.propose(change).await {
@@ -190,6 +208,20 @@ impl Call<'_> {
                     not_created.groups = Some(self.why_no_groups(error, begun));
                 }
             }
+        }
+        if let Some((code, detail)) = &not_created.groups {
+            lacks.fields.clear();
+            // The rows of these groups may be sent again, so later rows must not choose the types in their place.
+            // Only a lack of nodes lasts, and yet lets fields be registered.
+            if code.class() != Class::Never && *code != Code::NoNodes {
+                not_created.fields = Some((*code, detail.clone()));
+            }
+        } else if !fields.is_empty()
+            && let Err(refusal) =
+                self.register((lacks.database, lacks.policy), fields, &mut not_created.fields).await
+        {
+            lacks.fields.clear();
+            note(&mut not_created.fields, refusal);
         }
         let refused =
             not_created.fields.as_ref().or(not_created.groups.as_ref()).map(|(code, _)| *code);
@@ -250,7 +282,7 @@ impl Call<'_> {
 }
 
 impl NotCreated {
-    pub(super) const fn is_empty(&self) -> bool {
+    const fn is_empty(&self) -> bool {
         self.fields.is_none() && self.groups.is_none()
     }
 
@@ -308,11 +340,10 @@ impl Missing {
         ))
     }
 
-    fn lacks_field(&self, map: &ClusterMap, new: &NewField) -> bool {
-        let known = map.database(self.database);
-        known.is_none_or(|known| {
-            map.schema(known, self.policy).field(&new.measurement, &new.field).is_none()
-        })
+    /// The type that a map has for this field.
+    fn kind_of(&self, map: &ClusterMap, new: &NewField) -> Option<FieldType> {
+        let schema = map.schema(map.database(self.database)?, self.policy);
+        schema.field(&new.measurement, &new.field).map(|known| known.kind)
     }
 
     fn lacks_group(&self, map: &ClusterMap, time: i64) -> bool {
@@ -320,21 +351,10 @@ impl Missing {
         policy.is_none_or(|policy| policy.group_at(time).is_none())
     }
 
-    /// Removes the items that now exist from a step, and refills it up to the limits of a command.
-    fn fill(&mut self, step: &mut Step, map: &ClusterMap) {
-        step.fields.retain(|new| self.lacks_field(map, new));
+    /// Removes the items that now exist from a step, and refills it up to the limits of a command. Returns whether a field
+    /// exists with another type than was chosen.
+    fn fill(&mut self, step: &mut Step, map: &ClusterMap, now: i64) -> bool {
         step.times.retain(|time| self.lacks_group(map, *time));
-        let length = |new: &NewField| new.measurement.len() + new.field.len();
-        let mut bytes: usize = step.fields.iter().map(length).sum();
-        while let Some(new) = self.fields.front()
-            && (step.fields.is_empty() || bytes + length(new) <= STEP_BYTES)
-        {
-            let wanted = self.lacks_field(map, new);
-            if let Some(new) = self.fields.pop_front().filter(|_| wanted) {
-                bytes += length(&new);
-                step.fields.push(new);
-            }
-        }
         while step.times.len() < MAX_NEW_GROUPS
             && let Some(time) = self.times.pop_front()
         {
@@ -342,6 +362,26 @@ impl Missing {
                 step.times.push(time);
             }
         }
+        // A group in the future may still be refused.
+        if self.times.back().is_some_and(|last| *last > now) {
+            return false;
+        }
+        let (mut asked, mut bytes, mut differs) =
+            (mem::take(&mut step.fields).into_iter(), 0, false);
+        while let Some(new) = asked.next().or_else(|| self.fields.pop_front()) {
+            if let Some(kind) = self.kind_of(map, &new) {
+                differs |= kind != new.kind;
+                continue;
+            }
+            bytes += new.measurement.len() + new.field.len();
+            if bytes > STEP_BYTES && !step.fields.is_empty() {
+                // The fields that the step had before have fitted, so this one has come from the queue.
+                self.fields.push_front(new);
+                break;
+            }
+            step.fields.push(new);
+        }
+        differs
     }
 
     /// The items of a step, in the form that identifies identical requests of other writes.

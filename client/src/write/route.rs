@@ -4,11 +4,12 @@
 //! that are dropped, refused or waiting for metadata.
 //!
 //! Invariants: each row has exactly one fate. A row with one conflicting field is refused as a whole, before any of it
-//! is sent. Only the row's time, the given time and the policy decide whether a row is dropped.
+//! is sent. Only the row's time, the given time and the policy decide whether a row is dropped. Only rows that wait ask for
+//! new fields.
 //!
 //! Rows of one series and time wait together, because only within one part does the later row win.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use quorate_protocol::{
     batch::{Batch, MeasurementBuilder},
@@ -19,7 +20,7 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::{dropped_fields::Drops, rows::with_duplicates};
+use super::{dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::Dropped,
@@ -84,8 +85,7 @@ pub(crate) fn route(
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|it| !it.1.is_empty())
     {
-        let fates =
-            fates((database, policy, schema), measurement, index, drops, only, &mut router.out);
+        let fates = fates((database, policy, schema), measurement, index, drops, only, &mut router);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -112,7 +112,7 @@ fn fates(
     index: usize,
     drops: &Drops,
     only: Option<&Selection>,
-    out: &mut Routed,
+    router: &mut Router<'_>,
 ) -> Option<Vec<Fate>> {
     let known = schema.measurement(measurement.name());
     // A policy without a list of its own sees the entry of its database. The field may then belong to another policy.
@@ -123,7 +123,8 @@ fn fates(
     };
     let is_wanted =
         |row: usize| only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
-    let mut new_names = HashSet::new();
+    let id = |row: usize| RowId { measurement: index as u32, row: row as u32 };
+    let mut new = Vec::new();
     let mut fates: Option<Vec<Fate>> = None;
     let columns = measurement.columns().iter().filter(|column| !column.is_empty());
     for column in columns.filter(|column| !drops.has(measurement.name(), column.name())) {
@@ -141,43 +142,38 @@ fn fates(
             }
             fates[row] = fate;
             if fate == Fate::Refused && is_wanted(row) {
-                rows.push(RowId { measurement: index as u32, row: row as u32 });
+                rows.push(id(row));
             }
         }
         match field {
-            Some(field) if !rows.is_empty() => out.refused.push(FailedRows {
-                rows,
-                shard: None,
-                code: Code::TypeConflict,
-                certainty: Certainty::Definite,
-                detail: conflict(
-                    (database, policy, is_shared()),
-                    measurement,
-                    field,
-                    column.kind(),
-                ),
-            }),
-            Some(_) => {}
-            None => {
-                let new = NewField {
-                    measurement: measurement.name().clone(),
-                    field: column.name().clone(),
-                    kind: column.kind(),
-                };
-                // Register the first type in the batch. Rows with another type then fail with a conflict.
-                if new_names.insert(&column.name()[..]) {
-                    out.new_fields.push(new);
-                }
+            Some(field) if !rows.is_empty() => {
+                let of = (database, policy, is_shared());
+                let detail = conflict(of, measurement, field, column.kind());
+                router.refuse(rows, (Code::TypeConflict, detail));
             }
+            Some(_) => {}
+            None => new.push(column),
         }
     }
     let mut fates = fates?;
+    if !new.is_empty() {
+        let waits = measurement.rows().enumerate().map(|(row, (.., time))| {
+            fates[row] == Fate::Wait && is_wanted(row) && !router.is_dropped(time)
+        });
+        let known = known.map_or(0, |known| known.fields.len());
+        let choice = choose(measurement, &new, known, waits.collect());
+        router.out.new_fields.extend(choice.fields);
+        for (fault, rows) in choice.refused {
+            rows.iter().for_each(|row| fates[*row] = Fate::Refused);
+            router.refuse(rows.into_iter().map(id).collect(), fault.reason());
+        }
+    }
     if fates.contains(&Fate::Go) {
         let waiting = (0..fates.len()).filter(|row| fates[*row] == Fate::Wait && is_wanted(*row));
         for row in with_duplicates(measurement, waiting) {
             if fates[row] == Fate::Go {
                 fates[row] = Fate::Wait;
-                out.held.push(RowId { measurement: index as u32, row: row as u32 });
+                router.out.held.push(id(row));
             }
         }
     }
@@ -261,6 +257,11 @@ impl Router<'_> {
         // Rows are counted in u32.
         self.out.shards[at].selection[index].extend(0..measurement.len() as u32);
         true
+    }
+
+    fn refuse(&mut self, rows: Vec<RowId>, (code, detail): (Code, String)) {
+        let certainty = Certainty::Definite;
+        self.out.refused.push(FailedRows { rows, shard: None, code, certainty, detail });
     }
 
     fn is_dropped(&self, time: i64) -> bool {
@@ -434,6 +435,20 @@ mod tests {
         assert_eq!(routed.refused[0].code, Code::TypeConflict);
         assert_eq!(routed.refused[0].rows, vec![RowId { measurement: 0, row: 1 }]);
         assert!(routed.dropped.is_none());
+    }
+
+    #[test]
+    fn a_row_that_is_refused_dropped_or_not_selected_asks_for_no_field() {
+        let database = database(100);
+        let mut batch = batch(&[("a", "g", Value::Integer(1), 49)]);
+        let point = |value: Value| Point::builder("m").field("f", value);
+        batch.push(&point(Value::Integer(1)).field("g", true).field("h", true).at(50).unwrap());
+        batch.push(&point(Value::Float(1.0)).field("i", true).at(51).unwrap());
+        batch.push(&point(Value::Float(1.0)).field("g", 1.0).at(52).unwrap());
+        let (of, only) = ((&database, database.schema()), vec![vec![0, 1, 3]]);
+        let routed = route(of, &database.policies[0], &batch, 150, &Drops::default(), Some(&only));
+        let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
+        assert_eq!((routed.new_fields, routed.waiting), (vec![new], vec![vec![3]]));
     }
 
     #[test]
