@@ -9,6 +9,7 @@ pub(crate) mod backlog;
 mod clock_check;
 pub(crate) mod cluster;
 mod connection_check;
+pub(crate) mod field_claims;
 mod health;
 mod hedge;
 mod lockout;
@@ -43,6 +44,7 @@ use self::{
     clock_check::ClockCheck,
     cluster::{lineage::Lineage, topology::Topology},
     connection_check::ClientGreeter,
+    field_claims::FieldClaims,
     lockout::Lockout,
     metadata_requests::MetadataRequests,
     probes::Probes,
@@ -68,6 +70,8 @@ pub(crate) struct Core {
     pub(crate) foreign_seeds: OnceLock<Vec<String>>,
     /// Metadata requests in progress, so that concurrent writes ask for a new field or group only once.
     pub(crate) metadata_requests: MetadataRequests,
+    /// The types that writes have for new fields, so that the earliest write registers its own.
+    pub(crate) field_claims: FieldClaims,
     pub(crate) versions: Arc<Versions>,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
@@ -126,6 +130,7 @@ impl Core {
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),
+            field_claims: FieldClaims::default(),
             spare: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
             refusals: Refusals::default(),
             probes: Probes::default(),

@@ -160,6 +160,7 @@ impl Store {
         written: &mut Written,
     ) -> Result<(), Refusal> {
         if is_small(batch, self.config.shared_points)
+            && !has_mixed_fields(batch)
             && let Some(writer) = self.writer(to)
         {
             return self.share(&writer, to, batch, deadline, written).await;
@@ -321,6 +322,12 @@ fn point_bytes(batch: &Batch) -> Option<usize> {
         }
     }
     Some(bytes)
+}
+
+/// Whether a batch has two types for a field. The earlier line must then fix the type, and a writer keeps no order between
+/// the points of different shards.
+fn has_mixed_fields(batch: &Batch) -> bool {
+    batch.measurements().iter().any(|measurement| measurement.has_mixed_fields())
 }
 
 /// Whether a batch is small enough to share a writer with other requests.

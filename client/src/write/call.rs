@@ -40,6 +40,7 @@ use crate::{
     config::WriteOptions,
     core::{
         Core, cluster,
+        field_claims::Claim,
         versions::{Reported, Ticket},
     },
     error::{Certainty, Error, FailedRows, RowId, WriteError},
@@ -118,6 +119,8 @@ pub(super) struct Call<'a> {
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
+    /// The new fields of the rows that are being sent.
+    pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
 }
@@ -148,6 +151,7 @@ impl<'a> Call<'a> {
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             drops: Drops::default(),
+            claim: None,
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
             }),
@@ -288,6 +292,7 @@ impl<'a> Call<'a> {
             // The box keeps the future of every write small.
             Box::pin(self.complete_all(rest)).await;
         }
+        self.claim = None;
     }
 
     /// Like [`Self::send_ready`], but fails the rows that this map refuses.
@@ -382,24 +387,23 @@ impl<'a> Call<'a> {
     }
 
     fn route(
-        &self,
+        &mut self,
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
         only: Option<&Selection>,
     ) -> Routed {
         let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
-        match found {
-            Some((database, policy)) => route(
-                (database, map.schema(database, policy.id)),
-                policy,
-                self.batch,
-                self.latest_time,
-                &self.drops,
-                only,
-            ),
-            None => Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() },
+        let Some((database, policy)) = found else {
+            return Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() };
+        };
+        let schema = map.schema(database, policy.id);
+        let routed =
+            route((database, schema), policy, self.batch, self.latest_time, &self.drops, only);
+        if !routed.new_fields.is_empty() && self.claim.is_none() {
+            self.claim_fields(schema, policy.id);
         }
+        routed
     }
 
     /// Encodes and starts the parts of these shards.

@@ -7,6 +7,7 @@
 //! - A row whose group is refused registers no field. So groups are created first, and the fields are chosen again after a
 //!   refusal, or if another write has given one of them another type.
 //! - Each command creates as much as it may, and the write proposes as many commands as it needs.
+//! - A write waits for the client's earlier writes that have another type for one of its new fields.
 //! - A write waits for another write's request for the same metadata, as long as that wait makes progress.
 //! - Rows are routed again each time half of the missing metadata has arrived, so the work stays proportional to the
 //!   rows.
@@ -18,7 +19,7 @@ use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS, NewField, Outcome},
     code::{Class, Code},
     id::{DatabaseId, PolicyId},
-    map::ClusterMap,
+    map::{ClusterMap, Schema},
     message::Proposed,
     name::shell_word,
     schema::FieldType,
@@ -81,9 +82,36 @@ struct NotCreated {
 }
 
 impl Call<'_> {
+    /// Tells the client's later writes which types the batch has for the fields that a policy lacks.
+    pub(super) fn claim_fields(&mut self, schema: Schema<'_>, policy: PolicyId) {
+        let mut fields = Vec::new();
+        for measurement in self.batch.measurements() {
+            let name = measurement.name();
+            for column in measurement.columns().iter().filter(|column| !column.is_empty()) {
+                if schema.field(name, column.name()).is_none() {
+                    let field = MissingItem::Field(policy, name.clone(), column.name().clone());
+                    fields.push((field, column.kind()));
+                }
+            }
+        }
+        let (core, ticket) = (self.core, self.ticket.as_ref().map(|ticket| ticket.number()));
+        self.claim = Some(core.field_claims.claim((ticket, self.version), fields));
+    }
+
+    /// Lets earlier writes register their types first, for at most half of the remaining time.
+    async fn wait_for_rivals(&self) {
+        let (Some(claim), begun) = (&self.claim, Instant::now()) else { return };
+        if timeout_at(self.halfway_deadline(), claim.after_rivals()).await.unwrap_or(true) {
+            let took = begun.elapsed();
+            self.notes.add(|| Note::MetaAwaited { took });
+            count("awaited", begun);
+        }
+    }
+
     /// Creates the metadata that these rows need, and sends or fails all of them. The loop ends because each further
     /// round has fewer rows.
     pub(super) async fn complete_all(&mut self, mut rest: Rest) {
+        self.wait_for_rivals().await;
         while rest.count() > 0 {
             let rows = rest.count();
             let mut not_created = self.complete(&mut rest).await;

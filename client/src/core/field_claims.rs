@@ -1,0 +1,120 @@
+//! Orders the writes of one client that disagree on the type of a new field. The batches of a request or a file are in
+//! flight together, and the earliest line must still fix the type.
+//!
+//! Invariants: a write waits only for earlier writes, and only for those that have another type for one of its new
+//! fields. A claim ends when it is dropped, so no write waits for an abandoned one.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use quorate_protocol::{id::Version, schema::FieldType};
+use tokio::sync::watch;
+
+use super::metadata_requests::MissingItem;
+
+/// The ticket of a write, its version, and the number of its claim. A write without a ticket has begun earlier, and is
+/// being sent again.
+type Turn = (Option<u64>, Version, u64);
+
+type Claims = BTreeMap<(MissingItem, FieldType, Turn), watch::Receiver<()>>;
+
+/// The new fields of all writes that have yet to register theirs.
+#[derive(Debug, Default)]
+pub(crate) struct FieldClaims {
+    claims: Mutex<Claims>,
+    count: AtomicU64,
+}
+
+/// The new fields of one write, with each type that it has for them.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    all: &'a FieldClaims,
+    turn: Turn,
+    fields: Vec<(MissingItem, FieldType)>,
+    _over: watch::Sender<()>,
+}
+
+impl FieldClaims {
+    fn lock(&self) -> MutexGuard<'_, Claims> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn claim(
+        &self,
+        (ticket, version): (Option<u64>, Version),
+        fields: Vec<(MissingItem, FieldType)>,
+    ) -> Claim<'_> {
+        let turn = (ticket, version, self.count.fetch_add(1, Ordering::Relaxed));
+        let (over, end) = watch::channel(());
+        let entries =
+            fields.iter().map(|(field, kind)| ((field.clone(), *kind, turn), end.clone()));
+        self.lock().extend(entries);
+        Claim { all: self, turn, fields, _over: over }
+    }
+}
+
+impl Claim<'_> {
+    /// Waits until no earlier write has another type for one of these fields. Returns whether there was such a write.
+    pub(crate) async fn after_rivals(&self) -> bool {
+        let mut has_waited = false;
+        for (field, kind) in &self.fields {
+            while let Some(mut rival) = self.rival(field, *kind) {
+                has_waited = true;
+                while rival.changed().await.is_ok() {}
+            }
+        }
+        has_waited
+    }
+
+    fn rival(&self, field: &MissingItem, own: FieldType) -> Option<watch::Receiver<()>> {
+        let claims = self.all.lock();
+        let mut others = (0..=u8::MAX).map_while(FieldType::from_u8).filter(|kind| *kind != own);
+        others.find_map(|kind| {
+            let key = |turn: Turn| (field.clone(), kind, turn);
+            let mut earlier = claims.range(key((None, Version(0), 0))..key(self.turn));
+            earlier.next().map(|(_, end)| end.clone())
+        })
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut claims = self.all.lock();
+        for (field, kind) in self.fields.drain(..) {
+            claims.remove(&(field, kind, self.turn));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use quorate_protocol::id::PolicyId;
+
+    use super::*;
+
+    #[test]
+    fn a_write_waits_only_for_earlier_ones_with_another_type() {
+        let all = FieldClaims::default();
+        let claim = |ticket: u64, name: &'static str, kind: FieldType| {
+            let field = MissingItem::Field(PolicyId(1), "m".into(), name.into());
+            all.claim((Some(ticket), Version(1)), vec![(field, kind)])
+        };
+        let is_free = |claim: &Claim<'_>| claim.after_rivals().now_or_never().is_some();
+        let late = claim(4, "a", FieldType::String);
+        let first = claim(1, "a", FieldType::Float);
+        let (same, other) = (claim(2, "a", FieldType::Float), claim(3, "b", FieldType::String));
+        assert_eq!([&first, &same, &other, &late].map(is_free), [true, true, true, false]);
+        drop(same);
+        assert!(!is_free(&late));
+        drop(first);
+        assert!(is_free(&late));
+        drop((other, late));
+        assert!(all.lock().is_empty());
+    }
+}
