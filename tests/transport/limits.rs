@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, ShardId},
     message::{MetaGet, Scan},
 };
-use quorate_tests::harness::net::SimNet;
+use quorate_tests::harness::net::{SimNet, Uplink};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -166,6 +166,19 @@ fn who_sends_slowly_but_steadily_is_served() {
             send.write_all(piece).await.unwrap();
         }
         assert_eq!(reader.next().await.unwrap().unwrap().payload.len(), 20_000);
+    });
+}
+
+/// The reader renews its window of 1 MiB in steps that take this link 13 s.
+#[test]
+fn a_reader_that_takes_all_that_its_slow_link_carries_is_served() {
+    simulate(70, async |net| {
+        let node = node(&net, 1, LimitsConfig::default());
+        net.set_uplink(host(199), Uplink::new(80_000, 20));
+        let (_raw, mut send, mut reader) = Raw::welcomed(&net, &node).await;
+        let get = MetaGet { after: MetaIndex(1_300_000) };
+        send.write_all(&bytes(&Frame::new(1, &get, Bytes::new()).unwrap())).await.unwrap();
+        assert_eq!(reader.next().await.unwrap().unwrap().payload.len(), 1_300_000);
     });
 }
 

@@ -381,7 +381,7 @@ async fn write(
                 writer.set_priority(class.priority());
             }
             frames.extend(answers.iter().map(|answer: &Answer| answer.frame.clone()));
-            if let Err(error) = writer.write_at(&frames, pace).await {
+            if let Err(error) = writer.write_over(&frames, pace, Some(&session.quic)).await {
                 if matches!(error, StreamError::Stalled { .. }) {
                     let reason = format!("answers are not taken: {error} (stall_ms)");
                     session.violated(Close::Overloaded, "stalled", &reason);

@@ -256,8 +256,10 @@ pub enum Lost {
         /// The reason that the peer gave.
         reason: String,
     },
-    /// The peer restarted and does not know the connection any more.
-    #[error("the peer has forgotten the connection; it was restarted")]
+    /// The peer does not know the connection any more. It has restarted, or its close frame was lost.
+    #[error(
+        "the peer has forgotten the connection; its log says whether it closed the connection or restarted"
+    )]
     Reset,
     /// The peer broke the protocol.
     #[error("the peer broke the protocol: {0}")]

@@ -19,6 +19,11 @@ use tokio_util::codec::Decoder;
 const CHUNKS: usize = 32;
 /// Payloads up to this size are copied next to their header; larger ones are sent in place.
 const INLINE: usize = 4096;
+/// How often in a period of its [`Pace`] a writer that has to wait looks at what its connection has delivered.
+const LOOKS: u32 = 4;
+/// A stream whose peer reads it takes more bytes before its connection has delivered so many. A peer renews the window of
+/// a stream in steps of 128 KiB, and up to 64 streams share a connection.
+const MAX_DELIVERED: u64 = 8 << 20;
 
 /// The application error code of an abandoned stream.
 #[must_use]
@@ -128,6 +133,33 @@ impl Progress {
     #[must_use]
     pub const fn stalled(&self) -> StreamError {
         StreamError::Stalled { bytes: self.pace.bytes, within: self.pace.within }
+    }
+}
+
+/// Counts the bytes that a connection delivers while one of its streams takes none.
+#[derive(Debug, Default)]
+struct Delivered {
+    /// The connection's numbers of bytes and of stream frames at the last look.
+    last: Option<(u64, u64)>,
+    /// The bytes that have counted since the stream last took any.
+    counted: u64,
+}
+
+impl Delivered {
+    /// The bytes that count since the last look. quinn does not report acknowledged bytes. They are those that were sent and
+    /// not lost, apart from at most one congestion window.
+    fn look(&mut self, quic: &quinn::Connection) -> usize {
+        let stats = quic.stats();
+        let bytes = stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes);
+        let new = match self.last.replace((bytes, stats.frame_tx.stream)) {
+            // Signs of life and acknowledgements alone are no progress.
+            Some((before, frames)) if stats.frame_tx.stream > frames => {
+                bytes.saturating_sub(before)
+            }
+            _ => 0,
+        };
+        self.counted = self.counted.saturating_add(new);
+        if self.counted <= MAX_DELIVERED { new as usize } else { 0 }
     }
 }
 
@@ -274,15 +306,42 @@ impl FrameWriter {
     /// # Errors
     /// As [`Self::write`], and [`StreamError::Stalled`].
     pub async fn write_at(&mut self, frames: &[Frame], pace: Pace) -> Result<(), StreamError> {
+        self.write_over(frames, pace, None).await
+    }
+
+    /// Like [`Self::write_at`], but what the stream's connection `quic` delivers counts too. On a slow link, a peer that
+    /// reads all it gets may not renew the stream's window for many periods.
+    ///
+    /// # Errors
+    /// As [`Self::write_at`].
+    #[doc(hidden)]
+    pub async fn write_over(
+        &mut self,
+        frames: &[Frame],
+        pace: Pace,
+        quic: Option<&quinn::Connection>,
+    ) -> Result<(), StreamError> {
         let mut chunks = self.chunks(frames)?;
         let mut left = &mut chunks[..];
-        let mut progress = pace.begin();
+        let (mut progress, mut delivered) = (pace.begin(), Delivered::default());
+        let mut look = Instant::now() + pace.within / LOOKS;
         self.whole = false;
         while !left.is_empty() {
-            let written = timeout_at(progress.until(), self.stream.write_chunks(left)).await;
-            let written = written.map_err(|_| progress.stalled())??;
-            progress.moved(written.bytes);
-            left = &mut left[written.chunks..];
+            let written =
+                timeout_at(look.min(progress.until()), self.stream.write_chunks(left)).await;
+            if let Ok(written) = written {
+                let written = written?;
+                progress.moved(written.bytes);
+                delivered.counted = 0;
+                left = &mut left[written.chunks..];
+                continue;
+            }
+            progress.moved(quic.map_or(0, |quic| delivered.look(quic)));
+            let now = Instant::now();
+            if now >= progress.until() {
+                return Err(progress.stalled());
+            }
+            look = now + pace.within / LOOKS;
         }
         self.whole = true;
         Ok(())
