@@ -208,7 +208,8 @@ impl Client {
     /// later write, and rows that have arrived meanwhile are not duplicated. `options.version` is not used.
     ///
     /// # Errors
-    /// As [`Self::write`]. Rows that were refused permanently are refused again.
+    /// As [`Self::write`]. Rows that were refused permanently are refused again while the cause lasts, and always if
+    /// another row of their series and time was not refused.
     /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
     #[boxed]
     pub async fn resend(

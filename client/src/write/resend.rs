@@ -1,18 +1,22 @@
 //! Sends the rows of a write that did not reach their level again.
 //!
 //! Invariants: only the failed rows are sent, with the version of the first attempt. A failed row that the batch lacks
-//! causes an error, and is never skipped silently.
+//! causes an error, and is never skipped silently. A row that was refused for good stays refused if another row of its
+//! series and time may be stored: both have one version, so the larger value would win instead of the later one.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
-use quorate_protocol::{batch::Batch, code::Code};
+use quorate_protocol::{
+    batch::Batch,
+    code::{Class, Code},
+};
 
+use super::{Call, Full, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
     core::Core,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
-    write::{self, Full, selection},
 };
 
 /// Sends the failed rows of a write again, with the version of the first attempt.
@@ -46,10 +50,36 @@ pub(crate) async fn resend(
         };
         return Err(WriteError { receipt: Box::new(receipt), failed: vec![failed] });
     }
-    let rows: Vec<RowId> = failed.rows().collect();
+    let kept = stay_refused(batch, &failed.failed);
+    let rows: Vec<RowId> = failed.rows().filter(|row| !kept.contains(row)).collect();
     let only = selection(batch, rows.iter());
     let options = WriteOptions { version: Some(version), ..options.clone() };
-    write::write(core, database, batch, Some(&only), &options, Full::Wait).await
+    let mut call = Call::new(core, database, batch, Some(&only), &options, Full::Wait);
+    for failure in &failed.failed {
+        let rows = Vec::from_iter(failure.rows.iter().copied().filter(|row| kept.contains(row)));
+        if !rows.is_empty() {
+            call.outcomes.failed.push(FailedRows { rows, ..failure.clone() });
+        }
+    }
+    call.reported(database, Some(&only), &options).await
+}
+
+/// The rows that were refused for good, and have the series and time of a row that was not.
+fn stay_refused(batch: &Batch, failed: &[FailedRows]) -> HashSet<RowId> {
+    let for_good = failed.iter().filter(|failed| failed.code.class() == Class::Never);
+    let refused = selection(batch, for_good.flat_map(|failed| &failed.rows));
+    let mut kept = HashSet::new();
+    for ((at, measurement), rows) in (0_u32..).zip(batch.measurements()).zip(&refused) {
+        if rows.is_empty() {
+            continue;
+        }
+        // Rows are counted in u32.
+        let is_refused = |row: &usize| rows.binary_search(&(*row as u32)).is_ok();
+        let others = (0..measurement.len()).filter(|row| !is_refused(row));
+        let found = with_duplicates(measurement, others).into_iter().filter(is_refused);
+        kept.extend(found.map(|row| RowId { measurement: at, row: row as u32 }));
+    }
+    kept
 }
 
 fn has(batch: &Batch, row: RowId) -> bool {
