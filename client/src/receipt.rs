@@ -12,8 +12,8 @@ use quorate_protocol::{
     id::{BatchId, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
-use self::copy_progress::CopyTracker;
-use crate::history::WriteHistory;
+use self::copy_progress::{CopyTracker, Record};
+use crate::{core::versions::ShardVersions, history::WriteHistory};
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +92,8 @@ pub struct PartReceipt {
     pub copies: Vec<OwnerCopy>,
     /// What became of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
+    /// See [`Receipt::split`].
+    pub(crate) split: Option<Box<ShardVersions>>,
 }
 
 /// Points that the client left out because they were already past their policy's retention.
@@ -125,7 +127,8 @@ impl Dropped {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Receipt {
     /// The version of its rows. If some took a new version to win over an earlier write, this is the highest. In a
-    /// [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again.
+    /// [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again. If that
+    /// differs between shards, this is the lowest, and [`Client::resend`](crate::Client::resend) knows the others.
     pub version: Version,
     /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,
@@ -140,6 +143,36 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// The versions with which the failed rows are sent again, if they differ between shards. The first part has them,
+    /// because applications can construct a receipt, so it cannot get a private field.
+    pub(crate) fn split(&self) -> Option<&ShardVersions> {
+        self.parts.first()?.split.as_deref()
+    }
+
+    /// Sets [`Self::split`]. A write that has sent nothing gets a part without rows for that.
+    pub(crate) fn set_split(&mut self, versions: ShardVersions) {
+        let split = Some(Box::new(versions));
+        match self.parts.first_mut() {
+            Some(first) => first.split = split,
+            None => self.parts.push(PartReceipt {
+                batch: BatchId(0),
+                shard: ShardId(0),
+                rows: 0,
+                reached: false,
+                copies: Vec::new(),
+                tracker: Record::new(0).tracker((0, 0)),
+                split,
+            }),
+        }
+    }
+
+    /// The highest version that the write has in any shard.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn highest_version(&self) -> Version {
+        self.split().map_or(self.version, |versions| versions.highest)
+    }
+
     /// Rows that reached the level.
     #[must_use]
     pub fn rows(&self) -> usize {
@@ -205,7 +238,6 @@ impl fmt::Debug for Receipt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::receipt::copy_progress::Record;
 
     #[test]
     fn a_receipt_is_one_line() {
@@ -220,6 +252,7 @@ mod tests {
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
             tracker: Record::new(3).tracker((0, 0)),
+            split: None,
         };
         let mut receipt = Receipt {
             version: Version(7),

@@ -37,8 +37,8 @@ use quorate_protocol::{
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
-pub(crate) use self::renewal::Renewal;
 use self::{order::Order, reading::Reading};
+pub(crate) use self::{order::ShardVersions, renewal::Renewal};
 use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
@@ -139,8 +139,18 @@ impl Ticket {
     pub(crate) fn version_for_resend(&self, error: &WriteError) -> Option<Version> {
         let retryable = error.failed.iter().filter(|failed| failed.code.class() != Class::Never);
         let lowest = retryable.map(|failed| self.hand_over(failed.shard)).min();
-        lowest.filter(|_| error.failed.iter().all(|failed| failed.code != Code::Deleted))
+        lowest.filter(|_| may_rise(error))
     }
+
+    /// The versions for a resend, if they differ between shards. The lowest one would lose against the earlier writes
+    /// that were raised in the other shards.
+    pub(crate) fn split_for_resend(&self, error: &WriteError) -> Option<ShardVersions> {
+        self.versions.order().split(self.number).filter(|_| may_rise(error))
+    }
+}
+
+fn may_rise(error: &WriteError) -> bool {
+    error.failed.iter().all(|failed| failed.code != Code::Deleted)
 }
 
 impl Drop for Ticket {

@@ -416,13 +416,15 @@ impl<'a> Call<'a> {
     ) {
         let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
         for shard in shards {
+            let version =
+                self.outcomes.split.as_ref().map_or(self.version, |it| it.of(Some(shard.shard)));
             let pieces = narrow(self.batch, shard.selection).into_iter();
             let most = self.core.config.max_part_rows;
             let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
             while let Some(selection) = todo.pop() {
                 let header = PartHeader {
                     batch: self.core.next_batch_id(),
-                    version: self.version,
+                    version,
                     meta_index: map.index,
                     database,
                     policy,
@@ -468,8 +470,8 @@ impl<'a> Call<'a> {
                 let (from, to) = time_range(&bytes);
                 let part = Part {
                     batch: header.batch,
-                    version: self.version,
-                    is_ahead: self.core.versions.is_ahead(self.version),
+                    version,
+                    is_ahead: self.core.versions.is_ahead(version),
                     shard: shard.shard,
                     epoch: shard.epoch,
                     meta_index: map.index,

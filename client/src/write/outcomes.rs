@@ -14,7 +14,7 @@ use super::{
     covered::Covered, part::PartResult, refused::Refused, route::Selection, rows::row_ids,
 };
 use crate::{
-    core::versions::Ticket,
+    core::versions::{ShardVersions, Ticket},
     error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
@@ -58,6 +58,8 @@ pub(super) struct Outcomes {
     pub(super) dropped: Option<Dropped>,
     /// The highest version with which a part has reached the level.
     highest: Option<Version>,
+    /// The versions of a resend, if they differ between shards.
+    pub(super) split: Option<ShardVersions>,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
     pub(super) many_groups: Option<String>,
 }
@@ -138,7 +140,7 @@ impl Outcomes {
         level: Level,
         notes: &Notes,
     ) -> Result<Receipt, WriteError> {
-        let Self { parts: ended, mut failed, dropped, highest, many_groups, .. } = self;
+        let Self { parts: ended, mut failed, dropped, highest, split, many_groups, .. } = self;
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
             parts.push(part);
@@ -162,6 +164,9 @@ impl Outcomes {
         let mut error = WriteError { receipt: Box::new(receipt), failed };
         let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
         error.receipt.version = raised.unwrap_or(version);
+        if let Some(split) = ticket.and_then(|ticket| ticket.split_for_resend(&error)).or(split) {
+            error.receipt.set_split(split);
+        }
         Err(error)
     }
 }

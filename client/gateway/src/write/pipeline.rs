@@ -233,7 +233,7 @@ impl UnderWay {
             written.add(rows, &outcome);
             intake.add(written);
             let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
-            raised = raised.max(Some(receipt.version));
+            raised = raised.max(Some(receipt.highest_version()));
             let Err(error) = outcome else { continue };
             if is_stored && Instant::now() >= deadline && intake.stored == 0 {
                 store::passing(&error)?;

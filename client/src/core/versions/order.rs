@@ -24,20 +24,26 @@ const FRESH: u64 = 10_000;
 /// A version binds if nodes would accept it within this many ns, because it may still be on its way to them.
 const UNDER_WAY: u64 = 5_000_000_000;
 
-/// A write whose caller has no result yet.
-struct Open {
-    version: Version,
+/// The versions of one write. They differ if it was raised after a later write had ended in some shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ShardVersions {
+    pub(crate) highest: Version,
     /// The lower versions that it keeps in some shards, ascending. `None` stands for all shards.
     pins: Vec<(Option<ShardId>, Version)>,
-    was_idle: bool,
 }
 
-impl Open {
-    /// Its version in a shard. Without a shard, the lowest of its versions.
-    fn version_in(&self, shard: Option<ShardId>) -> Version {
+impl ShardVersions {
+    /// The version in a shard. Without a shard, the lowest one.
+    pub(crate) fn of(&self, shard: Option<ShardId>) -> Version {
         let applies = |of: Option<ShardId>| of.is_none() || shard.is_none() || of == shard;
-        self.pins.iter().find(|(of, _)| applies(*of)).map_or(self.version, |(_, version)| *version)
+        self.pins.iter().find(|(of, _)| applies(*of)).map_or(self.highest, |(_, version)| *version)
     }
+}
+
+/// A write whose caller has no result yet.
+struct Open {
+    versions: ShardVersions,
+    was_idle: bool,
 }
 
 pub(super) struct Order {
@@ -90,7 +96,8 @@ impl Order {
         let (ticket, version) = (self.tickets, self.clock.next(wall));
         self.leaps.note(Leap { from, to: version, ticket }, self.binding);
         self.tickets += 1;
-        self.open.insert(ticket, Open { version, pins: Vec::new(), was_idle });
+        let versions = ShardVersions { highest: version, pins: Vec::new() };
+        self.open.insert(ticket, Open { versions, was_idle });
         ticket
     }
 
@@ -133,9 +140,9 @@ impl Order {
         let above = floor.max(self.binding).0.saturating_add(1);
         let top = Version(above.saturating_add(end - first).max(earliest));
         let renewal = Renewal { limit, highest, end, top };
-        for (ticket, open) in &mut self.open {
-            let pins = open.pins.iter_mut().map(|(_, version)| version);
-            for version in pins.chain([&mut open.version]) {
+        for (ticket, Open { versions, .. }) in &mut self.open {
+            let pins = versions.pins.iter_mut().map(|(_, version)| version);
+            for version in pins.chain([&mut versions.highest]) {
                 *version = renewal.apply(*ticket, *version);
             }
         }
@@ -153,7 +160,13 @@ impl Order {
     }
 
     pub(super) fn version(&self, ticket: u64, shard: Option<ShardId>) -> Version {
-        self.open.get(&ticket).map_or(self.clock.last(), |open| open.version_in(shard))
+        self.open.get(&ticket).map_or(self.clock.last(), |open| open.versions.of(shard))
+    }
+
+    /// The versions of a write, if they differ between shards.
+    pub(super) fn split(&self, ticket: u64) -> Option<ShardVersions> {
+        let versions = &self.open.get(&ticket)?.versions;
+        (!versions.pins.is_empty()).then(|| versions.clone())
     }
 
     pub(super) fn was_idle(&self, ticket: u64) -> bool {
@@ -220,17 +233,17 @@ impl Order {
         if !self.observe(above, wall) {
             return;
         }
-        for (ticket, open) in self.open.range_mut(first..) {
-            if open.version > above {
+        for (ticket, Open { versions, .. }) in self.open.range_mut(first..) {
+            if versions.highest > above {
                 return;
             }
             for (shard, _) in self.finished.iter().filter(|(_, last)| *last >= ticket) {
-                if open.pins.iter().all(|(pinned, _)| pinned != shard) {
-                    open.pins.push((*shard, open.version));
+                if versions.pins.iter().all(|(pinned, _)| pinned != shard) {
+                    versions.pins.push((*shard, versions.highest));
                 }
             }
             above = Version(above.0.saturating_add(1));
-            open.version = above;
+            versions.highest = above;
             self.binding = self.binding.max(above);
             if self.clock.last() < above {
                 self.clock.next(above.0);
