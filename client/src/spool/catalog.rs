@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use quorate_segment::{
@@ -39,8 +39,8 @@ pub(super) struct Segment {
 #[derive(Debug)]
 pub(crate) enum Direct {
     Stored,
-    /// They are refused for good, for this reason.
-    Refused(String),
+    /// They are refused for good, with one reason for each line.
+    Refused(Vec<Arc<str>>),
 }
 
 /// Receives the end of the writer's own attempt. If the sender is dropped, the spool must send the points.

@@ -116,7 +116,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 /// Appends these rows as canonical lines, and returns their number.
-pub(super) fn write_rows(out: &mut Vec<u8>, batch: &Batch, rows: &Selection) -> u32 {
+fn write_rows(out: &mut Vec<u8>, batch: &Batch, rows: &Selection) -> u32 {
     let mut written = 0;
     for (measurement, rows) in batch.measurements().iter().zip(rows) {
         let mut columns: Vec<&FieldColumn> = measurement.columns().iter().collect();

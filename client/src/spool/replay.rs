@@ -8,7 +8,7 @@ mod refused;
 mod send;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -46,7 +46,11 @@ pub(crate) struct Replay {
     /// The lowest unfinished sequence, as last reported to the store.
     floor: u64,
     in_flight: JoinSet<Delivery>,
-    /// Bytes of lines in flight.
+    /// The place and sequence of each record in flight.
+    sending: BTreeSet<(u64, u64)>,
+    /// Records with refused points, while an earlier record is in flight. No file may have a later line before an earlier one.
+    early: BTreeMap<(u64, u64), Delivery>,
+    /// Bytes of lines in flight and in `early`.
     bytes: usize,
     refusals: Refusals,
     /// Set when a record could not be sent while the writer was closing.
@@ -70,6 +74,8 @@ impl Replay {
             ready: found.first.into(),
             floor: 0,
             in_flight: JoinSet::new(),
+            sending: BTreeSet::new(),
+            early: BTreeMap::new(),
             bytes: 0,
             refusals: Refusals::default(),
             is_over: false,
@@ -130,19 +136,31 @@ impl Replay {
             }
             let Some(next) = self.ready.pop_front() else { return };
             self.bytes += next.entry.lines.len();
+            self.sending.insert((next.place, next.sequence));
             self.in_flight.spawn(send(Arc::clone(&self.sender), next));
         }
     }
 
     /// Handles the result of one record.
     async fn note(&mut self, sent: Delivery) {
-        self.bytes -= sent.bytes;
-        if !sent.has_ended {
-            self.is_over = true;
-        } else if sent.refused.points > 0 {
-            self.refusals.add(sent);
+        let key = (sent.place, sent.sequence);
+        self.sending.remove(&key);
+        if sent.refused.points > 0 {
+            self.early.insert(key, sent);
         } else {
-            self.end([sent]).await;
+            self.bytes -= sent.bytes;
+            if sent.has_ended {
+                self.end([sent]).await;
+            } else {
+                self.is_over = true;
+            }
+        }
+        while let Some(first) = self.early.first_entry()
+            && self.sending.first().is_none_or(|earliest| earliest > first.key())
+        {
+            let sent = first.remove();
+            self.bytes -= sent.bytes;
+            self.refusals.add(sent);
         }
     }
 

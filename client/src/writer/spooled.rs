@@ -12,8 +12,7 @@ use std::{
     },
 };
 
-use futures_util::future::join_all;
-use quorate_protocol::{batch::Batch, code::Code, id::Version};
+use quorate_protocol::{batch::Batch, code::Code, cold::ColdSort, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::timeout_at,
@@ -148,27 +147,25 @@ async fn set_aside(
     store: &Store,
     batch: &Batch,
     (version, ticket): (Version, u64),
-    refused: Vec<(Push, PushError)>,
+    mut refused: Vec<(Push, PushError)>,
 ) {
     let policy = shared.config.options.retention_policy.as_deref();
-    let mut by_reason: BTreeMap<String, Vec<_>> = BTreeMap::new();
-    for (push, error) in refused {
-        by_reason.entry(error.to_string()).or_default().push((push, error));
-    }
-    let keep = |(reason, mut refused): (String, Vec<(Push, PushError)>)| async move {
-        let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
-        let (ended, in_flight) = oneshot::channel();
-        let _ = ended.send(Direct::Refused(reason));
-        let entry = Entry::new(batch, &rows, version, policy);
-        if let Err(why) = store.keep(entry, ticket, Some(in_flight)).await {
-            for (_, error) in &mut refused {
-                error.detail = format!("{}; the point is not saved: {why}", error.detail).into();
-            }
+    // This is the order of the record's lines.
+    refused.cold_sort_by_key(|(push, _)| push.row);
+    let mut known = BTreeMap::<String, Arc<str>>::new();
+    let reasons = Vec::from_iter(refused.iter().map(|(_, error)| {
+        Arc::clone(known.entry(error.to_string()).or_insert_with_key(|it| it.as_str().into()))
+    }));
+    let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
+    let (ended, in_flight) = oneshot::channel();
+    let _ = ended.send(Direct::Refused(reasons));
+    let entry = Entry::new(batch, &rows, version, policy);
+    if let Err(why) = store.keep(entry, ticket, Some(in_flight)).await {
+        for (_, error) in &mut refused {
+            error.detail = format!("{}; the point is not saved: {why}", error.detail).into();
         }
-        refused
-    };
-    let kept = join_all(by_reason.into_iter().map(keep)).await;
-    fail(shared, kept.into_iter().flatten().collect());
+    }
+    fail(shared, refused);
 }
 
 fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p Push>) -> Selection {

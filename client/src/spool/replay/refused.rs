@@ -1,17 +1,21 @@
 //! Collects permanently refused points into a file that an operator can inspect.
 //!
 //! Invariants: no text in a reason changes how the following lines parse, so the corrected file can be written again.
-//! The file is at most one block larger than the records that it frees; otherwise a spool on a full disk could never be
-//! emptied.
+//! Lines of one series and time keep the order in which they were pushed. The file is at most one block larger than the
+//! records that it frees; otherwise a spool on a full disk could never be emptied.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
-use quorate_protocol::cold::ColdSort;
+use quorate_protocol::{batch::Batch, cold::ColdSort};
 use quorate_segment::record;
 use tokio::time::Instant;
 
 use super::send::Delivery;
-use crate::spool::entry::Entry;
+use crate::{error::RowId, spool::entry::Entry};
 
 /// How long refused lines wait for more lines to share their file.
 const LINGER: Duration = Duration::from_secs(1);
@@ -22,30 +26,65 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Bytes of the disk that even a small file takes.
 const BLOCK: usize = 4 << 10;
 
+/// Stands above the lines that cannot be grouped by their reasons.
+const MIXED: &str = "for the reasons above, in their order, because they share series and times";
+
+/// A refused line.
+struct Line {
+    reason: Arc<str>,
+    /// The hash of its series, and its time.
+    point: (u64, i64),
+    text: Vec<u8>,
+}
+
 /// The refused points of a record.
 #[derive(Default)]
 pub(super) struct Refused {
-    /// Each reason, with the lines that were refused for it.
-    lines: Vec<(String, Vec<u8>)>,
+    /// Names the record's policy, unless that is the default one.
+    policy: String,
+    /// In the order of the record.
+    lines: Vec<Line>,
     pub(super) points: u32,
     /// The size of the record on disk.
     record: usize,
 }
 
 impl Refused {
-    pub(super) fn add(&mut self, entry: &Entry, reason: &str, lines: &[u8], points: u32) {
-        let policy = entry.policy.as_ref().map(|policy| format!("in policy {policy}: "));
-        let reason = policy.unwrap_or_default() + reason;
-        // An unbalanced quote could turn the following lines into part of a string.
-        let reason = reason.replace('"', "'").replace(['\n', '\r', '\\'], " ");
-        self.lines.push((reason, lines.to_vec()));
-        self.points += points;
-        self.record = record::total(entry.encoded_len() as u64) as usize;
+    /// The rows of a record's batch that have a reason. `reason_of` is asked once for each row, in their order.
+    pub(super) fn rows(
+        entry: &Entry,
+        batch: &Batch,
+        mut reason_of: impl FnMut(RowId) -> Option<Arc<str>>,
+    ) -> Self {
+        let mut lines = Vec::new();
+        // Each row of a record has a field, and so is a point.
+        for ((measurement, row, series, time), point) in batch.rows_iter().zip(batch.points()) {
+            if let Some(reason) = reason_of(RowId { measurement: measurement as u32, row }) {
+                let mut text = point.to_line();
+                text.push(b'\n');
+                text.shrink_to_fit();
+                lines.push(Line { reason, point: (series, time), text });
+            }
+        }
+        Self::new(entry, lines.len() as u32, lines)
     }
 
-    /// Bytes of the lines and their reasons.
+    /// All lines of a record that does not parse.
+    pub(super) fn whole(entry: &Entry, reason: &str) -> Self {
+        let line = Line { reason: reason.into(), point: (0, 0), text: entry.lines.to_vec() };
+        Self::new(entry, entry.points, vec![line])
+    }
+
+    fn new(entry: &Entry, points: u32, lines: Vec<Line>) -> Self {
+        let policy = entry.policy.as_ref().map(|policy| format!("in policy {policy}: "));
+        let record = record::total(entry.encoded_len() as u64) as usize;
+        Self { policy: policy.unwrap_or_default(), lines, points, record }
+    }
+
+    /// Bytes of the lines and of the first reason. The other lines mostly share it.
     fn bytes(&self) -> usize {
-        self.lines.iter().map(|(reason, lines)| reason.len() + lines.len()).sum()
+        let reason = self.lines.first().map_or(0, |line| line.reason.len());
+        reason + self.lines.iter().map(|line| line.text.len()).sum::<usize>()
     }
 }
 
@@ -90,23 +129,37 @@ impl Refusals {
     /// The content of the file. Each reason appears once, above its lines. If there are many different reasons, they
     /// are truncated.
     pub(super) fn lines(&self) -> Vec<u8> {
-        let mut by_reason: BTreeMap<&str, Vec<&[u8]>> = BTreeMap::new();
-        let mut room = BLOCK;
-        // Answers come in any order, but the later of two equal points must stay the later one.
+        // Records are appended and answered in any order.
         let mut records = Vec::from_iter(&self.records);
-        records.cold_sort_by_key(|sent| sent.sequence);
+        records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
+        let (mut lines, mut room) = (Vec::<(&str, &Line)>::new(), BLOCK);
         for refused in records.into_iter().map(|sent| &sent.refused) {
             room += refused.record;
-            for (reason, lines) in &refused.lines {
-                room = room.saturating_sub(lines.len());
-                by_reason.entry(reason).or_default().push(lines);
-            }
+            lines.extend(refused.lines.iter().map(|line| (refused.policy.as_str(), line)));
         }
-        let limit = (room / by_reason.len().max(1)).saturating_sub("# \n".len());
+        // This has the reason of each series and time, or `None` if its lines have several.
+        let mut shared = HashMap::<(&str, (u64, i64)), Option<&str>>::new();
+        let mut sections = BTreeMap::<(&str, bool, &str), Vec<&[u8]>>::new();
+        for &(policy, line) in &lines {
+            let reason: &str = &line.reason;
+            let known = shared.entry((policy, line.point)).or_insert(Some(reason));
+            *known = known.filter(|known| *known == reason);
+            sections.entry((policy, false, reason)).or_default();
+        }
+        for &(policy, line) in &lines {
+            let reason = shared.get(&(policy, line.point)).copied().flatten();
+            let section = (policy, reason.is_none(), reason.unwrap_or(MIXED));
+            sections.entry(section).or_default().push(&line.text);
+            room = room.saturating_sub(line.text.len());
+        }
+        let limit = (room / sections.len().max(1)).saturating_sub("# \n".len());
         let mut text = Vec::with_capacity(self.bytes);
-        for (reason, lines) in by_reason {
-            text.extend_from_slice(format!("# {}\n", cut(reason, limit)).as_bytes());
-            lines.iter().for_each(|lines| text.extend_from_slice(lines));
+        for ((policy, _, reason), lines) in sections {
+            // An unbalanced quote could turn the following lines into part of a string.
+            let reason =
+                [policy, reason].concat().replace('"', "'").replace(['\n', '\r', '\\'], " ");
+            text.extend_from_slice(format!("# {}\n", cut(&reason, limit)).as_bytes());
+            lines.iter().for_each(|line| text.extend_from_slice(line));
         }
         text
     }
@@ -124,22 +177,19 @@ impl Refusals {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{batch::Batch, id::Version, line, point::Point};
+    use quorate_protocol::{id::Version, line};
 
     use super::*;
 
-    /// Two points that are refused for these reasons.
-    fn refused(reasons: &[&str]) -> Delivery {
-        let mut batch = Batch::new();
-        batch.push(&Point::builder("m").field("v", 1).at(1).unwrap());
-        batch.push(&Point::builder("m").field("v", 2).at(2).unwrap());
-        let entry = Entry::new(&batch, &vec![vec![0, 1]], Version(1), Some("a policy"));
-        let mut refused = Refused::default();
-        for reason in reasons {
-            refused.add(&entry, reason, &entry.lines, entry.points);
-        }
+    /// A record with these lines, which are refused for these reasons.
+    fn refused(place: u64, policy: Option<&str>, lines: &str, reasons: &[&str]) -> Delivery {
+        let (mut batch, mut reasons) = (Batch::new(), reasons.iter().copied().cycle());
+        line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
+        let rows = vec![Vec::from_iter(0..batch.rows() as u32)];
+        let entry = Entry::new(&batch, &rows, Version(1), policy);
+        let refused = Refused::rows(&entry, &batch, |_| reasons.next().map(Arc::from));
         let (points, bytes) = (entry.points, entry.lines.len());
-        Delivery { sequence: 1, points, bytes, has_ended: true, refused }
+        Delivery { sequence: 1, place, points, bytes, has_ended: true, refused }
     }
 
     fn points(text: &[u8]) -> usize {
@@ -152,19 +202,18 @@ mod tests {
     #[test]
     fn reasons_hide_no_lines() {
         let mut refusals = Refusals::default();
-        refusals.add(refused(&["field \"a=\" of \"b,=\\", "two\nlines=\"", "x=1,y=\"\\"]));
-        assert_eq!(points(&refusals.lines()), 6);
+        let reasons = ["field \"a=\" of \"b,=\\", "two\nlines=\"", "x=1,y=\"\\"];
+        refusals.add(refused(1, Some("a policy"), "m v=1 1\nm v=2 2\nm v=3 3", &reasons));
+        assert_eq!(points(&refusals.lines()), 3);
     }
 
     #[test]
-    fn lines_keep_the_order_of_their_records() {
+    fn lines_of_one_series_and_time_keep_their_order_whatever_their_reasons() {
         let mut refusals = Refusals::default();
-        for sequence in [2, 3, 1] {
-            let lines = vec![("why".to_owned(), format!("m v={sequence} 1\n").into_bytes())];
-            let refused = Refused { lines, ..Refused::default() };
-            refusals.add(Delivery { sequence, points: 1, bytes: 0, has_ended: true, refused });
-        }
-        assert_eq!(refusals.lines(), b"# why\nm v=1 1\nm v=2 1\nm v=3 1\n");
+        refusals.add(refused(2, None, "m v=3 1\nm v=5 2", &["a"]));
+        refusals.add(refused(1, None, "m v=1 1\nm v=4 2\nm v=2 1", &["b", "a", "a"]));
+        let text = format!("# a\nm v=4 2\nm v=5 2\n# b\n# {MIXED}\nm v=1 1\nm v=2 1\nm v=3 1\n");
+        assert_eq!(String::from_utf8(refusals.lines()).unwrap(), text);
     }
 
     #[test]
@@ -173,7 +222,8 @@ mod tests {
             let mut refusals = Refusals::default();
             for n in 0..1_000 {
                 let reason = format!("{} {}", if different { n } else { 0 }, "é".repeat(99));
-                refusals.add(refused(&[&reason]));
+                let lines = format!("m,n={n} v=1 1\nm,n={n} v=2 2");
+                refusals.add(refused(1, Some("a policy"), &lines, &[&reason]));
             }
             let text = refusals.lines();
             let freed: usize = refusals.records.iter().map(|sent| sent.refused.record).sum();

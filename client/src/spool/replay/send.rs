@@ -4,6 +4,7 @@
 //! nothing, one record at a time probes it and all other records wait.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -22,11 +23,10 @@ use crate::{
     backoff::Backoff,
     config::WriteOptions,
     core::Core,
-    error::{FailedRows, WriteError},
+    error::{FailedRows, RowId, WriteError},
     receipt::Receipt,
     spool::{
         catalog::{Direct, StoredEntry},
-        entry::write_rows,
         is_for_good,
         store::Store,
     },
@@ -57,6 +57,7 @@ pub(super) struct Sender {
 /// The result of sending a record.
 pub(super) struct Delivery {
     pub(super) sequence: u64,
+    pub(super) place: u64,
     pub(super) points: u32,
     /// The size of the record's lines.
     pub(super) bytes: usize,
@@ -140,23 +141,27 @@ impl Sender {
 
 /// Sends a record until it succeeds or is refused permanently. Stops early if the writer is closing.
 pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
-    let (sequence, entry) = (stored.sequence, &stored.entry);
+    let (sequence, place, entry) = (stored.sequence, stored.place, &stored.entry);
     let (points, bytes) = (entry.points, entry.lines.len());
     let mut sent =
-        Delivery { sequence, points, bytes, has_ended: true, refused: Refused::default() };
+        Delivery { sequence, place, points, bytes, has_ended: true, refused: Refused::default() };
+    let mut known_reasons = None;
     if let Some(in_flight) = sender.store.catalog.in_flight(sequence)
         && let Ok(direct) = in_flight.await
     {
-        if let Direct::Refused(reason) = direct {
-            sent.refused.add(entry, &reason, &entry.lines, points);
-        }
-        return sent;
+        let Direct::Refused(reasons) = direct else { return sent };
+        known_reasons = Some(reasons.into_iter());
     }
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {
-        sent.refused.add(entry, &error.to_string(), &entry.lines, points);
+        sent.refused = Refused::whole(entry, &error.to_string());
         return sent;
     }
+    if let Some(mut reasons) = known_reasons {
+        sent.refused = Refused::rows(entry, &batch, |_| reasons.next());
+        return sent;
+    }
+    let mut reasons = BTreeMap::<RowId, Arc<str>>::new();
     let (mut only, mut permit): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
@@ -175,11 +180,13 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
         let (refused, again): (Vec<_>, Vec<_>) =
             failed.into_iter().partition(|failed| is_for_good(failed.code, &sender.target));
         for FailedRows { rows, code, detail, .. } in &refused {
-            let mut lines = Vec::new();
-            let points = write_rows(&mut lines, &batch, &selection(&batch, rows.iter()));
-            sent.refused.add(entry, &format!("{code}: {detail}"), &lines, points);
+            let reason: Arc<str> = format!("{code}: {detail}").into();
+            reasons.extend(rows.iter().map(|row| (*row, Arc::clone(&reason))));
         }
         let Some(why) = again.first() else {
+            if !reasons.is_empty() {
+                sent.refused = Refused::rows(entry, &batch, |row| reasons.remove(&row));
+            }
             sender.successes.fetch_add(1, Ordering::Relaxed);
             if let Some(permit) = &mut permit {
                 permit.reset();
