@@ -304,6 +304,12 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) -> Rest {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
+        if conflicts.is_empty() {
+            return rest;
+        }
+        self.refuse(conflicts);
+        // Other rows may have waited only for these.
+        let (rest, conflicts) = self.send_ready(map, database, policy, Some(&rest.rows)).await;
         self.refuse(conflicts);
         rest
     }

@@ -7,7 +7,8 @@
 //! is sent. Only the row's time, the given time and the policy decide whether a row is dropped. Only rows that wait ask for
 //! new fields.
 //!
-//! Rows of one series and time wait together, because only within one part does the later row win.
+//! Rows of one series and time wait together, because only within one part does the later row win. They also wait for a
+//! refused row, because a newer map may accept it.
 
 use std::collections::HashMap;
 
@@ -44,7 +45,7 @@ pub(crate) struct Routed {
     pub(crate) shards: Vec<ShardRows>,
     /// Rows that need fields or groups the map does not have.
     pub(crate) waiting: Selection,
-    /// Rows that lack no field, but have the series and time of a row that does, ascending.
+    /// Rows that lack no field, but have the series and time of a row that does or is refused, ascending.
     pub(crate) held: Vec<RowId>,
     pub(crate) new_fields: Vec<NewField>,
     /// The earliest time in each missing group, ascending. If even that is too far in the future, all others are.
@@ -169,7 +170,7 @@ fn fates(
         }
     }
     if fates.contains(&Fate::Go) {
-        let waiting = (0..fates.len()).filter(|row| fates[*row] == Fate::Wait && is_wanted(*row));
+        let waiting = (0..fates.len()).filter(|row| fates[*row] != Fate::Go && is_wanted(*row));
         for row in with_duplicates(measurement, waiting) {
             if fates[row] == Fate::Go {
                 fates[row] = Fate::Wait;
@@ -449,6 +450,13 @@ mod tests {
         let routed = route(of, &database.policies[0], &batch, 150, &Drops::default(), Some(&only));
         let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
         assert_eq!((routed.new_fields, routed.waiting), (vec![new], vec![vec![3]]));
+    }
+
+    #[test]
+    fn a_row_waits_for_a_refused_one_of_its_series_and_time() {
+        let batch = batch(&[("a", "f", Value::Integer(1), 5), ("a", "f", Value::Float(1.0), 5)]);
+        let routed = run(&database(0), &batch, 10);
+        assert_eq!((routed.shards.len(), routed.waiting), (0, vec![vec![1]]));
     }
 
     #[test]
