@@ -1,4 +1,4 @@
-//! However a write is divided, it stores what applying its good lines in order would store.
+//! However a write is divided, it stores what applying its lines in order would store. A refused line has no effect.
 //!
 //! Invariant: values are random, so the larger of two is often the earlier one. The cluster is at its limit on series, and
 //! its limit on times lies inside a shard group, so nodes refuse parts that have good rows too.
@@ -11,12 +11,17 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, ClientConfig, Code, Level, Spool, WriteOptions, Writer, WriterConfig, line,
-    write::Step,
+    Batch, Client, ClientConfig, Code, Level, Receipt, Spool, WriteError, WriteOptions, Writer,
+    WriterConfig, line, write::Step,
 };
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_node::{disk::MemoryDisk, executor::Executor};
-use quorate_protocol::{hello::MINOR, id::NodeId, placement::group_bounds, schema::MAX_FIELDS};
+use quorate_protocol::{
+    hello::MINOR,
+    id::NodeId,
+    placement::group_bounds,
+    schema::{FieldType, MAX_FIELDS},
+};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     dice::Dice,
@@ -55,18 +60,34 @@ fn small_batches() -> GatewayConfig {
     GatewayConfig { buffer_bytes: 4 << 20, timeout_ms: 60_000, ..GatewayConfig::default() }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Write,
     /// The leader is cut off during the first attempt.
     Resend,
+    /// The first attempt fails after its version was raised in one shard, and held back in another.
+    Raised,
+    /// The refused rows are sent again, after a drop has freed the type of some.
+    Again,
     Writer,
+    /// The files in `refused/` are checked too.
     Spool,
     /// A request that goes through the gateway's shared writer.
     Shared,
     /// A request of several batches.
     Large,
     Listener,
+}
+
+/// The lines of one round.
+#[derive(Default)]
+struct Lines {
+    text: String,
+    /// Those that must be refused.
+    refused: String,
+    /// For [`Way::Raised`], a write that begins before the text, and one that begins after it.
+    earlier: String,
+    later: String,
 }
 
 struct Scene {
@@ -76,7 +97,9 @@ struct Scene {
     /// The start of the group that has all its series. Its end is too far in the future.
     start: i64,
     /// The fields that each series and time must have.
-    model: BTreeMap<(u64, i64), BTreeMap<String, u64>>,
+    model: BTreeMap<(u64, i64), BTreeMap<String, String>>,
+    /// The fields beginning with `t` that must be registered. Lines disagree on their types.
+    types: BTreeMap<String, FieldType>,
 }
 
 impl Scene {
@@ -102,74 +125,185 @@ impl Scene {
         for node in cluster.ids() {
             cluster.node(node).fold().await;
         }
-        let model = (0..SERIES).map(|n| ((n, start), [("v".to_owned(), 0)].into())).collect();
-        Self { addr: cluster.last_client_host(), cluster, client, start, model }
+        let model =
+            (0..SERIES).map(|n| ((n, start), [("v".to_owned(), "0".to_owned())].into())).collect();
+        Self {
+            addr: cluster.last_client_host(),
+            cluster,
+            client,
+            start,
+            model,
+            types: BTreeMap::new(),
+        }
     }
 
-    /// Draws lines, and applies the good ones to the model. Returns them with the number of the bad ones.
-    fn draw(&mut self, dice: &Dice, round: i64, count: u64) -> (String, usize) {
-        let (mut text, mut bad) = (String::new(), 0);
-        for _ in 0..count {
-            let (mut series, mut extra) = (dice.below(SERIES), "");
-            let mut time = self.start + dice.below(count / 16) as i64;
-            let mut fields = BTreeMap::from([(format!("w{}", dice.below(2)), dice.below(1_000))]);
-            if dice.below(3) == 0 {
-                fields.insert(format!("new{round}_{}", dice.below(3)), dice.below(1_000));
-            }
-            let kind = dice.below(24);
-            match kind {
-                0 => series += SERIES,
-                1 => time = self.start + WEEK - 1,
-                2 => extra = ",v=true",
-                // These lines need a new group.
-                3..7 => (series, time) = (0, round * WEEK),
-                _ => {}
-            }
-            let tags = dice
-                .one(&[format!("__name__=m,h={series}"), format!("h={series},__name__=m")])
-                .unwrap();
-            text += &format!("m,{tags} {}{extra} {time}\n", field_set(&fields));
-            if kind < 3 {
-                bad += 1;
-            } else {
-                self.model.entry((series, time)).or_default().extend(fields);
+    /// Returns a line that sets `w0`, and applies it to the model.
+    fn set(&mut self, (series, time): (u64, i64), value: u64) -> String {
+        self.model.entry((series, time)).or_default().insert("w0".to_owned(), value.to_string());
+        format!("m,__name__=m,h={series} w0={value} {time}\n")
+    }
+
+    /// Draws the lines of a round, and applies the good ones to the model.
+    fn draw(&mut self, dice: &Dice, way: Way, round: i64) -> Lines {
+        let (mut lines, start) = (Lines::default(), self.start);
+        for series in 0..SERIES {
+            if way == Way::Raised {
+                lines.earlier += &self.set((series, start), 1_000);
+            } else if way == Way::Again {
+                let line = format!("m,__name__=m,h={series} w0=1000,gone=true {start}\n");
+                lines.refused += &line;
+                lines.text += &line;
+                lines.text += &self.set((series, start), 0);
             }
         }
-        (text, bad)
+        let count = if way == Way::Large { 750 } else { 64 };
+        for _ in 0..count {
+            let (line, is_good) = self.draw_line(dice, way, round, count / 16);
+            lines.text += &line;
+            if !is_good {
+                lines.refused += &line;
+            }
+        }
+        if way == Way::Raised {
+            lines.later = self.set((0, round * WEEK), 0);
+        }
+        lines
+    }
+
+    /// Draws one of so many `choices` of times and of fields. Returns the line, and whether it is good.
+    fn draw_line(&mut self, dice: &Dice, way: Way, round: i64, choices: u64) -> (String, bool) {
+        let value = || dice.below(1_000).to_string();
+        let (mut series, mut extra) = (dice.below(SERIES), "");
+        let mut time = self.start + dice.below(choices) as i64;
+        let mut fields = BTreeMap::from([(format!("w{}", dice.below(2)), value())]);
+        if dice.below(3) == 0 {
+            fields.insert(format!("new{round}_{}", dice.below(3)), value());
+        }
+        // A request with two types for a field does not go through the shared writer.
+        let is_mixed = || way != Way::Shared && dice.below(2) == 0;
+        let kind = if way == Way::Raised { 2 + dice.below(22) } else { dice.below(24) };
+        match kind {
+            0 => series += SERIES,
+            1 => time = self.start + WEEK - 1,
+            // These lines get no group.
+            2 => time = self.start + 9 * WEEK,
+            3..6 => {
+                (series, time) = (0, self.start);
+                extra = if is_mixed() { ",v=1i,t=1" } else { ",v=true,t=1" };
+            }
+            // These lines need a new group.
+            6..10 => (series, time) = (0, round * WEEK),
+            _ => {}
+        }
+        // Only a node can refuse the first two kinds, and their fields are registered by then.
+        let contested = if kind < 2 { 0 } else { dice.below(5).saturating_sub(2) };
+        // The points of a writer are writes of their own, so any of the good ones may fix a type.
+        let may_differ = kind < 6 || !matches!(way, Way::Writer | Way::Spool);
+        let mut types = BTreeMap::new();
+        for _ in 0..contested {
+            let name = format!("t{round}_{}", dice.below(choices));
+            let (of, suffix) = if may_differ && is_mixed() {
+                (FieldType::Integer, "i")
+            } else {
+                (FieldType::Float, "")
+            };
+            fields.insert(name.clone(), value() + suffix);
+            types.insert(name, of);
+        }
+        let tags = dice
+            .one(&[format!("__name__=m,h={series}"), format!("h={series},__name__=m")])
+            .unwrap();
+        let line = format!("m,{tags} {}{extra} {time}\n", field_set(&fields));
+        let is_good = kind >= 6
+            && types.iter().all(|(name, of)| self.types.get(name).is_none_or(|it| it == of));
+        if is_good {
+            self.types.extend(types);
+            self.model.entry((series, time)).or_default().extend(fields);
+        }
+        (line, is_good)
     }
 
     /// Writes lines, and returns how many are refused, if the sender learns that.
-    async fn send(&self, way: Way, text: &str) -> Option<usize> {
-        let (client, rows) = (&self.client, batch(text));
+    async fn send(&self, way: Way, lines: &Lines, ahead: &Client) -> Option<usize> {
+        let (client, rows) = (&self.client, batch(&lines.text));
         match way {
-            Way::Write => {}
+            Way::Write | Way::Raised => {}
             Way::Resend => self.cluster.isolate(leader(client, &self.cluster.ids()).await),
+            Way::Again => {
+                let line = batch(&format!("m,__name__=m,h=0 gone=0 {}", self.start));
+                client.write("metrics", &line, client.options()).await.unwrap();
+            }
             Way::Writer => {
                 let config = WriterConfig { max_rows: 9, ..client.writer_config() };
                 return Some(push(&client.writer("metrics", config), &rows).await);
             }
-            Way::Spool => return Some(self.spool(&rows).await),
+            Way::Spool => return Some(self.spool(&rows, &lines.refused).await),
             Way::Shared | Way::Large => {
-                let answer = post(&gateway(client, small_batches()).await, text).await;
+                let answer = post(&gateway(client, small_batches()).await, &lines.text).await;
                 return Some(if answer.status == 204 { 0 } else { dropped(&answer) });
             }
             Way::Listener => {
-                self.listen(text).await;
+                self.listen(&lines.text).await;
                 return None;
             }
         }
         let short = WriteOptions { timeout: Duration::from_millis(300), ..WriteOptions::default() };
-        let mut result = client.write("metrics", &rows, &short).await;
+        let mut result = if way == Way::Raised {
+            self.write_between(lines, &rows, ahead).await
+        } else {
+            client.write("metrics", &rows, &short).await
+        };
         self.cluster.net().heal_all();
         wait_healthy(client, &self.cluster.ids()).await;
         while let Some(error) = result.as_ref().err().filter(|error| error.retryable()) {
             result = client.resend("metrics", &rows, error, client.options()).await;
         }
+        if way == Way::Again {
+            client.admin().drop_field("metrics", "m", "gone").await.unwrap();
+            result = client.resend("metrics", &rows, &result.unwrap_err(), client.options()).await;
+        }
         Some(result.err().map_or(0, |error| error.rows().count()))
     }
 
-    async fn spool(&self, rows: &Batch) -> usize {
-        let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
+    /// Writes rows that wait in vain for one node. Meanwhile a later write ends in one of their shards, and then a report
+    /// raises them and an earlier write in the other.
+    async fn write_between(
+        &self,
+        lines: &Lines,
+        rows: &Batch,
+        ahead: &Client,
+    ) -> Result<Receipt, WriteError> {
+        let (client, earlier, later) = (&self.client, batch(&lines.earlier), batch(&lines.later));
+        let all = WriteOptions::at(Level::All);
+        let patient = WriteOptions { retry_for: TIME_LIMIT, ..all.clone() };
+        let hasty = WriteOptions { timeout: Duration::from_millis(200), ..all };
+        client.write("metrics", &later, &patient).await.unwrap();
+        self.cluster.net().partition(host(NodeId(3)), self.addr);
+        let fails = async {
+            let result = client.write("metrics", rows, &hasty).await;
+            self.cluster.net().heal_all();
+            result
+        };
+        let overtakes = async {
+            client.write("metrics", &later, client.options()).await.unwrap();
+            self.write_ahead(ahead).await;
+            client.write("metrics", &later, client.options()).await.unwrap();
+        };
+        let (first, result, ()) =
+            tokio::join!(client.write("metrics", &earlier, &patient), fails, overtakes);
+        first.unwrap();
+        result
+    }
+
+    /// The client hears of this version while it writes, and must raise its own.
+    async fn write_ahead(&self, ahead: &Client) {
+        let line = batch(&format!("m,__name__=m,h=0 v=0 {}", self.start));
+        ahead.write("metrics", &line, ahead.options()).await.unwrap();
+    }
+
+    async fn spool(&self, rows: &Batch, refused: &str) -> usize {
+        let disk = MemoryDisk::new();
+        let spool = Spool::at("/spool").files(Arc::new(disk.clone()), Executor::Inline);
         let writer = self.client.spooled_writer("metrics", spool).unwrap();
         for node in self.cluster.ids() {
             self.cluster.net().partition(host(node), self.addr);
@@ -178,6 +312,12 @@ impl Scene {
         self.cluster.net().heal_all();
         wait_until("an empty spool", async || writer.spool().points == 0).await;
         wait_healthy(&self.client, &self.cluster.ids()).await;
+        let mut files = disk.paths();
+        files.retain(|path| path.extension().is_some_and(|it| it == "lp"));
+        files.sort();
+        let saved = Vec::from_iter(files.iter().flat_map(|path| disk.content(path).unwrap()));
+        let saved = String::from_utf8(saved).unwrap();
+        assert_eq!(values_by_point(&saved), values_by_point(refused), "{saved}");
         writer.spool().refused as usize
     }
 
@@ -192,6 +332,15 @@ impl Scene {
     }
 
     async fn compare(&self) -> Result<(), String> {
+        let map = self.client.map();
+        let fields = map.schema_named("metrics", None).unwrap().fields();
+        let types: BTreeMap<String, FieldType> = fields
+            .map(|(_, field)| (String::from_utf8_lossy(&field.name).into_owned(), field.kind))
+            .filter(|(name, _)| name.starts_with('t'))
+            .collect();
+        if types != self.types {
+            return Err(format!("the fields {types:?} instead of {:?}", self.types));
+        }
         let stored = export(&self.client, "metrics", None).await.unwrap();
         let stored: BTreeSet<String> = stored.lines().map(str::to_owned).collect();
         let mut wanted = BTreeSet::new();
@@ -207,7 +356,18 @@ impl Scene {
     }
 }
 
-fn field_set(fields: &BTreeMap<String, u64>) -> String {
+/// The values of `w0` and `w1` that the lines of each series and time have, in their order.
+fn values_by_point(lines: &str) -> BTreeMap<(&str, &str), Vec<&str>> {
+    let mut values = BTreeMap::<_, Vec<_>>::new();
+    for line in lines.lines().filter(|line| !line.starts_with('#')) {
+        let [series, value] = ["h=", "w"]
+            .map(|start| line.split([' ', ',']).find(|it| it.starts_with(start)).unwrap());
+        values.entry((series, line.rsplit_once(' ').unwrap().1)).or_default().push(value);
+    }
+    values
+}
+
+fn field_set(fields: &BTreeMap<String, String>) -> String {
     Vec::from_iter(fields.iter().map(|(name, value)| format!("{name}={value}"))).join(",")
 }
 
@@ -230,7 +390,7 @@ async fn push(writer: &Writer, rows: &Batch) -> usize {
 
 #[test]
 fn a_divided_write_equals_its_lines_in_order() {
-    use Way::{Large, Listener, Resend, Shared, Spool, Write, Writer};
+    use Way::{Again, Large, Listener, Raised, Resend, Shared, Spool, Write, Writer};
     let clusters: [&[u16]; 4] = [&[MINOR], &[OLD], &[MINOR; 3], &[MINOR, OLD, OLD]];
     let seeds = if std::env::var_os("QUORATE_SOAK").is_some() { 40 } else { 4 };
     for (seed, minors) in (7400..7400 + seeds).zip(clusters.into_iter().cycle()) {
@@ -238,16 +398,16 @@ fn a_divided_write_equals_its_lines_in_order() {
             let dice = Dice::new(seed);
             let mut scene = Scene::new(seed, minors, dice.one(&[20, 1_000]).unwrap()).await;
             let ahead = scene.cluster.client_ahead(30_000).await;
-            let ways = [Write, Write, Writer, Shared, Large, Listener, Resend, Spool];
+            // One node of three can be late without a loss of the quorum.
+            let raised = if minors.len() == 3 { Raised } else { Write };
+            let ways = [Write, Writer, Shared, Large, Listener, raised, Resend, Spool, Again];
             for (round, way) in (1..).zip(ways) {
-                // The client hears of this version while it writes, and must raise its own.
                 if dice.below(2) == 0 {
-                    let line = batch(&format!("m,__name__=m,h=0 v=0 {}", scene.start));
-                    ahead.write("metrics", &line, ahead.options()).await.unwrap();
+                    scene.write_ahead(&ahead).await;
                 }
-                let (text, bad) =
-                    scene.draw(&dice, round, if matches!(way, Large) { 750 } else { 64 });
-                let refused = scene.send(way, &text).await;
+                let lines = scene.draw(&dice, way, round);
+                let bad = lines.refused.lines().count();
+                let refused = scene.send(way, &lines, &ahead).await;
                 assert_eq!(scene.compare().await, Ok(()), "seed {seed}, {way:?}");
                 assert_eq!(refused.unwrap_or(bad), bad, "seed {seed}, {way:?}");
             }
@@ -351,8 +511,7 @@ fn the_later_sample_of_a_remote_write_wins_beside_a_refused_one() {
         let ahead = scene.cluster.client_ahead(30_000).await;
         for (millis, is_raised) in (scene.start / 1_000_000 + 1..).zip([false, true]) {
             if is_raised {
-                let line = batch(&format!("m,__name__=m,h=0 v=0 {}", scene.start));
-                ahead.write("metrics", &line, ahead.options()).await.unwrap();
+                scene.write_ahead(&ahead).await;
             }
             let of = |series, value: f64| {
                 let labels = [("__name__", "m"), ("h", series)];

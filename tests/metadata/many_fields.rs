@@ -45,6 +45,10 @@ fn the_limit_rises_once_every_member_is_upgraded() {
             "{refusal}"
         );
         assert_eq!(field_count(&client), 1_024);
+        // Only nodes know this limit, so the good lines have waited for the refused one.
+        let lines = "m,id=0 f00000=850i 1\nm,id=0 f00000=21i 1\nm,id=0 f00000=99i,more=1 1";
+        put(&client, "default", lines).await.unwrap_err();
+        assert_eq!(ql(&client, "SELECT f00000 FROM m WHERE id = '0'").await, "1 21");
 
         cluster.stop(ids[2]).await;
         cluster.set_minor(ids[2], MINOR);
