@@ -40,6 +40,7 @@ use crate::{
     config::WriteOptions,
     core::{
         Core, cluster,
+        field_claims::Claim,
         versions::{Reported, Ticket},
     },
     error::{Certainty, Error, FailedRows, RowId, WriteError},
@@ -118,6 +119,8 @@ pub(super) struct Call<'a> {
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
+    /// The new fields of the rows that are being sent.
+    pub(super) claim: Option<Claim<'a>>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
 }
@@ -148,6 +151,7 @@ impl<'a> Call<'a> {
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             drops: Drops::default(),
+            claim: None,
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
             }),
@@ -283,22 +287,15 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
-        let Some(mut rest) = self.check_drops((database, policy), rest, conflicts).await else {
-            return;
-        };
-        loop {
-            let rows = rest.count();
-            if rows == 0 {
-                return;
-            }
-            let not_created = self.complete(&mut rest).await;
-            if !not_created.is_empty() || rest.count() >= rows {
-                return self.give_up(rest, not_created).await;
-            }
+        let rest = self.check_drops((database, policy), rest, conflicts).await;
+        if let Some(rest) = rest.filter(|rest| rest.count() > 0) {
+            // The box keeps the future of every write small.
+            Box::pin(self.complete_all(rest)).await;
         }
+        self.claim = None;
     }
 
-    /// Like [`Self::send_ready`], but fails the rows with a type conflict.
+    /// Like [`Self::send_ready`], but fails the rows that this map refuses.
     pub(super) async fn send_known(
         &mut self,
         map: &ClusterMap,
@@ -307,12 +304,18 @@ impl<'a> Call<'a> {
         only: Option<&Selection>,
     ) -> Rest {
         let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
+        if conflicts.is_empty() {
+            return rest;
+        }
+        self.refuse(conflicts);
+        // Other rows may have waited only for these.
+        let (rest, conflicts) = self.send_ready(map, database, policy, Some(&rest.rows)).await;
         self.refuse(conflicts);
         rest
     }
 
-    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows with a type
-    /// conflict.
+    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows that it
+    /// refuses.
     async fn send_ready(
         &mut self,
         map: &ClusterMap,
@@ -390,24 +393,23 @@ impl<'a> Call<'a> {
     }
 
     fn route(
-        &self,
+        &mut self,
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
         only: Option<&Selection>,
     ) -> Routed {
         let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
-        match found {
-            Some((database, policy)) => route(
-                (database, map.schema(database, policy.id)),
-                policy,
-                self.batch,
-                self.latest_time,
-                &self.drops,
-                only,
-            ),
-            None => Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() },
+        let Some((database, policy)) = found else {
+            return Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() };
+        };
+        let schema = map.schema(database, policy.id);
+        let routed =
+            route((database, schema), policy, self.batch, self.latest_time, &self.drops, only);
+        if !routed.new_fields.is_empty() && self.claim.is_none() {
+            self.claim_fields(schema, policy.id);
         }
+        routed
     }
 
     /// Encodes and starts the parts of these shards.
@@ -420,13 +422,15 @@ impl<'a> Call<'a> {
     ) {
         let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
         for shard in shards {
+            let version =
+                self.outcomes.split.as_ref().map_or(self.version, |it| it.of(Some(shard.shard)));
             let pieces = narrow(self.batch, shard.selection).into_iter();
             let most = self.core.config.max_part_rows;
             let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
             while let Some(selection) = todo.pop() {
                 let header = PartHeader {
                     batch: self.core.next_batch_id(),
-                    version: self.version,
+                    version,
                     meta_index: map.index,
                     database,
                     policy,
@@ -472,8 +476,8 @@ impl<'a> Call<'a> {
                 let (from, to) = time_range(&bytes);
                 let part = Part {
                     batch: header.batch,
-                    version: self.version,
-                    is_ahead: self.core.versions.is_ahead(self.version),
+                    version,
+                    is_ahead: self.core.versions.is_ahead(version),
                     shard: shard.shard,
                     epoch: shard.epoch,
                     meta_index: map.index,
