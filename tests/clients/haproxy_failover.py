@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 
 from quorate_bench.harness import faults, sandbox
 from quorate_bench.harness.deployment import Deployment
-from quorate_bench.harness.gateway import PORT, Gateway
+from quorate_bench.harness.gateway import PORT, Connection, Gateway
 from quorate_bench.harness.process import FailedError, execute, retry
 from quorate_bench.loads.workload import Workload
 
@@ -32,7 +32,12 @@ STATEMENTS = {
     "SELECT v + 1 AS v\ninto m FROM m": False,
     "SHOW DATABASES;DROP DATABASE d": False,
     "DELETE FROM m": False,
+    "SELECT v * 1.5INTO m FROM m": False,
+    "/* SELECT */ DELETE FROM m": False,
+    "select v FROM m;\n": True,
 }
+FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+MULTIPART = '--b\r\nContent-Disposition: form-data; name="q"\r\n\r\nDELETE FROM m\r\n--b--'
 
 
 @contextlib.contextmanager
@@ -71,16 +76,19 @@ def requests_go_on_while_a_node_fails(cluster: Deployment) -> None:
 
 
 arrivals: list[str] = []
+failed_checks: list[str] = []
+disks_are_full = threading.Event()
 
 
 class Refusing(http.server.BaseHTTPRequestHandler):
-    """A gateway that passes its checks, and answers all other requests with 503."""
+    """A gateway that passes its checks until the disks are full, and answers all other requests with 503."""
 
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        if self.path != "/health":
-            arrivals.append(self.connection.getsockname()[0])
-        self.send_response(200 if self.path == "/health" else 503)
+        passes = self.path == "/health" and not disks_are_full.is_set()
+        if not passes:
+            (failed_checks if self.path == "/health" else arrivals).append(self.connection.getsockname()[0])
+        self.send_response(200 if passes else 503)
         self.send_header("Content-Length", "0")
         self.end_headers()
 
@@ -96,15 +104,23 @@ class Refusing(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def check_repetition(is_safe: bool, method: str, target: str, body: str = "", agent: str = "curl/8") -> None:
+def check_repetition(is_safe: bool, method: str, target: str, body: str = "", headers: dict[str, str] = FORM) -> None:
     arrivals.clear()
-    with contextlib.suppress(FailedError):
-        Gateway("127.0.0.1", "", agent=agent, seconds=60).request(method, target, body)
-    said = f"{method} {target} {body!r} of {agent} has reached {arrivals}"
+    with contextlib.suppress(FailedError), contextlib.closing(Connection(Gateway("127.0.0.1", seconds=60))) as connection:
+        connection.request(method, target, body.encode() or None, headers)
+    said = f"{method} {target} {body!r} with {headers} has reached {arrivals}"
     assert is_safe or len(arrivals) <= 1, said
     # On a busy machine, HAProxy may count gateways as down for a while.
     if len(set(arrivals)) < (2 if is_safe else 1):
         raise FailedError(said)
+
+
+def check_last_resort(addresses: list[str]) -> None:
+    """HAProxy avoids a gateway after two failed checks, and begins the third only then."""
+    if any(failed_checks.count(address) < 3 for address in addresses):
+        raise FailedError(f"only these checks have failed: {failed_checks}")
+    check_repetition(True, "GET", "/query?q=SHOW+DATABASES")
+    check_repetition(False, "POST", "/query?q=DROP+DATABASE+d")
 
 
 def only_safe_requests_are_repeated(cluster: Deployment) -> None:
@@ -118,10 +134,20 @@ def only_safe_requests_are_repeated(cluster: Deployment) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
     cases = [
         (False, "POST", "/write?db=d", "m v=1"),
-        (True, "POST", "/write?db=d", "m v=1 1", "KapacitorInfluxDBClient"),
-        (True, "POST", "/api/v2/write?bucket=d", "m v=1 1", "Telegraf/1.39.3 Go/1.26"),
+        (True, "POST", "/write?db=d", "m v=1 1", {"User-Agent": "KapacitorInfluxDBClient"}),
+        (True, "POST", "/api/v2/write?bucket=d", "m v=1 1", {"User-Agent": "Telegraf/1.39.3 Go/1.26"}),
         (True, "POST", "/api/v1/read?db=d", "matchers"),
-        (False, "POST", "/query?q=DROP+DATABASE+d", "", "KapacitorInfluxDBClient"),
+        (False, "POST", "/query?q=DROP+DATABASE+d", "", {"User-Agent": "KapacitorInfluxDBClient"}),
+        (True, "GET", "/query?q=SHOW+DATABASES", "", {}),
+        (False, "POST", "/query?q=SHOW+DATABASES;DELETE+FROM+m"),
+        (False, "POST", "/query", "q=SELECT v FROM m; SELECT v * 1000 AS v INTO m FROM m"),
+        (False, "POST", "/query?q=DELETE+FROM+m", "q=SHOW+DATABASES"),
+        (False, "POST", "/query?q=", "%71=DELETE+FROM+m"),
+        (False, "POST", "/query", "q=DELETE FROM m WHERE unit = '%'"),
+        (False, "POST", "/query", "q=SHOW DATABASES /*\0*/; DELETE FROM m"),
+        (False, "POST", "/query?q=SHOW+DATABASES+/*%00*/;DELETE+FROM+m"),
+        (False, "POST", "/query", MULTIPART, {"Content-Type": "multipart/form-data; boundary=b"}),
+        (False, "POST", "/query", "packed", FORM | {"Content-Encoding": "gzip"}),
     ]
     for statement, is_safe in STATEMENTS.items():
         form = urlencode({"db": "d", "q": statement})
@@ -129,6 +155,8 @@ def only_safe_requests_are_repeated(cluster: Deployment) -> None:
     with haproxy():
         for case in cases:
             retry(partial(check_repetition, *case), 30)
+        disks_are_full.set()
+        retry(partial(check_last_resort, [node.host.address for node in cluster.nodes]), 60)
 
 
 def main() -> None:
@@ -139,7 +167,7 @@ def main() -> None:
     cluster = Deployment(Path(os.environ["QUORATE"]).resolve(), preload=faults.disk_library())
     requests_go_on_while_a_node_fails(cluster)
     only_safe_requests_are_repeated(cluster)
-    print(f"served while a node was {', '.join(FAULTS)}; repeated only safe requests")
+    print(f"served while a node was {', '.join(FAULTS)}; repeated only safe requests; used the last resort")
 
 
 if __name__ == "__main__":
