@@ -99,7 +99,7 @@ add keys. While a node is down, values that only the node itself knows are null.
               queues; accepted is the sum of the others
   queues      the same for each queue, with {holder, target, bytes, oldest_ns}
               holder, target: ids of the node that keeps the hints and of their target
-              bytes: size on disk
+              bytes: size of the pending hints
               oldest_ns: when the oldest pending hint arrived (ns since 1970); 0 if none";
 
 /// Lines of the terminal that the overview leaves free: for the command line or the title of `--watch`, for the note

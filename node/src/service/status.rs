@@ -55,7 +55,7 @@ impl Core {
                 quarantined: queue.quarantined,
                 expired: queue.expired,
                 discarded: queue.discarded,
-                bytes: queue.disk_bytes,
+                bytes: queue.bytes,
                 oldest_ns: queue.oldest_appended_at.unwrap_or(0),
             })
             .collect()
