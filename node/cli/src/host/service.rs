@@ -99,7 +99,7 @@ impl Host {
             Ok::<_, Fail>("it has stopped".to_owned())
         };
         let serves = async {
-            wait_for_member(client, &record.name).await?;
+            wait_for_member(client, record).await?;
             let gateway = self.gateway().and_then(|it| it.resolve().ok()?.pop()).map(local_address);
             let opened = async {
                 while gateway.is_some_and(|addr| TcpStream::connect_timeout(&addr, POLL).is_err()) {
@@ -133,8 +133,8 @@ impl Host {
         tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
         tool("chown", &["-R", "quorate:", &certs])?;
         publish_ca(&self.certs())?;
-        // A node that runs already loads the certificates at once.
-        let _ = tool("systemctl", &["reload", "--no-block", "quorate"]);
+        // A node that runs already loads the certificates at once. A plain `reload` would log an error for any other.
+        let _ = tool("systemctl", &["try-reload-or-restart", "--no-block", "quorate"]);
         let mut command = Command::new("systemctl");
         command.args(["enable", "--now", "--quiet", "quorate"]).stdin(Stdio::null());
         command.spawn().map_err(unusable(Path::new("systemctl")))
@@ -205,17 +205,22 @@ impl Host {
     }
 }
 
-/// Waits until the node of this name answers, follows a leader, has finished joining, and can do its work.
-pub(super) async fn wait_for_member(client: &Client, name: &str) -> Result<(), String> {
+/// Waits until the node of this record answers, follows a leader, has finished joining, and can do its work.
+pub(super) async fn wait_for_member(client: &Client, record: &Record) -> Result<(), String> {
+    let name = record.name.as_str();
     let (begun, mut told) = (Instant::now(), Instant::now());
     loop {
         let survey = Survey::take(client).await;
         let node = survey.map.active_nodes().find(|node| node.name == name);
         let notices = node.and_then(|node| survey.notices.get(&node.id));
+        let is_alone =
+            record.seeds.is_empty() && survey.map.active_nodes().all(|node| node.name == name);
         let missing = match node.and_then(|node| survey.answer(node.id)) {
+            None if is_alone => "it does not answer yet, and may still be starting",
             None => {
                 "it does not answer as a member yet; UDP must be open between all nodes, in both directions"
             }
+            Some(status) if status.leader.is_none() && is_alone => "it is still starting",
             Some(status) if status.leader.is_none() => {
                 "it sees no leader; more than half of the nodes must be up"
             }
@@ -235,5 +240,29 @@ pub(super) async fn wait_for_member(client: &Client, name: &str) -> Result<(), S
             told = Instant::now();
         }
         sleep(POLL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::Env;
+
+    use super::*;
+    use crate::host::init::certify;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_network_is_blamed_for_a_silent_node_only_if_there_are_others() {
+        let (directory, env) = (tempfile::tempdir().unwrap(), Env::system());
+        let host = Host::at(Some(directory.path().to_owned())).unwrap();
+        certify(&host, ("prod", "n1"), &[], env.unix_time()).unwrap();
+        let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let client = Client::builder().seed(address.clone()).certificates(host.certs());
+        let client = client.connect_lazy().unwrap();
+        for (seeds, words) in [(Vec::new(), "starting"), (vec![address], "UDP")] {
+            let record = Record { name: "n1".to_owned(), seeds, ..Record::default() };
+            let why = wait_for_member(&client, &record).await.unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
     }
 }

@@ -62,7 +62,7 @@ pub(super) async fn run(
         Ok::<_, Fail>(client.admin().tokens_if_changed(0, Duration::from_secs(30)).await?.any)
     };
     let work = async {
-        wait_for_member(&client, &record.name).await.map_err(Fail::failed)?;
+        wait_for_member(&client, record).await.map_err(Fail::failed)?;
         let mut generated = Vec::new();
         if !record.is_finished || !is_closed().await? {
             init::record_certificates(host, &client, env.unix_time()).await?;
