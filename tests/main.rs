@@ -24,6 +24,7 @@ mod command {
     mod bench;
     mod deploy_guide;
     mod dev;
+    mod journald;
     mod manual;
     pub(crate) mod metrics_and_health;
     mod playbook;

@@ -20,6 +20,7 @@ pub mod fields;
 pub mod fleet;
 #[doc(hidden)]
 pub mod hints;
+mod journald;
 #[doc(hidden)]
 pub mod legacy;
 mod log_queue;

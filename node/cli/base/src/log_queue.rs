@@ -12,6 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tracing::Level;
+
+use crate::journald;
+
 const MAX_BYTES: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(5);
@@ -85,10 +89,10 @@ impl LogQueue {
             // If standard error fails, there is nowhere to report that.
             let _ = out.write_all(&bytes);
             if dropped > 0 {
-                let _ = writeln!(
-                    out,
-                    "warning: {dropped} lines of the log were dropped, because standard error was too slow"
+                let line = format!(
+                    "warning: {dropped} lines of the log were dropped, because standard error was too slow\n"
                 );
+                let _ = out.write_all(&journald::marked(Level::WARN, line.as_bytes()));
             }
             self.lock().written = last;
             self.changed.notify_all();

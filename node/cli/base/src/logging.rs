@@ -2,15 +2,60 @@
 //!
 //! Invariant: both pass the same queue, so they keep their order.
 
-use std::io::Write;
+use std::{
+    fmt,
+    io::{self, Write},
+};
 
-use tracing_subscriber::EnvFilter;
+use tracing::{Level, Metadata};
+use tracing_subscriber::{
+    EnvFilter,
+    fmt::{
+        MakeWriter,
+        format::Writer,
+        time::{FormatTime, SystemTime},
+    },
+};
 
-use crate::{fail::Fail, log_queue, style, table};
+use crate::{fail::Fail, journald, log_queue, style, table};
+
+/// Standard error, for whole lines of one level.
+struct Lines(Level);
+
+impl Write for Lines {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        (&log_queue::STDERR).write_all(&journald::marked(self.0, lines)).map(|()| lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl<'a> MakeWriter<'a> for Lines {
+    type Writer = Self;
+
+    fn make_writer(&'a self) -> Self {
+        Self(self.0)
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Self {
+        Self(*event.level())
+    }
+}
+
+/// The time of a line, unless journald adds its own.
+struct Timestamp;
+
+impl FormatTime for Timestamp {
+    fn format_time(&self, out: &mut Writer<'_>) -> fmt::Result {
+        if journald::reads_stderr() { Ok(()) } else { SystemTime.format_time(out) }
+    }
+}
 
 /// Lets a thread of its own write the lines from now on, so that a slow reader cannot hold a server up.
 pub fn start_queue() {
-    log_queue::STDERR.start(std::io::stderr());
+    log_queue::STDERR.start(io::stderr());
 }
 
 /// Gives the queued lines a moment before the process ends.
@@ -25,21 +70,31 @@ pub fn start(filter: Option<&str>, default: &str) -> Result<(), Fail> {
             .map_err(|error| Fail::usage(format!("--log {text:?}: {error}")))?,
         None => EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default)),
     };
+    if journald::reads_stderr() {
+        journald::mark_panics();
+    }
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| &log_queue::STDERR)
-        .with_ansi(style::has_colour(&std::io::stderr()));
+        .with_writer(Lines(Level::INFO))
+        .with_timer(Timestamp)
+        .with_ansi(style::has_colour(&io::stderr()));
     // This fails only if the process has a subscriber already, which then does the logging.
     let _ = logs.try_init();
     Ok(())
 }
 
-/// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal.
+/// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal, and its priority
+/// in journald.
 pub fn tell(line: &str) {
+    let level = match line.split_once(':') {
+        Some(("quorate", _)) => Level::ERROR,
+        Some(("warning", _)) => Level::WARN,
+        _ => Level::INFO,
+    };
     let mut line = table::printable_lines(line);
-    if style::has_colour(&std::io::stderr()) {
+    if style::has_colour(&io::stderr()) {
         line = style::paint_label(&line).into();
     }
     // If standard error is closed, there is nowhere to report that.
-    let _ = (&log_queue::STDERR).write_all(format!("{line}\n").as_bytes());
+    let _ = Lines(level).write_all(format!("{line}\n").as_bytes());
 }
