@@ -179,6 +179,15 @@ class Container(unittest.TestCase):
         self.assertNotIn("\nProcSubset=", unit)
         self.assertIn("\nBindReadOnlyPaths=-/proc/meminfo\n", unit)
 
+    def test_an_error_of_the_units_sandbox_gives_the_drop_in(self) -> None:
+        host = Host(self, "n1")
+        host.run("quorate certs ca --dir pki; quorate certs node --dir pki --name n1; mkdir srv")
+        # This is what ProtectSystem=strict does. Each script has a mount namespace of its own.
+        script = "mount --bind srv srv; mount -o remount,bind,ro srv; "
+        script += "quorate node --data srv --listen 127.0.0.1:0 --certs pki/n1 --bootstrap"
+        self.assertRegex(host.attempt(script).stderr, r"Read-only file system \(os error 30\)\n$")
+        host.refuses(script, f"\n[Service]\nReadWritePaths={host.home}/srv\n", INVOCATION_ID="1")
+
     def test_the_compose_file(self) -> None:
         compose = yaml.safe_load((ROOT / "node/deploy/compose.yaml").read_text().replace("$$", "$"))
         hosts = {name: Host(self, name) for name in compose["services"] if name != "grafana"}

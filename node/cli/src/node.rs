@@ -8,6 +8,7 @@ pub(crate) mod hosted;
 pub(crate) mod notify;
 pub(crate) mod print;
 mod reference;
+mod sandbox;
 pub(crate) mod settings;
 mod variables;
 
@@ -187,14 +188,20 @@ impl NodeArgs {
 pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     // From here on SIGHUP does not end the process. It is handled once the node serves.
     let hangups = signal(SignalKind::hangup());
-    let mut hangups =
+    let hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
-    let mut settings = args.settings_on(Machine::read())?;
+    let settings = args.settings_on(Machine::read())?;
     if args.serving.print_config {
         let mut out = Output::new();
         out.line(print::print(&settings, args.serving.all)?.trim_end())?;
         return out.flush();
     }
+    let advice = sandbox::advice(&settings, args.certs.as_deref());
+    serve(&args, settings, hangups).await.map_err(|fail| sandbox::explain(fail, advice))
+}
+
+/// Runs the node, and starts it again whenever it asks for that.
+async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> Result<(), Fail> {
     files::raise();
     settings.hosted.check()?;
     settings.hosted.try_port()?;
@@ -211,7 +218,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     }
     let mut is_first = true;
     while let Some(again) =
-        run_once(&args, &settings, http.as_ref(), (&stop, &mut hangups), is_first).await?
+        run_once(args, &settings, http.as_ref(), (&stop, &mut hangups), is_first).await?
     {
         // A restart keeps the ports that peers and senders know, also if the flags said port 0.
         settings.node.listen = again.node;
@@ -269,6 +276,10 @@ async fn run_once(
     }
     if is_first {
         announce_ready(&node, http, gateway.as_ref())?;
+        // Some obstacles do not stop the start. For example, systemd deletes data in the unit's own /tmp at each stop.
+        if let Some(advice) = sandbox::advice(settings, args.certs.as_deref()) {
+            tracing::warn!("{advice}");
+        }
     }
     node.follow_certificates(watched);
     notify::tell(notify::ServiceState::Ready);

@@ -40,7 +40,7 @@ pub(crate) fn has_identity(data: &Path) -> bool {
 /// Checks that the data directory is on a local disk, and that other users cannot read the private key.
 pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
     let is_new = !has_identity(data);
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = mounts();
     let network = network(&existing(data), &mounts).map(|kind| {
         format!(
             "{} is on a network file system ({kind}), which cannot keep a database whole; choose a \
@@ -63,22 +63,47 @@ pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
 }
 
 /// The canonical path of the directory, or of its nearest ancestor that exists.
-fn existing(path: &Path) -> PathBuf {
+pub(super) fn existing(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_default();
     absolute.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default()
 }
 
-/// The type of the file system that `path` is on, if that is a network file system. `mounts` is the text of `mountinfo`.
+/// The mounts that this process sees, as the text of `mountinfo`.
+pub(super) fn mounts() -> String {
+    fs::read_to_string("/proc/self/mountinfo").unwrap_or_default()
+}
+
+/// A line of `mountinfo`.
+pub(super) struct Mount<'m> {
+    /// The directory of the file system that is mounted.
+    pub(super) root: &'m str,
+    /// The type of the file system.
+    kind: &'m str,
+    /// Whether the mount is read-only although its file system is not.
+    pub(super) is_protected: bool,
+}
+
+impl<'m> Mount<'m> {
+    /// The mount that `path` is on.
+    pub(super) fn of(path: &Path, mounts: &'m str) -> Option<Self> {
+        let is_read_only = |options: &str| options.split(',').next() == Some("ro");
+        let mount = |line: &'m str| {
+            let (own, system) = line.split_once(" - ")?;
+            let (mut own, mut system) = (own.split(' '), system.split(' '));
+            // Spaces and the like are written as octal numbers.
+            let (root, at) = (own.nth(3)?, own.next()?.replace("\\040", " "));
+            let kind = system.next()?;
+            let is_protected = is_read_only(own.next()?) && !is_read_only(system.nth(1)?);
+            path.starts_with(&at).then_some((at.len(), Self { root, kind, is_protected }))
+        };
+        // The longest mount point wins; among equal ones, the last mount hides the earlier ones.
+        mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, it)| it)
+    }
+}
+
+/// The type of the file system that `path` is on, if that is a network file system.
 fn network<'m>(path: &Path, mounts: &'m str) -> Option<&'m str> {
-    let mount = |line: &'m str| {
-        let (fields, kind) = line.split_once(" - ")?;
-        // Spaces and the like are written as octal numbers.
-        let at = fields.split(' ').nth(4)?.replace("\\040", " ");
-        path.starts_with(&at).then_some((at.len(), kind.split(' ').next()?))
-    };
-    // The longest mount point wins; among equal ones, the last mount hides the earlier ones.
-    let (_, kind) = mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length)?;
-    NETWORK.contains(&kind).then_some(kind)
+    Mount::of(path, mounts).map(|mount| mount.kind).filter(|kind| NETWORK.contains(kind))
 }
 
 #[cfg(test)]
