@@ -59,7 +59,7 @@ use crate::{
     disk::Disk,
     executor::Executor,
     losses::Losses,
-    segment::commit::{Committer, Limits, SubmitError},
+    segment::commit::{Committer, Limits, SubmitError, TrySubmitError},
 };
 
 /// Repair marks: which owner may lack points of which shard, in which range of time.
@@ -164,13 +164,34 @@ impl Handoff {
         any_ack: bool,
         now_ns: u64,
     ) -> Result<Sequence, HandoffError> {
+        self.append_unless(target, shard, batch, any_ack, now_ns, std::future::pending()).await
+    }
+
+    /// As [`append`](Self::append), but stops waiting for room in the queue when `unwanted` ends.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append), and [`HandoffError::Unwanted`].
+    #[doc(hidden)]
+    pub async fn append_unless(
+        &self,
+        target: NodeId,
+        shard: ShardId,
+        batch: Bytes,
+        any_ack: bool,
+        now_ns: u64,
+        unwanted: impl Future<Output = ()>,
+    ) -> Result<Sequence, HandoffError> {
         let bytes = batch.len();
         let limit = self.config.max_record_bytes.min(crate::segment::record::MAX_PAYLOAD);
         if bytes > limit {
             return Err(HandoffError::TooLarge { bytes, limit });
         }
         let item = Item::Append { target, shard, batch, any_ack, now_ns };
-        self.submit(item, bytes).await.map(|outcome| outcome.sequence)
+        match self.committer.submit_unless(item, bytes, unwanted).await {
+            Ok(output) => output.map(|outcome| outcome.sequence),
+            Err(TrySubmitError::Full) => Err(HandoffError::Unwanted),
+            Err(TrySubmitError::Submit(error)) => Err(unanswered(error)),
+        }
     }
 
     /// Hands out the next hints for `target` in order: up to `max_records` and `max_bytes`, at
@@ -283,11 +304,7 @@ impl Handoff {
     }
 
     async fn submit(&self, item: Item, bytes: usize) -> Result<Outcome, HandoffError> {
-        match self.committer.submit(item, bytes).await {
-            Ok(output) => output,
-            Err(SubmitError::Closed) => Err(HandoffError::Closed),
-            Err(SubmitError::Died) => Err(io::Error::other(SubmitError::Died).into()),
-        }
+        self.committer.submit(item, bytes).await.map_err(unanswered)?
     }
 
     /// The nodes that have, or had, hints here.
@@ -352,6 +369,13 @@ impl Handoff {
     #[boxed]
     pub async fn close(&self) {
         self.committer.close().await;
+    }
+}
+
+fn unanswered(error: SubmitError) -> HandoffError {
+    match error {
+        SubmitError::Closed => HandoffError::Closed,
+        SubmitError::Died => io::Error::other(error).into(),
     }
 }
 

@@ -61,6 +61,9 @@ pub enum HandoffError {
     /// The queues are shutting down; nothing was stored.
     #[error("the hint queues are closed; retry when the node is up again")]
     Closed,
+    /// The sender went away while its hint waited for room; nothing was stored.
+    #[error("the sender of a hint went away while the hint waited for the disk")]
+    Unwanted,
 }
 
 impl HandoffError {
@@ -78,6 +81,7 @@ impl HandoffError {
             Self::DiskFull => Code::DiskFull,
             Self::TooLarge { .. } => Code::TooLarge,
             Self::Closed => Code::ShuttingDown,
+            Self::Unwanted => Code::Cancelled,
             Self::Io(_) | Self::NoQueue(_) | Self::NotPending { .. } => Code::Io,
         }
     }

@@ -20,6 +20,7 @@ use quorate_protocol::{
 };
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::{Core, dispatch::finish};
 use crate::{
@@ -61,7 +62,8 @@ fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
 
 impl Core {
     /// Stores a client's batch, and names its covered and refused rows. `is_ahead` is what the client says about the version, if its
-    /// minor version can. The work goes on if the client goes away.
+    /// minor version can. The work goes on if the client goes away. Only hints stop waiting for room in their queue then, because
+    /// no budget counts their bytes any more.
     pub(crate) async fn live_write(
         self: &Arc<Self>,
         peer: &Peer,
@@ -73,7 +75,9 @@ impl Core {
             return Err(self.cx.failure(Code::Unavailable, why));
         }
         let (core, sender) = (Arc::clone(self), (peer.session, peer.minor));
-        let write = async move { core.write(sender, request, is_ahead, payload).await };
+        let gone = CancellationToken::new();
+        let _waiting = gone.clone().drop_guard();
+        let write = async move { core.write(sender, request, is_ahead, payload, &gone).await };
         finish(self, self.cx.tasks.spawn(write)).await.map(|(answer, _)| answer)
     }
 
@@ -83,6 +87,7 @@ impl Core {
         request: Write,
         is_ahead: Option<bool>,
         payload: Bytes,
+        gone: &CancellationToken,
     ) -> Result<(OrderedWritten, Bytes), Failure> {
         // The write counts before it reads any map. It checks the epoch only once, so a fence of a later epoch must
         // wait for it.
@@ -122,7 +127,7 @@ impl Core {
         let Checked { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
         let mut written = match kept {
-            Some(batch) => self.write_checked(&request, &snapshot, batch).await,
+            Some(batch) => self.write_checked(&request, &snapshot, batch, gone).await,
             None => self.same_for_all(&request, None),
         };
         if minor >= Delete::MINOR || covered.is_empty() {
@@ -175,6 +180,7 @@ impl Core {
         request: &Write,
         snapshot: &Snapshot,
         batch: CheckedPart,
+        gone: &CancellationToken,
     ) -> Written {
         let refused = self.replicas.refuses_series(snapshot, &batch).await;
         let copy = async {
@@ -193,7 +199,7 @@ impl Core {
                 let result = match refused {
                     // A batch that this owner refuses must not reach another owner as a hint.
                     Some(code) => Err(code.into()),
-                    None => self.hint(snapshot, *target, &batch, request.any).await,
+                    None => self.hint(snapshot, *target, &batch, request.any, gone).await,
                 };
                 answers.push(HintAnswer { target: *target, answer: answer(HINTS, result) });
             }
@@ -322,6 +328,7 @@ impl Core {
         target: NodeId,
         batch: &CheckedPart,
         any: bool,
+        gone: &CancellationToken,
     ) -> Result<Sequence, Refusal> {
         let shard = batch.header().part.shard;
         self.may_hint(snapshot, target, batch)?;
@@ -336,8 +343,9 @@ impl Core {
         self.replicas.saw_version(batch.header().part.version);
         let now = self.cx.clocks.now();
         self.cx.disk.simulate_sync().await;
-        let appended = self.handoff.append(target, shard, batch.bytes().clone(), any, now).await;
-        appended.map_err(|error| error.code().into())
+        let bytes = batch.bytes().clone();
+        let appended = self.handoff.append_unless(target, shard, bytes, any, now, gone.cancelled());
+        appended.await.map_err(|error| error.code().into())
     }
 
     /// Whether this node may keep a batch for another one.

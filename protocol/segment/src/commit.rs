@@ -220,6 +220,31 @@ impl<L: Log> Committer<L> {
         }
     }
 
+    /// As [`submit`](Self::submit), but stops waiting for room when `unwanted` ends. An item that has found room is committed.
+    ///
+    /// # Errors
+    /// [`TrySubmitError`]; the log's own errors are in its output.
+    #[doc(hidden)]
+    pub async fn submit_unless(
+        &self,
+        item: L::Item,
+        bytes: usize,
+        unwanted: impl Future<Output = ()>,
+    ) -> Result<L::Output, TrySubmitError> {
+        match &self.way {
+            Way::Inline(log) => Ok(inline(log, item)?),
+            Way::Thread(front) => {
+                let room = tokio::select! {
+                    biased;
+                    room = Arc::clone(&front.room).acquire_many_owned(front.share(bytes)) => room,
+                    () = unwanted => return Err(TrySubmitError::Full),
+                };
+                let room = room.map_err(|_| SubmitError::Closed)?;
+                Ok(front.submit(item, bytes, room).await?)
+            }
+        }
+    }
+
     /// Commits what was submitted, then stops; later submissions are refused.
     pub async fn close(&self) {
         match &self.way {

@@ -74,6 +74,21 @@ async fn without_room_an_item_is_refused_at_once_and_untouched() {
     assert_eq!(committer.try_submit(2, 1).await, Err(closed));
 }
 
+#[tokio::test]
+async fn an_unwanted_item_is_committed_only_if_it_need_not_wait_for_room() {
+    let (committer, open, groups) = start(Executor::Thread);
+    let queued = tokio::spawn({
+        let committer = Arc::clone(&committer);
+        async move { committer.submit_unless(1, 7 * UNIT, async {}).await }
+    });
+    tokio::task::yield_now().await;
+    assert_eq!(committer.submit_unless(2, 2 * UNIT, async {}).await, Err(TrySubmitError::Full));
+    let wanted = committer.submit_unless(3, 2 * UNIT, std::future::pending());
+    let (wanted, ()) = tokio::join!(wanted, async move { drop(open) });
+    assert_eq!((queued.await.unwrap(), wanted), (Ok(2), Ok(6)));
+    assert_eq!(groups.lock().unwrap().iter().sum::<usize>(), 2);
+}
+
 type Commits = Vec<(thread::ThreadId, Vec<u64>)>;
 
 /// Which threads have committed, and what.
