@@ -1,8 +1,8 @@
 //! Divides the memory of a node among its parts.
 //!
 //! Invariants: from 48 MiB on, the parts of a derived configuration add up to at most the bytes that it was derived from.
-//! Bytes that several holders share count once: a request is also the record in the queue of the journal or of the hints,
-//! and a fresh part is also the record that waits for its sync.
+//! Bytes that several holders share count once: a request is also the record in the queue of the hints, and a fresh part is
+//! also the record in the queue of the journal.
 
 use quorate_memory::Part;
 use quorate_protocol::frame::MAX_FRAME;
@@ -72,6 +72,9 @@ impl NodeConfig {
         shard.open_bytes = of(OPEN_SHARDS, 256 * MIB);
         shard.repair_bytes = of(REPAIRS, 256 * MIB);
 
+        // The records in this queue hold their room among the fresh parts, so the queue refuses none that has found room there.
+        config.journal.queue_bytes = config.journal.queue_bytes.min(size(shard.fresh_bytes));
+
         // The largest values here fit into u32.
         let (requests, answers) = (of(REQUESTS, 512 * MIB), of(ANSWERS, 256 * MIB));
         let peer_requests = (requests / 4 * 3).max(FRAME + HEADERS);
@@ -89,6 +92,7 @@ impl NodeConfig {
         let hints = of(HINTS, 64 * MIB);
         config.hint_receive_bytes = (hints / 2) as u32;
         config.handoff.group_bytes = size(hints / 4);
+        config.handoff.queue_bytes = size(hints);
         config.drain.message_bytes = config.drain.message_bytes.min(size(hints / 16));
         config.drain.aside_records = size(hints / KIB);
         config.feed.total_bytes = of(FEEDS, 1024 * MIB);
@@ -113,8 +117,9 @@ impl NodeConfig {
             shard.writer_bytes(),
             shard.version_bytes(),
         ];
+        let requests = FRAME.max(limits.request_bytes.max(limits.peer_request_bytes).into());
         let network = [
-            FRAME.max(limits.request_bytes.max(limits.peer_request_bytes).into()),
+            requests.max(self.handoff.queue_bytes as u64),
             FRAME.max(limits.answer_bytes.max(limits.peer_answer_bytes).into()),
             2 * u64::from(limits.window_bytes),
             self.feed.total_bytes,
@@ -151,6 +156,8 @@ mod tests {
             let least = if bytes < 2_000 * MIB { bytes / 100 * 95 } else { 0 };
             assert!((least..=bytes).contains(&total(&config)), "{} MiB", bytes / MIB);
             assert!(config.transport.granted_credit() < config.limits.peer_request_bytes);
+            assert!(config.journal.queue_bytes as u64 <= config.shard.fresh_bytes);
+            assert!(config.handoff.queue_bytes <= config.limits.request_bytes as usize);
         }
         assert!(total(&NodeConfig::for_memory(0)) > 0);
     }
@@ -165,12 +172,13 @@ mod tests {
     #[test]
     fn a_setting_raises_its_part() {
         let derived = NodeConfig::for_memory(120 * MIB);
-        let changes: [fn(&mut NodeConfig); 5] = [
+        let changes: [fn(&mut NodeConfig); 6] = [
             |config| config.shard.fresh_bytes *= 2,
             |config| config.shard.block_bytes *= 2,
             |config| config.shard.fold_threads = 8,
             |config| config.shard.compaction_threads = 3,
             |config| config.limits.peer_request_bytes = 64 << 20,
+            |config| config.handoff.queue_bytes = 64 << 20,
         ];
         for change in changes {
             let mut config = derived.clone();

@@ -23,9 +23,9 @@ pub struct JournalConfig {
     /// Bytes of records that one sync may cover. Default 16 MiB. More raises the throughput under load, but a
     /// record that arrives during a sync waits longer.
     pub group_bytes: usize,
-    /// Bytes of records that may wait for the disk. Default 64 MiB. Beyond it the node answers "busy". With
-    /// `durability = "interval(D)"`, unsynced records have the same limit. More survives longer stalls of the
-    /// disk, and costs that much memory.
+    /// Bytes of records that may wait for the disk. Default: derived from `memory`, and at most 64 MiB. Beyond it
+    /// the node answers "busy". These records also count against `shard.fresh_bytes`. With
+    /// `durability = "interval(D)"`, unsynced records have the same limit.
     pub queue_bytes: usize,
     /// How long "busy" tells the sender to wait, in milliseconds. Default 20.
     pub busy_retry_ms: u32,
