@@ -57,7 +57,6 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
         }),
     );
     warnings.extend(status.moves.iter().flat_map(|plan| plan.obstacles.iter().cloned()));
-    warnings.extend(status.survey.slow_line());
     warnings.extend(hint_problems(status));
     warnings.extend(replicas_behind(status));
     warnings.extend(status.survey.joining.iter().map(|name| format!("{name} is still joining")));

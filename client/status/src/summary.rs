@@ -43,7 +43,8 @@ impl Snapshot {
     /// The texts of the notices that ask nothing of an operator. They are not among the problems.
     #[doc(hidden)]
     pub fn information(&self) -> Vec<String> {
-        self.notices_where(Notice::is_information).into_iter().map(|(text, _)| text).collect()
+        let notices = self.notices_where(Notice::is_information).into_iter();
+        notices.map(|(text, _)| text).chain(self.survey.slow_line()).collect()
     }
 
     pub(crate) fn notices_where(&self, is_wanted: fn(&Notice) -> bool) -> Vec<(String, bool)> {

@@ -52,6 +52,7 @@ impl Notice {
                 | "field_inventory"
                 | "refilling"
                 | "restoring"
+                | "slow_node"
                 | "versions_ahead"
         )
     }
