@@ -44,9 +44,9 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
                 r#"write has refused points (1 type_conflict), most recently for database "metrics" from 192.0.2.7 via 127."#,
             ),
             (
-                post("/api/v2/write?bucket=metrics", "door\x1b[2J code=hunter2"),
+                post("/api/v2/write?bucket=metrics", "door;hunter2"),
                 400,
-                "in a line that begins with 'door [2J'",
+                "in a line that begins with 'door'",
             ),
             (
                 post("/v1/metrics?db=metrics", exponential)

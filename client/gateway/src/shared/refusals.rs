@@ -21,6 +21,9 @@ use crate::{
 
 /// With so many kinds, further databases share one kind for each cause.
 const MAX_KINDS: usize = 8;
+/// What the secret of a token begins with, and the number of hexadecimal digits that make a text count as a part of one.
+const TOKEN_PREFIX: &str = "quorate_";
+const TOKEN_DIGITS: usize = 16;
 
 /// The sender of a write, and where it writes to.
 #[derive(Clone)]
@@ -43,7 +46,7 @@ impl Origin {
         let hops = headers.get("x-forwarded-for").and_then(|it| it.to_str().ok());
         Self {
             endpoint,
-            database: quoted(without_password(database).as_bytes()),
+            database: quoted(without_secrets(database).as_bytes()),
             peer: peer.to_canonical(),
             forwarded_for: hops.and_then(|it| it.split(',').next()?.trim().parse().ok()),
             login: caller.and_then(Caller::token_name).map(str::to_owned),
@@ -58,10 +61,24 @@ impl Origin {
     }
 }
 
-/// Cuts a text before the parameter `p`. A wrong separator in a URL makes that a part of the parameter before it.
-fn without_password(text: &str) -> &str {
-    let mut before = text.match_indices("p=").map(|(at, _)| &text[..at]);
-    before.find_map(|it| it.strip_suffix(['?', '&', ';'])).unwrap_or(text)
+/// Removes the secrets that a sender's slip can put into a name: a token in the wrong place, and all parameters behind a wrong
+/// separator in a URL.
+fn without_secrets(text: &str) -> String {
+    let is_parameter = |rest: &str| {
+        let after_name = rest.trim_start_matches(|it: char| it.is_ascii_alphabetic() || it == '_');
+        after_name.len() < rest.len() && after_name.starts_with('=')
+    };
+    let mut separators = text.match_indices(['?', '&', ';']).map(|(at, _)| at);
+    let end = separators.find(|at| is_parameter(&text[at + 1..])).unwrap_or(text.len());
+    let pieces = text[..end].split(TOKEN_PREFIX).map(|piece| {
+        let rest = piece.trim_start_matches(|it: char| it.is_ascii_hexdigit());
+        if piece.len() - rest.len() < TOKEN_DIGITS {
+            piece.to_owned()
+        } else {
+            format!("...{rest}")
+        }
+    });
+    Vec::from_iter(pieces).join(TOKEN_PREFIX)
 }
 
 /// The refusals that share their log lines and their notice.
@@ -135,7 +152,24 @@ impl Refusals {
                 kind.database = None;
             }
             let count = tally.points.max(1) as u64;
-            self.log.note(kind, count, origin.clone(), without_password(&tally.why));
+            self.log.note(kind, count, origin.clone(), &without_secrets(&tally.why));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_and_stray_parameters_are_removed_and_other_text_stays() {
+        let token = format!("quorate_{}", "4d".repeat(32));
+        assert_eq!(without_secrets(&format!("no \"{token}\" here")), "no \"quorate_...\" here");
+        for stray in ["db?password=x", "db;u=ann;p=x", "db&access_token=x"] {
+            assert_eq!(without_secrets(stray), "db");
+        }
+        for text in ["quorate_added", "é?é=1", "too old; did you forget precision=s?"] {
+            assert_eq!(without_secrets(text), text);
         }
     }
 }

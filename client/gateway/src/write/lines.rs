@@ -169,10 +169,16 @@ impl<'a> Lines<'a> {
 
     fn note(&mut self, error: &LineError) {
         let line = self.rest.get(error.range.clone()).unwrap_or_default();
-        // The values of a line are for its sender alone.
-        self.intake.rejected.tallies.add(Cause::Malformed, 1, || {
-            let mut words = line.trim_ascii_start().split(|byte| b", \t".contains(byte));
-            let name = quoted(words.next().unwrap_or_default());
+        let cause = match error.reason {
+            Reason::KeyTooLong | Reason::TooManyFields | Reason::StringTooLong => Cause::Limit,
+            _ => Cause::Malformed,
+        };
+        // The values of a line are for its sender alone, and a line of another format may have any separator.
+        self.intake.rejected.tallies.add(cause, 1, || {
+            let text = line.trim_ascii_start();
+            let is_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"_-.".contains(byte);
+            let length = text.iter().take_while(is_name).count().max(1);
+            let name = quoted(text.get(..length).unwrap_or_default());
             format!("{} in a line that begins with '{name}'", reason(error.reason))
         });
         if self.bad.len() >= MAX_QUOTED {

@@ -34,9 +34,11 @@ fn nodes(status: &Snapshot) -> String {
     let down = survey.reasons.iter().take(LISTED);
     text.extend(down.map(|(node, why)| fit(&format!("  {}: {why}", survey.name(*node)))));
     text.extend(survey.unreached().iter().map(|line| paragraph(line)));
-    text.extend(status.notices().iter().map(|(notice, _)| paragraph(notice)));
+    let information = status.information();
+    let notices = status.notices().into_iter().filter(|(it, _)| !information.contains(it));
+    text.extend(notices.map(|(notice, _)| paragraph(&notice)));
+    text.extend(information.iter().map(|line| paragraph(&format!("note: {line}"))));
     text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));
-    text.extend(survey.slow_line().as_deref().map(paragraph));
     text.extend(survey.unfinished_upgrade().as_deref().map(paragraph));
     text
 }

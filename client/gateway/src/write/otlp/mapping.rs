@@ -54,7 +54,11 @@ impl Fault {
     const fn cause(&self) -> Cause {
         match self {
             Self::Exponential | Self::Inexact(Inexact::Integer(_)) => Cause::Unsupported,
-            Self::Buckets | Self::TooLong => Cause::Limit,
+            Self::Buckets
+            | Self::TooLong
+            | Self::Point(PointError::KeyTooLong { .. } | PointError::StringTooLong { .. }) => {
+                Cause::Limit
+            }
             Self::Inexact(Inexact::Field(..)) => Cause::TypeConflict,
             Self::NoTime | Self::Bounds | Self::Point(_) => Cause::Malformed,
         }
