@@ -138,7 +138,8 @@ fn the_status_names_a_bad_link_until_it_is_mended_although_the_gateway_is_idle_b
         assert!(own.slow_line().is_some_and(|line| line.contains(&finding)), "{:?}", own.slow);
 
         cluster.net().heal_link(host(FIRST));
-        wait_until("the end of the notice", async || !is_named().await).await;
+        sleep(Duration::from_secs(120)).await;
+        assert!(!is_named().await);
         cluster.finish().await;
     });
 }

@@ -181,24 +181,20 @@ impl Ranking {
     pub(super) fn requested(&mut self, now: Instant) {
         self.probes.add(1);
         self.hedges.add(1);
-        self.want_due_probes(Rank::Doubted, now);
-    }
-
-    /// The nodes that are slow or stalled, each with the connection that has shown it. This also wants their probes that are due,
-    /// so that a report of an idle client ends when its cause has.
-    pub(super) fn sick(&mut self, now: Instant) -> Vec<(NodeId, u64)> {
-        self.want_due_probes(Rank::Slow, now);
-        let all = self.compared_over.iter().map(|(node, connection)| (*node, *connection));
-        all.filter(|(node, _)| self.rank(*node) >= Rank::Slow).collect()
-    }
-
-    fn want_due_probes(&mut self, least: Rank, now: Instant) {
         for (node, demotion) in &mut self.demoted {
-            if demotion.rank >= least && now - demotion.since >= demotion.pause {
+            if now - demotion.since >= demotion.pause {
                 (demotion.since, demotion.pause) = (now, LONGEST_PAUSE.min(demotion.pause * 2));
                 self.wanted.push(*node);
             }
         }
+    }
+
+    /// The nodes that were recently found slow or stalled, each with the connection that has shown it. A report must cause no
+    /// probe, because a narrow link looks well while it is idle, and its node would regain its rank.
+    pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
+        let is_sick = |it: &Demotion| it.rank >= Rank::Slow && now - it.since < 2 * LONGEST_PAUSE;
+        let all = self.compared_over.iter().map(|(node, connection)| (*node, *connection));
+        all.filter(|(node, _)| self.demoted.get(node).is_some_and(is_sick)).collect()
     }
 
     /// Wants a probe of a node that keeps a caller waiting, unless it had one within `gap` or none is allowed.
