@@ -214,6 +214,11 @@ impl Core {
         }
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
+        if let Some(connection) = up.iter().find(|it| it.node() == suspect && rank == Rank::Stalled)
+        {
+            let bytes = downloaded(connection) - before;
+            self.probes.with(|ranking| ranking.stalled_beside(suspect, bytes, Instant::now()));
+        }
         self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
     }
 

@@ -162,6 +162,8 @@ pub(super) struct Ranking {
     hedged: BTreeMap<NodeId, Instant>,
     /// The connection over which each node was last compared with the others.
     pub(super) compared_over: BTreeMap<NodeId, u64>,
+    /// When each node was last found stalled in the middle of a download.
+    narrow: BTreeMap<NodeId, Instant>,
     /// The counters of each connection from which its losses count.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: Savings,
@@ -228,12 +230,22 @@ impl Ranking {
         }
     }
 
+    /// Notes how many bytes a node has delivered while it was found stalled. If there were some, its link is narrow.
+    pub(super) fn stalled_beside(&mut self, node: NodeId, downloaded: i64, now: Instant) {
+        if u128::try_from(downloaded).is_ok_and(|bytes| bytes >= TRICKLE_BYTES) {
+            self.narrow.insert(node, now);
+        }
+    }
+
     /// Records a probe, and improves the rank of a node that it has found better. A sick node is doubted until the next probe.
+    /// One with a narrow link is doubted for longer, because such a link passes every probe while it is idle.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
         if found == Rank::Well {
             self.probed.insert(node, now);
         }
+        let is_narrow = self.narrow.get(&node).is_some_and(|at| now - *at < LONGEST_PAUSE);
+        let found = if is_narrow { found.max(Rank::Doubted) } else { found };
         if found < rank {
             self.demoted.remove(&node);
             if rank > Rank::Doubted {
@@ -266,6 +278,7 @@ impl Ranking {
         self.probed.retain(|node, _| members.contains(node));
         self.counted_from.retain(|node, _| members.contains(node));
         self.hedged.retain(|node, _| members.contains(node));
+        self.narrow.retain(|node, _| members.contains(node));
         self.compared_over.retain(|node, _| members.contains(node));
     }
 }

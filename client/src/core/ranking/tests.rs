@@ -44,6 +44,19 @@ fn a_sick_node_needs_two_good_probes_and_an_idle_client_sends_none() {
 }
 
 #[test]
+fn a_node_with_a_narrow_link_stays_doubted_for_a_while_although_its_probes_are_good() {
+    for (downloaded, rank) in [(-50, Rank::Well), (5_000, Rank::Doubted)] {
+        let (mut ranking, now) = (Ranking::default(), Instant::now());
+        ranking.stalled_beside(NODE, downloaded, now);
+        ranking.demote(NODE, Rank::Stalled, now);
+        (1..4).for_each(|step| ranking.promote(NODE, Rank::Well, now + FIRST_PAUSE * step));
+        assert_eq!(ranking.rank(NODE), rank);
+        ranking.promote(NODE, Rank::Well, now + LONGEST_PAUSE);
+        assert_eq!(ranking.rank(NODE), Rank::Well);
+    }
+}
+
+#[test]
 fn hedges_and_probes_add_less_than_a_twentieth_when_every_request_is_late() {
     let (mut ranking, begun, mut extra) = (Ranking::default(), Instant::now(), 0);
     for request in 0..10_000 {
