@@ -168,7 +168,7 @@ mod tests {
         for stray in ["db?password=x", "db;u=ann;p=x", "db&access_token=x"] {
             assert_eq!(without_secrets(stray), "db");
         }
-        for text in ["quorate_added", "é?é=1", "too old; did you forget precision=s?"] {
+        for text in ["quorate_db 1", "é?é=1", "too old; did you forget precision=s?"] {
             assert_eq!(without_secrets(text), text);
         }
     }
