@@ -1,7 +1,7 @@
 //! What the benchmarks share: the load ([`fleet`], [`remote_write`]), the measuring of this process ([`probe`]), how
 //! results are said ([`report`]), and how much is done ([`scale`]).
 //!
-//! The benchmarks themselves are in files of their own; `README.md` has the method and the figures.
+//! The benchmarks themselves are in the directory above, whose `README.md` has the method and the figures.
 
 mod parts;
 pub mod probe;
@@ -11,7 +11,7 @@ pub mod scale;
 
 /// The load: a fleet of hosts that report their CPUs.
 pub mod fleet {
-    pub use quorate::fleet::*;
+    pub use quorate_cli_base::fleet::*;
 
     pub use crate::parts::*;
 }
