@@ -100,20 +100,32 @@ fn a_load_that_is_killed_again_and_again_goes_on() {
         }
         let input = scene.file("in.lp", content.as_bytes());
         let (state, rejects) = (scene.path("state"), scene.path("bad.lp"));
-        let args = ["write", "killed", text(&input), "--state", text(&state)];
-        let args = [&args[..], &["--rejects", text(&rejects), "--batch", "100", "--json"]].concat();
-        let mut stops = Vec::new();
+        let piped = ["write", "killed", "--state", text(&state), "--rejects", text(&rejects)];
+        let piped = [&piped[..], &["--batch", "100", "--json"]].concat();
+        let args = [&piped[..], &[text(&input)]].concat();
+        let mut stops: Vec<u64> = Vec::new();
         for kill in 1..=soak(4) {
-            // The load runs at full speed, so that batches are in flight at every kill.
-            let mut child = scene.cluster.spawn_quorate(&args, Stdio::null());
+            // The load runs at full speed, so that batches are in flight at the kill. It cannot finish however late the
+            // signal comes, because its pipe stays open and has only the beginning of the file.
+            let mut child = scene.cluster.spawn_quorate(&piped, Stdio::piped());
+            let mut stdin = child.stdin.take().unwrap();
             let goal = stops.last().copied().unwrap_or(1) + 600;
-            wait_for("the load to get on", TIME_LIMIT, async || {
+            let given: String = content.split_inclusive('\n').take(goal as usize + 7_000).collect();
+            let feed = async {
+                stdin.write_all(given.as_bytes()).await.unwrap();
+                std::future::pending::<()>().await;
+            };
+            let progress = wait_for("the load to get on", TIME_LIMIT, async || {
                 line_of(&state).filter(|line| *line >= goal).ok_or("not yet".to_owned())
-            })
-            .await;
+            });
+            tokio::select! {
+                () = feed => {}
+                _ = progress => {}
+            }
             let how = if kill % 2 == 0 { Signal::INT } else { Signal::KILL };
             signal(&child, how);
             let ended = child.wait().await.unwrap();
+            drop(stdin);
             assert_eq!(ended.code(), (how == Signal::INT).then_some(1));
             stops.push(line_of(&state).unwrap());
             if line_of(&state).unwrap() > 25_000 {
