@@ -42,11 +42,8 @@ fn a_user_has_the_rights_of_its_grants() {
         run("CREATE USER boss WITH PASSWORD 'hunter2-a' WITH ALL PRIVILEGES", "").await;
         assert_eq!(write("metrics", "").await, 401);
         let create = "CREATE USER tel WITH PASSWORD 'hunter2-b'";
-        assert!(
-            !run(&format!("{create}; {create}; GRANT WRITE ON metrics TO tel"), ADMIN)
-                .await
-                .contains("error")
-        );
+        let twice = run(&format!("{create}; {create}; GRANT WRITE ON metrics TO tel"), ADMIN).await;
+        assert!(!twice.contains("error"), "{twice}");
         assert!(
             run("CREATE USER tel WITH PASSWORD 'hunter2-c'", ADMIN)
                 .await

@@ -11,8 +11,10 @@ use quorate_protocol::{definition::Edit, grant::Access};
 use super::define;
 use crate::{admin::UserAction, engine::Engine, error::Error, manage::fresh_map, source};
 
-/// How long a node may take to compare a password, or to list the tokens.
+/// How long a node may take to list the tokens.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it may take to compare a password. A busy machine needs seconds for one hash, and logins may wait before it.
+const HASH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn not_found() -> Error {
     Error::statement("user not found")
@@ -35,7 +37,7 @@ impl Engine {
             // Scripts create their users at every start.
             (UserAction::Create { password, admin: is_admin }, Some(user)) => {
                 let is_same = user.rights.admin == *is_admin
-                    && admin.check_password(&name, &password.0, TIMEOUT).await?.is_some();
+                    && admin.check_password(&name, &password.0, HASH_TIMEOUT).await?.is_some();
                 return if is_same { Ok(()) } else { Err(Error::statement("user already exists")) };
             }
             (UserAction::Create { password, admin: is_admin }, None) => {
