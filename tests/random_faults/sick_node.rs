@@ -226,6 +226,12 @@ fn a_sick_disk_costs_no_more_than_a_dead_node() {
     seeds(true);
 }
 
+/// In this scene, a new client probes the narrow link while its connection still searches the path's MTU.
+#[test]
+fn a_new_client_leaves_a_narrow_link_in_time() {
+    compare(44);
+}
+
 #[test]
 fn a_sick_link_or_process_costs_no_more_than_a_dead_node() {
     seeds(false);

@@ -16,7 +16,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId},
     message::{Ping, ReadVitals, Vitals},
 };
-use quorate_transport::{connection::Connection, pool::PeerHandle};
+use quorate_transport::{connection::Connection, pool::PeerHandle, usage::NodeTraffic};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout_at},
@@ -171,7 +171,7 @@ impl Core {
         let Some(connection) = up.iter().find(|it| it.node() == node) else { return };
         let usual = Finding { took: self.round_trip(), ..Finding::default() };
         let mut index = self.topology.map().index;
-        let before = downloaded(connection);
+        let before = connection.traffic();
         match self.probe(connection, before, Instant::now() + tolerated(usual.took)).await {
             Some((_, finding)) if finding.rank(&usual) == Rank::Well => {
                 self.probes.with(|ranking| ranking.round_trip = finding.took);
@@ -184,21 +184,20 @@ impl Core {
             _ => index = MetaIndex(0),
         }
         self.compare((node, before), &up, index).await;
-        self.probes.with(|ranking| ranking.compared_over.insert(node, connection.stable_id()));
     }
 
     /// Probes all nodes at once. Any node can gain from that, but only the suspect can lose its rank. No node needs a
     /// newer map than `index`. The suspect's download counts from `before`, because one probe sees few packets.
     async fn compare(
         &self,
-        (suspect, before): (NodeId, i64),
+        (suspect, before): (NodeId, NodeTraffic),
         up: &[Arc<Connection>],
         index: MetaIndex,
     ) {
         let begun = Instant::now();
         let mut probes = FuturesUnordered::new();
         for connection in up {
-            let before = if connection.node() == suspect { before } else { downloaded(connection) };
+            let before = if connection.node() == suspect { before } else { connection.traffic() };
             probes.push(self.probe(connection, before, begun + TIMEOUT));
         }
         let (mut found, mut end) = (Vec::new(), begun + TIMEOUT);
@@ -214,10 +213,10 @@ impl Core {
         }
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
-        if let Some(connection) = up.iter().find(|it| it.node() == suspect && rank == Rank::Stalled)
-        {
-            let bytes = downloaded(connection) - before;
-            self.probes.with(|ranking| ranking.stalled_beside(suspect, bytes, Instant::now()));
+        if let Some(connection) = up.iter().find(|it| it.node() == suspect) {
+            let found = (rank, downloaded(&before, &connection.traffic()));
+            let over = (suspect, before.connection);
+            self.probes.with(|ranking| ranking.compared(over, found, Instant::now()));
         }
         self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
     }
@@ -248,7 +247,7 @@ impl Core {
     async fn probe(
         &self,
         connection: &Connection,
-        before: i64,
+        before: NodeTraffic,
         deadline: Instant,
     ) -> Option<(NodeId, Finding)> {
         metrics::counter!("quorate_client_probes_total").increment(1);
@@ -256,18 +255,21 @@ impl Core {
         let begun = Instant::now();
         let vitals = read_vitals(connection, deadline).await;
         let (node, took) = (connection.node(), begun.elapsed());
-        let downloaded = u64::try_from(downloaded(connection) - before).unwrap_or(0);
         let traffic = connection.traffic();
+        let downloaded = downloaded(&before, &traffic);
         let losses = self.probes.with(|ranking| ranking.losses(&traffic));
         tracing::trace!(%node, ?took, downloaded, ?losses, ?vitals, "probed");
         Some((node, Finding { took, downloaded, losses, vitals: vitals? }))
     }
 }
 
-/// How many more bytes a connection has received than sent.
-fn downloaded(connection: &Connection) -> i64 {
-    let traffic = connection.traffic();
-    traffic.received_bytes.cast_signed() - traffic.sent_bytes.cast_signed()
+/// The bytes of downloads between two readings of a connection's counters. The answers to what it has sent are none, so its
+/// own bytes are subtracted. That fails while it searches the path's MTU, as every new connection does: those packets are
+/// large and get no such answer, so they would hide a download over a narrow link.
+fn downloaded(before: &NodeTraffic, now: &NodeTraffic) -> u64 {
+    let since = |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(count(before));
+    let sent = if since(|it| it.mtu_probes) > 0 { 0 } else { since(|it| it.sent_bytes) };
+    since(|it| it.received_bytes).saturating_sub(sent)
 }
 
 /// When a caller that has been waiting since `begun` looks at its node again. The pauses grow with the wait.

@@ -53,7 +53,7 @@ pub(crate) enum Rank {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Finding {
     pub(super) took: Duration,
-    /// How many more bytes the connection has received than sent meanwhile.
+    /// The bytes of downloads that the connection has received meanwhile.
     pub(super) downloaded: u64,
     pub(super) losses: Losses,
     pub(super) vitals: Vitals,
@@ -153,6 +153,15 @@ struct Demotion {
     since: Instant,
 }
 
+/// What remains of the comparisons of a node with the others.
+#[derive(Debug, Default)]
+struct Comparison {
+    /// The connection over which the last one was made.
+    connection: u64,
+    /// When one has last found the node stalled in the middle of a download, which shows a narrow link.
+    narrow: Option<Instant>,
+}
+
 /// What a client knows of the nodes, apart from their connections.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
@@ -160,10 +169,7 @@ pub(super) struct Ranking {
     /// When each node was last probed, and when a request to it was last hedged.
     probed: BTreeMap<NodeId, Instant>,
     hedged: BTreeMap<NodeId, Instant>,
-    /// The connection over which each node was last compared with the others.
-    pub(super) compared_over: BTreeMap<NodeId, u64>,
-    /// When each node was last found stalled in the middle of a download.
-    narrow: BTreeMap<NodeId, Instant>,
+    comparisons: BTreeMap<NodeId, Comparison>,
     /// The counters of each connection from which its losses count.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: Savings,
@@ -195,7 +201,7 @@ impl Ranking {
     /// probe, because a narrow link looks well while it is idle, and its node would regain its rank.
     pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
         let is_sick = |it: &Demotion| it.rank >= Rank::Slow && now - it.since < 2 * LONGEST_PAUSE;
-        let all = self.compared_over.iter().map(|(node, connection)| (*node, *connection));
+        let all = self.comparisons.iter().map(|(node, it)| (*node, it.connection));
         all.filter(|(node, _)| self.demoted.get(node).is_some_and(is_sick)).collect()
     }
 
@@ -230,10 +236,17 @@ impl Ranking {
         }
     }
 
-    /// Notes how many bytes a node has delivered while it was found stalled. If there were some, its link is narrow.
-    pub(super) fn stalled_beside(&mut self, node: NodeId, downloaded: i64, now: Instant) {
-        if u128::try_from(downloaded).is_ok_and(|bytes| bytes >= TRICKLE_BYTES) {
-            self.narrow.insert(node, now);
+    /// Records a comparison over a connection, with the rank that it has found and the bytes that were downloaded meanwhile.
+    pub(super) fn compared(
+        &mut self,
+        (node, connection): (NodeId, u64),
+        (rank, downloaded): (Rank, u64),
+        now: Instant,
+    ) {
+        let comparison = self.comparisons.entry(node).or_default();
+        comparison.connection = connection;
+        if rank == Rank::Stalled && u128::from(downloaded) >= TRICKLE_BYTES {
+            comparison.narrow = Some(now);
         }
     }
 
@@ -244,7 +257,8 @@ impl Ranking {
         if found == Rank::Well {
             self.probed.insert(node, now);
         }
-        let is_narrow = self.narrow.get(&node).is_some_and(|at| now - *at < LONGEST_PAUSE);
+        let narrow = self.comparisons.get(&node).and_then(|it| it.narrow);
+        let is_narrow = narrow.is_some_and(|at| now - at < LONGEST_PAUSE);
         let found = if is_narrow { found.max(Rank::Doubted) } else { found };
         if found < rank {
             self.demoted.remove(&node);
@@ -278,8 +292,7 @@ impl Ranking {
         self.probed.retain(|node, _| members.contains(node));
         self.counted_from.retain(|node, _| members.contains(node));
         self.hedged.retain(|node, _| members.contains(node));
-        self.narrow.retain(|node, _| members.contains(node));
-        self.compared_over.retain(|node, _| members.contains(node));
+        self.comparisons.retain(|node, _| members.contains(node));
     }
 }
 

@@ -302,6 +302,7 @@ impl Connection {
             lost_packets: stats.path.lost_packets,
             mtu: stats.path.current_mtu,
             rtt: self.rtt(),
+            mtu_probes: stats.path.sent_plpmtud_probes,
         }
     }
 

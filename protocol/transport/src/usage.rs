@@ -41,4 +41,7 @@ pub struct NodeTraffic {
     pub mtu: u16,
     /// The smoothed round trip time.
     pub rtt: Duration,
+    /// Packets that were sent only to find that MTU. Their bytes are among those that were sent.
+    #[doc(hidden)]
+    pub mtu_probes: u64,
 }

@@ -45,9 +45,9 @@ fn a_sick_node_needs_two_good_probes_and_an_idle_client_sends_none() {
 
 #[test]
 fn a_node_with_a_narrow_link_stays_doubted_for_a_while_although_its_probes_are_good() {
-    for (downloaded, rank) in [(-50, Rank::Well), (5_000, Rank::Doubted)] {
+    for (downloaded, rank) in [(0, Rank::Well), (5_000, Rank::Doubted)] {
         let (mut ranking, now) = (Ranking::default(), Instant::now());
-        ranking.stalled_beside(NODE, downloaded, now);
+        ranking.compared((NODE, 1), (Rank::Stalled, downloaded), now);
         ranking.demote(NODE, Rank::Stalled, now);
         (1..4).for_each(|step| ranking.promote(NODE, Rank::Well, now + FIRST_PAUSE * step));
         assert_eq!(ranking.rank(NODE), rank);
