@@ -1,56 +1,43 @@
-//! Runs one write: resolves the policy, splits the batch, encodes each part once, sends it, and waits for the level.
+//! Runs one write: resolves the policy, fixes the version, routes the rows, and waits for the level.
 //!
 //! Invariants: the write waits for every part, so its result says what is durable where. Rows that need a change of
 //! metadata wait for it while the other rows are sent. Rows that fail before anything is sent fail definitely. If no
 //! node has a part because its group has changed, its rows are routed again by the newer map until the deadline, and
 //! keep their version.
 //!
-//! [`crate::write::part`] decides whether a part has reached its level, and [`crate::write::retry`] makes further
-//! attempts.
+//! [`crate::write::encode`] makes the parts, [`crate::write::part`] decides whether one has reached its level, and
+//! [`crate::write::retry`] makes further attempts.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_protocol::{
-    batch::{self, Batch, EncodeError, EncodedBatch, PartHeader, encode_part},
+    batch::Batch,
     code::Code,
-    frame::MAX_PAYLOAD,
     id::{DatabaseId, MetaIndex, PolicyId, Version},
-    map::{ClusterMap, Database, Policy, Schema},
+    map::{ClusterMap, Database, Policy},
     name::shell_word,
 };
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
-    covered::{self, Coverage},
     dropped_fields::Drops,
-    hint_gate::Gate,
     metadata::Rest,
-    outcomes::{Outcomes, Started},
-    part::{self, Goal, Part},
-    refused::Refusals,
+    outcomes::Outcomes,
+    part::Goal,
     report::Report,
     retry::Retries,
-    route::{Routed, Selection, ShardRows, route},
-    rows::{all_rows, narrow, row_ids, selection, split},
+    route::{Routed, Selection, route},
+    rows::{all_rows, row_ids, selection},
 };
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
-    core::{
-        Core, cluster,
-        field_claims::Claim,
-        versions::{Reported, Ticket},
-    },
+    core::{Core, cluster, field_claims::Claim, versions::Ticket},
     error::{Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, Receipt},
 };
-
-/// Memory of one task of a part. Without this charge, small parts would take several times their budgeted size. The
-/// figure was measured in a release build with 10,000 parts in flight.
-const TASK_BYTES: usize = 2 << 10;
 
 /// What a write does when the budget is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -412,94 +399,6 @@ impl<'a> Call<'a> {
         routed
     }
 
-    /// Encodes and starts the parts of these shards.
-    pub(super) async fn send(
-        &mut self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        shards: Vec<ShardRows>,
-    ) {
-        let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
-        for shard in shards {
-            let version =
-                self.outcomes.split.as_ref().map_or(self.version, |it| it.of(Some(shard.shard)));
-            let pieces = narrow(self.batch, shard.selection).into_iter();
-            let most = self.core.config.max_part_rows;
-            let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
-            while let Some(selection) = todo.pop() {
-                let header = PartHeader {
-                    batch: self.core.next_batch_id(),
-                    version,
-                    meta_index: map.index,
-                    database,
-                    policy,
-                    shard: shard.shard,
-                    epoch: shard.epoch,
-                };
-                let rows: usize = selection.iter().map(Vec::len).sum();
-                let bytes = match encode(self.batch, &header, &selection, schema, &self.drops) {
-                    Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
-                    Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
-                        let pieces = split(self.batch, selection.clone(), rows / 2);
-                        if pieces.len() > 1 {
-                            todo.extend(pieces);
-                        } else {
-                            // All rows have the same series and time, so they form one row on the wire.
-                            let detail = "rows of one series and time exceed a frame together";
-                            self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
-                        }
-                        continue;
-                    }
-                    Ok(bytes) => {
-                        let detail = format!("one row takes {} bytes encoded", bytes.len());
-                        self.fail(row_ids(&selection), Code::TooLarge, detail);
-                        continue;
-                    }
-                    Err(EncodeError::Empty)
-                        if !self.drops.rows(self.batch, &selection).is_empty() =>
-                    {
-                        self.fail(row_ids(&selection), Code::Deleted, covered::REASON.to_owned());
-                        continue;
-                    }
-                    Err(error) => {
-                        self.fail(row_ids(&selection), Code::TooLarge, error.to_string());
-                        continue;
-                    }
-                };
-                let tasks = 1 + shard.owners.len();
-                let Some(share) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
-                    let detail = "the client's budget is full; wait or raise budget_bytes";
-                    self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
-                    continue;
-                };
-                let (from, to) = time_range(&bytes);
-                let part = Part {
-                    batch: header.batch,
-                    version,
-                    is_ahead: self.core.versions.is_ahead(version),
-                    shard: shard.shard,
-                    epoch: shard.epoch,
-                    meta_index: map.index,
-                    owners: shard.owners.clone(),
-                    bytes,
-                    rows,
-                    from,
-                    to,
-                    renewed: false,
-                    gate: Gate::default(),
-                    coverage: Coverage::default(),
-                    refusals: Refusals::default(),
-                    reported: Reported::default(),
-                    notes: self.notes.part(),
-                };
-                let result = part::start(self.core, part, self.goal, share, self.ticket.clone());
-                let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
-                self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
-            }
-        }
-    }
-
     fn refuse(&mut self, refused: Vec<FailedRows>) {
         for FailedRows { rows, code, .. } in &refused {
             self.notes.add(|| Step::RowsRefused { rows: rows.len(), code: *code });
@@ -556,22 +455,4 @@ fn find(
         Error::refused(Code::PolicyNotFound, format!("{name:?} in database {database:?}"))
     })?;
     Ok((found.id, policy.id))
-}
-
-fn encode(
-    batch: &Batch,
-    header: &PartHeader,
-    selection: &Selection,
-    schema: Schema<'_>,
-    drops: &Drops,
-) -> Result<Bytes, EncodeError> {
-    encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {
-        let known = schema.field(measurement, field)?;
-        (known.kind == kind && !drops.has(measurement, field)).then_some(known.id)
-    })
-}
-
-fn time_range(bytes: &Bytes) -> (i64, i64) {
-    EncodedBatch::parse(bytes.clone())
-        .map_or((i64::MIN, i64::MAX), |batch| (batch.header().min_time, batch.header().max_time))
 }

@@ -1,0 +1,138 @@
+//! Turns the routed rows of a write into parts, and starts them.
+//!
+//! Invariants: each part is encoded once, fits into a frame, and has its share of the budget before it starts. Every row
+//! ends in a started part or fails definitely. This module extends [`super::Call`].
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{self, Batch, EncodeError, EncodedBatch, PartHeader, encode_part},
+    code::Code,
+    frame::MAX_PAYLOAD,
+    id::{DatabaseId, PolicyId},
+    map::{ClusterMap, Schema},
+};
+
+use super::{
+    Call,
+    covered::{self, Coverage},
+    dropped_fields::Drops,
+    hint_gate::Gate,
+    outcomes::Started,
+    part::{self, Part},
+    refused::Refusals,
+    route::{Selection, ShardRows},
+    rows::{narrow, row_ids, split},
+};
+use crate::core::versions::Reported;
+
+/// Memory of one task of a part. Without this charge, small parts would take several times their budgeted size. The
+/// figure was measured in a release build with 10,000 parts in flight.
+const TASK_BYTES: usize = 2 << 10;
+
+impl Call<'_> {
+    /// Encodes and starts the parts of these shards.
+    pub(super) async fn send(
+        &mut self,
+        map: &ClusterMap,
+        database: DatabaseId,
+        policy: PolicyId,
+        shards: Vec<ShardRows>,
+    ) {
+        let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
+        for shard in shards {
+            let version =
+                self.outcomes.split.as_ref().map_or(self.version, |it| it.of(Some(shard.shard)));
+            let pieces = narrow(self.batch, shard.selection).into_iter();
+            let most = self.core.config.max_part_rows;
+            let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
+            while let Some(selection) = todo.pop() {
+                let header = PartHeader {
+                    batch: self.core.next_batch_id(),
+                    version,
+                    meta_index: map.index,
+                    database,
+                    policy,
+                    shard: shard.shard,
+                    epoch: shard.epoch,
+                };
+                let rows: usize = selection.iter().map(Vec::len).sum();
+                let bytes = match encode(self.batch, &header, &selection, schema, &self.drops) {
+                    Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
+                    Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
+                        let pieces = split(self.batch, selection.clone(), rows / 2);
+                        if pieces.len() > 1 {
+                            todo.extend(pieces);
+                        } else {
+                            // All rows have the same series and time, so they form one row on the wire.
+                            let detail = "rows of one series and time exceed a frame together";
+                            self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
+                        }
+                        continue;
+                    }
+                    Ok(bytes) => {
+                        let detail = format!("one row takes {} bytes encoded", bytes.len());
+                        self.fail(row_ids(&selection), Code::TooLarge, detail);
+                        continue;
+                    }
+                    Err(EncodeError::Empty)
+                        if !self.drops.rows(self.batch, &selection).is_empty() =>
+                    {
+                        self.fail(row_ids(&selection), Code::Deleted, covered::REASON.to_owned());
+                        continue;
+                    }
+                    Err(error) => {
+                        self.fail(row_ids(&selection), Code::TooLarge, error.to_string());
+                        continue;
+                    }
+                };
+                let tasks = 1 + shard.owners.len();
+                let Some(share) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
+                    let detail = "the client's budget is full; wait or raise budget_bytes";
+                    self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
+                    continue;
+                };
+                let (from, to) = time_range(&bytes);
+                let part = Part {
+                    batch: header.batch,
+                    version,
+                    is_ahead: self.core.versions.is_ahead(version),
+                    shard: shard.shard,
+                    epoch: shard.epoch,
+                    meta_index: map.index,
+                    owners: shard.owners.clone(),
+                    bytes,
+                    rows,
+                    from,
+                    to,
+                    renewed: false,
+                    gate: Gate::default(),
+                    coverage: Coverage::default(),
+                    refusals: Refusals::default(),
+                    reported: Reported::default(),
+                    notes: self.notes.part(),
+                };
+                let result = part::start(self.core, part, self.goal, share, self.ticket.clone());
+                let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
+                self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
+            }
+        }
+    }
+}
+
+fn encode(
+    batch: &Batch,
+    header: &PartHeader,
+    selection: &Selection,
+    schema: Schema<'_>,
+    drops: &Drops,
+) -> Result<Bytes, EncodeError> {
+    encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {
+        let known = schema.field(measurement, field)?;
+        (known.kind == kind && !drops.has(measurement, field)).then_some(known.id)
+    })
+}
+
+fn time_range(bytes: &Bytes) -> (i64, i64) {
+    EncodedBatch::parse(bytes.clone())
+        .map_or((i64::MIN, i64::MAX), |batch| (batch.header().min_time, batch.header().max_time))
+}
