@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{BatchId, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
-use self::copy_progress::{CopyTracker, Record};
+use self::copy_progress::CopyTracker;
 use crate::{core::versions::ShardVersions, history::WriteHistory};
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
@@ -92,8 +92,8 @@ pub struct PartReceipt {
     pub copies: Vec<OwnerCopy>,
     /// What became of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
-    /// See [`Receipt::split`].
-    pub(crate) split: Option<Box<ShardVersions>>,
+    /// The first part of a failed write may carry the versions for its resend.
+    pub(crate) resend: Option<Box<ShardVersions>>,
 }
 
 /// Points that the client left out because they were already past their policy's retention.
@@ -143,34 +143,12 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// The versions with which the failed rows are sent again, if they differ between shards. The first part has them,
-    /// because applications can construct a receipt, so it cannot get a private field.
-    pub(crate) fn split(&self) -> Option<&ShardVersions> {
-        self.parts.first()?.split.as_deref()
-    }
-
-    /// Sets [`Self::split`]. A write that has sent nothing gets a part without rows for that.
-    pub(crate) fn set_split(&mut self, versions: ShardVersions) {
-        let split = Some(Box::new(versions));
-        match self.parts.first_mut() {
-            Some(first) => first.split = split,
-            None => self.parts.push(PartReceipt {
-                batch: BatchId(0),
-                shard: ShardId(0),
-                rows: 0,
-                reached: false,
-                copies: Vec::new(),
-                tracker: Record::new(0).tracker((0, 0)),
-                split,
-            }),
-        }
-    }
-
-    /// The highest version that the write has in any shard.
+    /// The highest version that a write with parts has in any shard.
     #[doc(hidden)]
     #[must_use]
     pub fn highest_version(&self) -> Version {
-        self.split().map_or(self.version, |versions| versions.highest)
+        let versions = self.parts.first().and_then(|first| first.resend.as_deref());
+        versions.map_or(self.version, |versions| versions.highest)
     }
 
     /// Rows that reached the level.
@@ -237,7 +215,7 @@ impl fmt::Debug for Receipt {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{copy_progress::Record, *};
 
     #[test]
     fn a_receipt_is_one_line() {
@@ -252,7 +230,7 @@ mod tests {
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
             tracker: Record::new(3).tracker((0, 0)),
-            split: None,
+            resend: None,
         };
         let mut receipt = Receipt {
             version: Version(7),

@@ -19,6 +19,7 @@ mod leaps;
 mod order;
 mod reading;
 mod renewal;
+mod resends;
 
 use std::{
     ops::RangeInclusive,
@@ -38,7 +39,7 @@ use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
 use self::{order::Order, reading::Reading};
-pub(crate) use self::{order::ShardVersions, renewal::Renewal};
+pub(crate) use self::{order::ShardVersions, renewal::Renewal, resends::Resends};
 use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
@@ -58,6 +59,7 @@ pub(crate) struct Versions {
     floor_origin: AtomicU64,
     /// Whether a write has failed for a version far ahead of the wall clock, since the floor was last read.
     was_refused: AtomicBool,
+    pub(crate) resends: Resends,
 }
 
 /// What the nodes that have answered a part say about the versions of other writes.
@@ -169,6 +171,7 @@ impl Versions {
             reading: Mutex::new(None),
             floor_origin: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
+            resends: Resends::default(),
         }
     }
 

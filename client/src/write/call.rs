@@ -171,7 +171,9 @@ impl<'a> Call<'a> {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
         let version = (self.version, self.ticket.as_deref().filter(|_| self.ends_ticket));
-        let mut result = self.outcomes.finish(version, index, self.goal.level, &self.notes);
+        let resends = &self.core.versions.resends;
+        let mut result =
+            self.outcomes.finish(version, resends, index, self.goal.level, &self.notes);
         if let Err(error) = &mut result {
             self.retries.doubt(&mut error.failed);
         }

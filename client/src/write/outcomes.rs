@@ -14,7 +14,7 @@ use super::{
     covered::Covered, part::PartResult, refused::Refused, route::Selection, rows::row_ids,
 };
 use crate::{
-    core::versions::{ShardVersions, Ticket},
+    core::versions::{Resends, ShardVersions, Ticket},
     error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
@@ -136,6 +136,7 @@ impl Outcomes {
     pub(super) fn finish(
         self,
         (version, ticket): (Version, Option<&Ticket>),
+        resends: &Resends,
         meta_index: MetaIndex,
         level: Level,
         notes: &Notes,
@@ -165,7 +166,7 @@ impl Outcomes {
         let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
         error.receipt.version = raised.unwrap_or(version);
         if let Some(split) = ticket.and_then(|ticket| ticket.split_for_resend(&error)).or(split) {
-            error.receipt.set_split(split);
+            resends.keep(&mut error.receipt, split);
         }
         Err(error)
     }

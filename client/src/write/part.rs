@@ -539,7 +539,7 @@ impl Collector {
                 .map(|(owner, state)| OwnerCopy { owner: *owner, state: *state })
                 .collect(),
             tracker: self.record.tracker((self.part.from, self.part.to)),
-            split: None,
+            resend: None,
         };
         self.answer(caller, PartResult { receipt, failure, covered, version, needs_version });
     }

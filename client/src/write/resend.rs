@@ -55,7 +55,7 @@ pub(crate) async fn resend(
     let only = selection(batch, rows.iter());
     let options = WriteOptions { version: Some(version), ..options.clone() };
     let mut call = Call::new(core, database, batch, Some(&only), &options, Full::Wait);
-    call.outcomes.split = failed.receipt.split().cloned();
+    call.outcomes.split = core.versions.resends.of(&failed.receipt);
     for failure in &failed.failed {
         let rows = Vec::from_iter(failure.rows.iter().copied().filter(|row| kept.contains(row)));
         if !rows.is_empty() {

@@ -15,7 +15,10 @@ use tracing::Instrument;
 use super::{Call, Full, outcomes::Outcomes, report::Report};
 use crate::{
     config::WriteOptions,
-    core::{Core, versions::Ticket},
+    core::{
+        Core,
+        versions::{Ticket, Versions},
+    },
     error::WriteError,
     history::Notes,
     receipt::Receipt,
@@ -26,6 +29,7 @@ use crate::{
 pub struct Sent {
     version: Version,
     ticket: Option<Arc<Ticket>>,
+    versions: Arc<Versions>,
     meta_index: MetaIndex,
     level: Level,
     notes: Notes,
@@ -47,7 +51,8 @@ pub(crate) async fn send(
     let started = start.instrument(report.span.clone()).await;
     let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
     let Call { version, ticket, notes, outcomes, .. } = call;
-    Sent { version, ticket, meta_index, level, notes, outcomes, report }
+    let versions = Arc::clone(&core.versions);
+    Sent { version, ticket, versions, meta_index, level, notes, outcomes, report }
 }
 
 impl Sent {
@@ -77,7 +82,9 @@ impl Sent {
             self.outcomes.doubt(part);
         }
         let version = (self.version, self.ticket.as_deref());
-        let result = self.outcomes.finish(version, self.meta_index, self.level, &self.notes);
+        let resends = &self.versions.resends;
+        let result =
+            self.outcomes.finish(version, resends, self.meta_index, self.level, &self.notes);
         self.report.end(&result);
         result
     }

@@ -163,10 +163,13 @@ impl Order {
         self.open.get(&ticket).map_or(self.clock.last(), |open| open.versions.of(shard))
     }
 
+    pub(super) fn versions(&self, ticket: u64) -> Option<ShardVersions> {
+        self.open.get(&ticket).map(|open| open.versions.clone())
+    }
+
     /// The versions of a write, if they differ between shards.
     pub(super) fn split(&self, ticket: u64) -> Option<ShardVersions> {
-        let versions = &self.open.get(&ticket)?.versions;
-        (!versions.pins.is_empty()).then(|| versions.clone())
+        self.versions(ticket).filter(|versions| !versions.pins.is_empty())
     }
 
     pub(super) fn was_idle(&self, ticket: u64) -> bool {

@@ -1,0 +1,74 @@
+//! Carries the versions of a failed write to its resend, where the one version of its receipt does not say enough.
+//!
+//! Applications can construct receipts and errors, so those cannot get a private field. The receipt's first part carries the
+//! versions instead, and the client keeps them for a write that has no part.
+//!
+//! Invariants: a receipt gets no part for this. The client keeps a bounded number, and a resend whose versions it has
+//! forgotten uses the one of the receipt.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use quorate_protocol::id::Version;
+
+use super::ShardVersions;
+use crate::receipt::Receipt;
+
+/// The most writes without parts whose versions are kept. The oldest make room.
+const MOST: usize = 1_024;
+
+/// The versions of the failed writes that have no part, by the version of their receipts.
+#[derive(Default)]
+pub(crate) struct Resends(Mutex<BTreeMap<Version, ShardVersions>>);
+
+impl Resends {
+    pub(crate) fn keep(&self, receipt: &mut Receipt, versions: ShardVersions) {
+        if let Some(first) = receipt.parts.first_mut() {
+            first.resend = Some(Box::new(versions));
+            return;
+        }
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.insert(receipt.version, versions);
+        if kept.len() > MOST {
+            kept.pop_first();
+        }
+    }
+
+    pub(crate) fn of(&self, receipt: &Receipt) -> Option<ShardVersions> {
+        if let Some(first) = receipt.parts.first() {
+            return first.resend.as_deref().cloned();
+        }
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&receipt.version).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{consistency::Level, id::MetaIndex};
+
+    use super::*;
+    use crate::core::versions::order::Order;
+
+    #[test]
+    fn a_write_that_has_sent_nothing_keeps_its_versions_and_gets_no_part() {
+        let (resends, mut order) = (Resends::default(), Order::new(0));
+        let ticket = order.begin(1, false);
+        let versions = order.versions(ticket).unwrap();
+        let receipt = |version: usize| Receipt {
+            version: Version(version as u64),
+            meta_index: MetaIndex(1),
+            level: Level::Quorum,
+            parts: Vec::new(),
+            dropped: None,
+            history: None,
+        };
+        for version in 0..=MOST {
+            let mut receipt = receipt(version);
+            resends.keep(&mut receipt, versions.clone());
+            assert!(receipt.parts.is_empty());
+        }
+        assert_eq!([0, 1].map(|version| resends.of(&receipt(version))), [None, Some(versions)]);
+    }
+}
