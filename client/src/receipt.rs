@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use self::copy_progress::CopyTracker;
-use crate::{core::versions::ShardVersions, history::WriteHistory};
+use crate::{core::versions::ResendVersions, history::WriteHistory};
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub struct PartReceipt {
     /// What became of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
     /// The first part of a failed write may carry the versions for its resend.
-    pub(crate) resend: Option<Box<ShardVersions>>,
+    pub(crate) resend: Option<Box<ResendVersions>>,
 }
 
 /// Points that the client left out because they were already past their policy's retention.
@@ -147,8 +147,10 @@ impl Receipt {
     #[doc(hidden)]
     #[must_use]
     pub fn highest_version(&self) -> Version {
-        let versions = self.parts.first().and_then(|first| first.resend.as_deref());
-        versions.map_or(self.version, |versions| versions.highest)
+        match self.parts.first().and_then(|first| first.resend.as_deref()) {
+            Some(ResendVersions::AtOnce(versions)) => versions.highest,
+            _ => self.version,
+        }
     }
 
     /// Rows that reached the level.

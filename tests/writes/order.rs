@@ -258,6 +258,31 @@ fn covered_rows_and_resends_keep_their_versions_while_the_other_rows_win() {
 }
 
 #[test]
+fn a_resend_after_send_raises_only_the_rows_that_no_deletion_covers() {
+    simulated(async {
+        let mut scene = Scene::new(4830, MINOR).await;
+        scene.run_ahead(30_000).await;
+        write(&scene.busy, "p", 1).await;
+
+        // The write is sent before the deletion. It arrives after a later write, above which it is raised.
+        scene.cut_off_idle(&scene.cluster.ids());
+        let rows = batch_of(&[point("gone", 2), point("p", 2)]);
+        let sent = scene.idle.send("db", &rows, scene.idle.options()).await;
+        let first = sent.version();
+        scene.busy.admin().delete(&DeleteQuery::all("db").tag("k", "gone")).await.unwrap();
+        write(&scene.busy, "other", 2).await;
+        scene.cluster.net().heal_all();
+        let error = sent.outcome().await.unwrap_err();
+        assert_eq!((error.code(), error.receipt.version), (Code::StaleMeta, first));
+
+        let again = scene.idle.resend("db", &rows, &error, scene.idle.options()).await.unwrap_err();
+        assert_eq!((again.code(), again.rows().count()), (Code::Deleted, 1));
+        assert_eq!(scene.values("gone").await, ["none"; 3]);
+        scene.ends_with(2).await;
+    });
+}
+
+#[test]
 fn a_point_that_joins_a_waiting_batch_wins_over_what_was_acknowledged_meanwhile() {
     simulated(async {
         let scene = Scene::new(4809, MINOR).await;

@@ -39,7 +39,11 @@ use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
 use self::{order::Order, reading::Reading};
-pub(crate) use self::{order::ShardVersions, renewal::Renewal, resends::Resends};
+pub(crate) use self::{
+    order::ShardVersions,
+    renewal::Renewal,
+    resends::{ResendVersions, Resends},
+};
 use crate::error::WriteError;
 
 /// A version that is at most this many ns ahead of the clock is not declared as ahead. Its acknowledgement waits for the
@@ -84,6 +88,8 @@ impl Reported {
 pub(crate) struct Ticket {
     versions: Arc<Versions>,
     number: u64,
+    /// Whether a deletion covers rows of the write that an attempt has not told from the others.
+    has_covered_rows: AtomicBool,
 }
 
 impl Ticket {
@@ -136,18 +142,32 @@ impl Ticket {
         self.versions.order().finish(self.number, shard)
     }
 
+    /// Records that a deletion covers some of the failed rows, and that nobody knows which.
+    pub(crate) fn note_covered_rows(&self) {
+        self.has_covered_rows.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a higher version could bring a failed row past a deletion that the error does not name.
+    pub(crate) fn has_covered_rows(&self) -> bool {
+        self.has_covered_rows.load(Ordering::Relaxed)
+    }
+
     /// The version with which the failed rows of a write may be sent again, if it can differ from the first one. Covered
     /// rows must keep the first one.
     pub(crate) fn version_for_resend(&self, error: &WriteError) -> Option<Version> {
         let retryable = error.failed.iter().filter(|failed| failed.code.class() != Class::Never);
         let lowest = retryable.map(|failed| self.hand_over(failed.shard)).min();
-        lowest.filter(|_| may_rise(error))
+        lowest.filter(|_| may_rise(error) && !self.has_covered_rows())
     }
 
-    /// The versions for a resend, if they differ between shards. The lowest one would lose against the earlier writes
-    /// that were raised in the other shards.
-    pub(crate) fn split_for_resend(&self, error: &WriteError) -> Option<ShardVersions> {
-        self.versions.order().split(self.number).filter(|_| may_rise(error))
+    /// The versions for a resend, if one version does not do. The lowest one would lose against the earlier writes that
+    /// were raised in the other shards, and so would the first one that covered rows keep.
+    pub(crate) fn versions_for_resend(&self, error: &WriteError) -> Option<ResendVersions> {
+        let order = self.versions.order();
+        if self.has_covered_rows() {
+            return order.versions(self.number).map(ResendVersions::IfUncovered);
+        }
+        order.split(self.number).filter(|_| may_rise(error)).map(ResendVersions::AtOnce)
     }
 }
 
@@ -268,7 +288,7 @@ impl Versions {
     fn ticket(self: &Arc<Self>, is_batch: bool) -> Ticket {
         let wall = self.at(self.wall.wall_ns());
         let number = self.order().begin(wall, is_batch);
-        Ticket { versions: Arc::clone(self), number }
+        Ticket { versions: Arc::clone(self), number, has_covered_rows: AtomicBool::new(false) }
     }
 
     /// How long it takes the clock to reach a version.

@@ -127,7 +127,12 @@ impl<'a> Call<'a> {
         Self {
             core,
             batch,
-            goal: Goal { level, hint_copies: options.effective_hint_copies(), deadline },
+            goal: Goal {
+                level,
+                hint_copies: options.effective_hint_copies(),
+                deadline,
+                least_version: Version(0),
+            },
             retries,
             full,
             create: None,

@@ -81,7 +81,7 @@ impl Call<'_> {
                 None => Some(Named::default()),
             };
             let Some(Named { mut deleted, mut retired }) = named else {
-                self.outcomes.doubt(part);
+                self.outcomes.doubt(part, self.ticket.as_deref());
                 continue;
             };
             let Reached { mut receipt, rows, dropped, needs_version, .. } = part;

@@ -23,7 +23,7 @@ use super::{
     route::{Selection, ShardRows},
     rows::{narrow, row_ids, split},
 };
-use crate::core::versions::Reported;
+use crate::core::versions::{Reported, ResendVersions};
 
 /// Memory of one task of a part. Without this charge, small parts would take several times their budgeted size. The
 /// figure was measured in a release build with 10,000 parts in flight.
@@ -40,8 +40,14 @@ impl Call<'_> {
     ) {
         let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
         for shard in shards {
-            let version =
-                self.outcomes.split.as_ref().map_or(self.version, |it| it.of(Some(shard.shard)));
+            let (mut version, mut goal) = (self.version, self.goal);
+            match &self.outcomes.resend {
+                Some(ResendVersions::AtOnce(all)) => version = all.of(Some(shard.shard)),
+                Some(ResendVersions::IfUncovered(all)) => {
+                    goal.least_version = all.of(Some(shard.shard));
+                }
+                None => {}
+            }
             let pieces = narrow(self.batch, shard.selection).into_iter();
             let most = self.core.config.max_part_rows;
             let mut todo = Vec::from_iter(pieces.flat_map(|it| split(self.batch, it, most)));
@@ -111,7 +117,7 @@ impl Call<'_> {
                     reported: Reported::default(),
                     notes: self.notes.part(),
                 };
-                let result = part::start(self.core, part, self.goal, share, self.ticket.clone());
+                let result = part::start(self.core, part, goal, share, self.ticket.clone());
                 let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
                 self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
             }

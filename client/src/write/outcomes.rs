@@ -14,7 +14,7 @@ use super::{
     covered::Covered, part::PartResult, refused::Refused, route::Selection, rows::row_ids,
 };
 use crate::{
-    core::versions::{Resends, ShardVersions, Ticket},
+    core::versions::{ResendVersions, Resends, Ticket},
     error::{CLIENT_CLOSED, Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
@@ -58,8 +58,8 @@ pub(super) struct Outcomes {
     pub(super) dropped: Option<Dropped>,
     /// The highest version with which a part has reached the level.
     highest: Option<Version>,
-    /// The versions of a resend, if they differ between shards.
-    pub(super) split: Option<ShardVersions>,
+    /// The versions of a resend, if one does not do.
+    pub(super) resend: Option<ResendVersions>,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
     pub(super) many_groups: Option<String>,
 }
@@ -120,7 +120,14 @@ impl Outcomes {
     }
 
     /// Fails all rows of a part whose covered rows cannot be told from the others. Another attempt can tell them.
-    pub(super) fn doubt(&mut self, Reached { receipt, rows, .. }: Reached) {
+    pub(super) fn doubt(
+        &mut self,
+        Reached { receipt, rows, .. }: Reached,
+        ticket: Option<&Ticket>,
+    ) {
+        if let Some(ticket) = ticket {
+            ticket.note_covered_rows();
+        }
         let failed = FailedRows {
             rows: row_ids(&rows),
             shard: Some(receipt.shard),
@@ -141,7 +148,7 @@ impl Outcomes {
         level: Level,
         notes: &Notes,
     ) -> Result<Receipt, WriteError> {
-        let Self { parts: ended, mut failed, dropped, highest, split, many_groups, .. } = self;
+        let Self { parts: ended, mut failed, dropped, highest, resend, many_groups, .. } = self;
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
             parts.push(part);
@@ -165,8 +172,8 @@ impl Outcomes {
         let mut error = WriteError { receipt: Box::new(receipt), failed };
         let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
         error.receipt.version = raised.unwrap_or(version);
-        if let Some(split) = ticket.and_then(|ticket| ticket.split_for_resend(&error)).or(split) {
-            resends.keep(&mut error.receipt, split);
+        if let Some(resend) = ticket.and_then(|it| it.versions_for_resend(&error)).or(resend) {
+            resends.keep(&mut error.receipt, resend);
         }
         Err(error)
     }

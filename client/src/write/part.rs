@@ -117,6 +117,8 @@ pub(crate) struct Goal {
     pub(crate) level: Level,
     pub(crate) hint_copies: usize,
     pub(crate) deadline: Instant,
+    /// A part without a ticket that has reached the level with a lower version is sent again with this one.
+    pub(crate) least_version: Version,
 }
 
 /// Why a part did not reach its level.
@@ -515,6 +517,8 @@ impl Collector {
             {
                 return self.send_with_version(part, caller);
             }
+        } else if let Some(ticket) = caller.ticket.as_ref().filter(|_| covered.is_some()) {
+            ticket.note_covered_rows();
         }
         let failure = (!reached).then(|| {
             let of_all = self.refusal.take().filter(|_| certainty == Certainty::Definite);

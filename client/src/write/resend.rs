@@ -1,8 +1,9 @@
 //! Sends the rows of a write that did not reach their level again.
 //!
-//! Invariants: only the failed rows are sent, with the version that the write has ended with in their shard. A failed row
-//! that the batch lacks causes an error, and is never skipped silently. A row that was refused for good stays refused if
-//! another row of its series and time may be stored: both have one version, so the larger value would win.
+//! Invariants: only the failed rows are sent, with the version that the write has ended with in their shard. A row that a
+//! deletion covers keeps the first version. A failed row that the batch lacks causes an error, and is never skipped
+//! silently. A row that was refused for good stays refused if another row of its series and time may be stored: both
+//! have one version, so the larger value would win.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -55,7 +56,7 @@ pub(crate) async fn resend(
     let only = selection(batch, rows.iter());
     let options = WriteOptions { version: Some(version), ..options.clone() };
     let mut call = Call::new(core, database, batch, Some(&only), &options, Full::Wait);
-    call.outcomes.split = core.versions.resends.of(&failed.receipt);
+    call.outcomes.resend = core.versions.resends.of(&failed.receipt);
     for failure in &failed.failed {
         let rows = Vec::from_iter(failure.rows.iter().copied().filter(|row| kept.contains(row)));
         if !rows.is_empty() {

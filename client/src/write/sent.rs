@@ -71,16 +71,17 @@ impl Sent {
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);
+        for part in std::mem::take(&mut self.outcomes.covered) {
+            self.outcomes.doubt(part, self.ticket.as_deref());
+        }
         let refused = std::mem::take(&mut self.outcomes.refused);
         if let Some(ticket) = &self.ticket {
             // Their good rows may be sent again, and must then win over the client's earlier writes.
             let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
-            self.version = versions.min().unwrap_or(self.version);
+            let raised = versions.min().filter(|_| !ticket.has_covered_rows());
+            self.version = raised.unwrap_or(self.version);
         }
         self.outcomes.give_up(refused.into_iter().map(|(part, rows, _)| (part, rows)).collect());
-        for part in std::mem::take(&mut self.outcomes.covered) {
-            self.outcomes.doubt(part);
-        }
         let version = (self.version, self.ticket.as_deref());
         let resends = &self.versions.resends;
         let result =

@@ -118,7 +118,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     }
     if !failed.is_empty() {
         let raised = result.as_ref().err().and_then(|error| ticket.version_for_resend(error));
-        let version = raised.unwrap_or_else(|| ticket.hand_over(slot.key.shard()));
+        let raised = raised.unwrap_or_else(|| ticket.hand_over(slot.key.shard()));
+        let version = if ticket.has_covered_rows() { version.min(raised) } else { raised };
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
         match store.keep(Entry::new(&batch, &rows, version, policy), ticket.number(), None).await {
             Ok(()) => {

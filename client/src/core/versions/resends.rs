@@ -19,12 +19,21 @@ use crate::receipt::Receipt;
 /// The most writes without parts whose versions are kept. The oldest make room.
 const MOST: usize = 1_024;
 
+/// The final versions of a failed write, and when its resend uses them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ResendVersions {
+    /// They differ between shards, and the rows are sent with them.
+    AtOnce(ShardVersions),
+    /// A deletion may cover some rows. All are sent with the version of the receipt, and those that are stored then get these.
+    IfUncovered(ShardVersions),
+}
+
 /// The versions of the failed writes that have no part, by the version of their receipts.
 #[derive(Default)]
-pub(crate) struct Resends(Mutex<BTreeMap<Version, ShardVersions>>);
+pub(crate) struct Resends(Mutex<BTreeMap<Version, ResendVersions>>);
 
 impl Resends {
-    pub(crate) fn keep(&self, receipt: &mut Receipt, versions: ShardVersions) {
+    pub(crate) fn keep(&self, receipt: &mut Receipt, versions: ResendVersions) {
         if let Some(first) = receipt.parts.first_mut() {
             first.resend = Some(Box::new(versions));
             return;
@@ -36,7 +45,7 @@ impl Resends {
         }
     }
 
-    pub(crate) fn of(&self, receipt: &Receipt) -> Option<ShardVersions> {
+    pub(crate) fn of(&self, receipt: &Receipt) -> Option<ResendVersions> {
         if let Some(first) = receipt.parts.first() {
             return first.resend.as_deref().cloned();
         }
@@ -55,7 +64,7 @@ mod tests {
     fn a_write_that_has_sent_nothing_keeps_its_versions_and_gets_no_part() {
         let (resends, mut order) = (Resends::default(), Order::new(0));
         let ticket = order.begin(1, false);
-        let versions = order.versions(ticket).unwrap();
+        let versions = ResendVersions::AtOnce(order.versions(ticket).unwrap());
         let receipt = |version: usize| Receipt {
             version: Version(version as u64),
             meta_index: MetaIndex(1),

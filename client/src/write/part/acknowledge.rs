@@ -15,7 +15,8 @@ impl Collector {
     /// The version that the part must have, now that it has reached its level.
     pub(super) fn final_version(&self, caller: &Caller) -> Version {
         let Part { shard, version, reported, .. } = &*self.part;
-        caller.ticket.as_ref().map_or(*version, |ticket| ticket.settle(*shard, *version, reported))
+        let given = self.goal.least_version.max(*version);
+        caller.ticket.as_ref().map_or(given, |ticket| ticket.settle(*shard, *version, reported))
     }
 
     /// The same rows with another version.
