@@ -13,6 +13,7 @@ mod access {
     mod endless_certificates;
     mod garbage;
     mod grants;
+    mod notices;
     pub(crate) mod revoked_certificates;
     mod rotation;
     mod tokens;

@@ -215,7 +215,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         }
         Survey::OP => answer!(Survey, |body| async move {
             let (node, meta_index) = (work.cx.node, work.cx.routing.index());
-            Ok((Surveyed { node, meta_index }, work.survey(body).await?))
+            Ok((Surveyed { node, meta_index }, work.survey(&peer.identity, body).await?))
         }),
         Contact::OP => {
             answer!(Contact, |body| async move {

@@ -3,11 +3,13 @@
 //!
 //! Invariants: a member that does not answer is an entry with the reason, never a failure of the whole. The
 //! answer comes within the request's deadline. A forwarded request is not forwarded again. Nothing is dialled
-//! here: the pool's worker for a peer that is down is asked to try now.
+//! here: the pool's worker for a peer that is down is asked to try now. The texts of notices name databases, series
+//! and senders, so only a peer that may read all databases gets them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     code::Code,
     cold::ColdSort,
@@ -18,16 +20,22 @@ use quorate_transport::pool::PeerHandle;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{Core, health::memory::memory_use};
-use crate::context::reach;
+use crate::{context::reach, meta::limits};
 
 /// The largest answer of one member, in bytes. A list of its shards has the same limit.
 const MAX_ANSWER: usize = 64 << 20;
 /// The longest deadline of a survey, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
+/// What stands in the place of a notice's text, behind its kind.
+const WITHHELD: &str = "only a client that may read all databases sees more; run 'quorate status' with such a certificate";
 
 impl Core {
     /// Returns the encoded reports of all members.
-    pub(crate) async fn survey(self: &Arc<Self>, request: Survey) -> Result<Bytes, Failure> {
+    pub(crate) async fn survey(
+        self: &Arc<Self>,
+        asker: &Identity,
+        request: Survey,
+    ) -> Result<Bytes, Failure> {
         let timeout = Duration::from_millis(request.deadline_ms.min(MAX_DEADLINE_MS).into());
         let deadline = Instant::now() + timeout;
         let mut asked = JoinSet::new();
@@ -45,8 +53,16 @@ impl Core {
         let own = Member::answered(&self.report().await).map_err(broken)?;
         let mut members = asked.join_all().await;
         members.push(own);
+        if !self.may_read_all(asker) {
+            members = members.into_iter().map(without_texts).collect();
+        }
         members.cold_sort_by_key(|member| member.node);
         postcard::to_stdvec(&members).map(Bytes::from).map_err(broken)
+    }
+
+    fn may_read_all(&self, asker: &Identity) -> bool {
+        let snapshot = self.cx.routing.current();
+        asker.permits(Role::Read) && limits(&snapshot.map, asker).is_none_or(|it| it.all.read)
     }
 
     async fn report(&self) -> MemberReport {
@@ -77,6 +93,20 @@ impl Core {
         }
         all.into_values().chain(self.membership.lacking_here()).collect()
     }
+}
+
+/// A member's answer with only the kinds of its notices. Any text may quote an error or a sender, so no kind is exempt.
+fn without_texts(member: Member) -> Member {
+    let answer = member.report().and_then(|mut report| {
+        if let Some(notices) = &mut report.notices {
+            for notice in notices.iter_mut() {
+                notice.detail = format!("{}: {WITHHELD}", notice.kind);
+            }
+            notices.dedup();
+        }
+        Member::answered(&report).map_err(|error| error.to_string())
+    });
+    answer.unwrap_or_else(|why| Member::silent(member.node, why))
 }
 
 /// Asks a member for its report. The error is the reason why there is none.
