@@ -32,7 +32,7 @@ fn only_a_client_that_may_read_all_databases_sees_the_texts() {
         }
         sleep(SECOND).await;
         let report = ReportLoss { source: 1, for_ms: 600_000, detail: "salaries".to_owned() };
-        admin.admin().report_loss(&report, SECOND).await;
+        admin.admin().report_loss(&report, false, SECOND).await;
         assert_eq!(notices(&admin, "listener_loss").await.matches("salaries").count(), 3);
 
         let both = &[Role::Read, Role::Write][..];

@@ -14,7 +14,7 @@ use super::{
     http::{Request, ask},
 };
 
-const KIND: &str = "listener_loss";
+const KIND: &str = "write_refused";
 
 fn post(target: &str, body: impl Into<Vec<u8>>) -> Request {
     Request::new(&format!("POST {target}")).body(body)

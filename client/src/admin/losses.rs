@@ -1,4 +1,4 @@
-//! Tells the nodes of the losses of a gateway's listeners.
+//! Tells the nodes of the losses of a gateway's listeners, and of the writes that it has refused.
 //!
 //! Invariant: a report ends within its timeout, and leaves out the nodes that are down or of an earlier version.
 
@@ -6,16 +6,38 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_protocol::{boxed, message::ReportLoss};
+use quorate_protocol::{
+    boxed,
+    frame::Message,
+    message::{LossReported, ReportLoss, Request},
+};
+use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use crate::config::deadline_in;
 
+/// A report with the flag that stands behind it. Nodes up to 0.1.5 pass over the flag.
+#[derive(Serialize, Deserialize)]
+struct Flagged {
+    report: ReportLoss,
+    is_refusal: bool,
+}
+
+impl Message for Flagged {
+    const OP: u16 = ReportLoss::OP;
+}
+
+impl Request for Flagged {
+    type Reply = LossReported;
+}
+
 impl Admin<'_> {
-    /// Has every node raise a notice. The caller repeats the report, so failures are ignored.
+    /// Has every node raise a notice. The caller repeats the report, so failures are ignored. With `is_refusal`, the notice is
+    /// about a write whose sender was answered.
     #[doc(hidden)]
     #[boxed]
-    pub async fn report_loss(self, report: &ReportLoss, timeout: Duration) {
+    pub async fn report_loss(self, report: &ReportLoss, is_refusal: bool, timeout: Duration) {
+        let report = &Flagged { report: report.clone(), is_refusal };
         let mut nodes = self.core.pool.up();
         nodes.retain(|node| node.welcome().minor >= ReportLoss::MINOR);
         let deadline = deadline_in(timeout);

@@ -70,10 +70,13 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             let entry = Entry::begin(peer, Some("accept disputed versions".to_owned()));
             entry.end_if(work.accept_versions().await, |it| it.version.is_some()).map(bare)
         }),
-        ReportLoss::OP => answer!(ReportLoss, |body| async move {
-            work.reports.add(peer.identity.name(), &body);
-            Ok(bare(LossReported {}))
-        }),
+        ReportLoss::OP => match frame.message_with_more::<ReportLoss, bool>() {
+            Ok((body, is_refusal)) => {
+                core.reports.add(peer.identity.name(), &body, is_refusal == Some(true));
+                encode::<ReportLoss>(Ok(bare(LossReported {})))
+            }
+            Err(error) => Err(malformed(&core, &error)),
+        },
         Write::OP => match frame.message_with_more::<Write, bool>() {
             Ok((body, is_ahead)) => {
                 let write = core.live_write(peer, body, is_ahead, payload);

@@ -26,18 +26,20 @@ struct Report {
     /// The name of the reporter's certificate, and the number that it has chosen.
     source: (String, u64),
     until: Instant,
+    kind: &'static str,
     detail: String,
 }
 
 impl Reports {
-    pub(super) fn add(&self, reporter: &str, report: &ReportLoss) {
+    pub(super) fn add(&self, reporter: &str, report: &ReportLoss, is_refusal: bool) {
+        let kind = if is_refusal { "write_refused" } else { "listener_loss" };
         let source = (reporter.to_owned(), report.source);
         let time = Duration::from_millis(report.for_ms.min(ReportLoss::MAX_MS).into());
         let detail = report.detail.chars().take(ReportLoss::MAX_DETAIL);
         let detail = detail.map(|it| if is_command(it) { ' ' } else { it }).collect();
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|it| it.source != source);
-        all.push(Report { source, until: Instant::now() + time, detail });
+        all.push(Report { source, until: Instant::now() + time, kind, detail });
         all.cold_sort_by_key(|it| std::cmp::Reverse(it.until));
         all.truncate(MOST);
     }
@@ -46,7 +48,7 @@ impl Reports {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let present = all.iter().filter(|it| it.until > Instant::now());
         let text = |it: &Report| format!("on the gateway {}, {}", it.source.0, it.detail);
-        present.map(|it| notice("listener_loss", false, text(it))).collect()
+        present.map(|it| notice(it.kind, false, text(it))).collect()
     }
 }
 
@@ -63,7 +65,11 @@ mod tests {
     async fn reports_are_bounded_and_harmless_on_a_terminal() {
         let (reports, detail) = (Reports::default(), "\x1b\n\u{202e}".repeat(5_000));
         for source in (0..40).chain([39]) {
-            reports.add("g", &ReportLoss { source, for_ms: u32::MAX, detail: detail.clone() });
+            reports.add(
+                "g",
+                &ReportLoss { source, for_ms: u32::MAX, detail: detail.clone() },
+                false,
+            );
         }
         let notices = reports.notices();
         assert_eq!(notices.len(), MOST);

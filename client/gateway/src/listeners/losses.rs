@@ -87,6 +87,7 @@ pub(super) struct Place {
 impl Wording for Place {
     type Kind = Loss;
     type Sender = IpAddr;
+    const IS_REFUSAL: bool = false;
 
     fn log(&self, latest: &Latest<Self>, dropped: u64) {
         let Latest { kind, sender, why } = latest;

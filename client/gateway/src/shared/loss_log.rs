@@ -25,6 +25,8 @@ pub(crate) trait Wording: Sized {
     /// Losses of one kind share their log lines and their notice.
     type Kind: PartialEq;
     type Sender;
+    /// Whether the senders were answered. That decides the kind of the notice.
+    const IS_REFUSAL: bool;
 
     /// Writes the log line about `count` losses.
     fn log(&self, latest: &Latest<Self>, count: u64);
@@ -101,7 +103,8 @@ impl<W: Wording> LossLog<W> {
     /// Tells the nodes of the recent losses, and logs those whose last line is at least `quiet` old.
     pub(crate) async fn report(&self, quiet: Duration) {
         let (reports, admin) = (self.review(quiet), self.client.admin());
-        join_all(reports.iter().map(|report| admin.report_loss(report, REPORT_TIMEOUT))).await;
+        join_all(reports.iter().map(|it| admin.report_loss(it, W::IS_REFUSAL, REPORT_TIMEOUT)))
+            .await;
     }
 
     /// Writes the log lines that are due, forgets the kinds that have ended, and returns the reports about the others.

@@ -96,6 +96,7 @@ pub(crate) struct Http;
 impl Wording for Http {
     type Kind = Kind;
     type Sender = Origin;
+    const IS_REFUSAL: bool = true;
 
     fn log(&self, latest: &Latest<Self>, refused: u64) {
         let Latest { kind, sender, why } = latest;
