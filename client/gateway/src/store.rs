@@ -37,7 +37,7 @@ mod reasons;
 pub(crate) mod series_cache_memory;
 pub(crate) mod spare_batches;
 
-pub(crate) use reasons::{Rejected, quoted};
+pub(crate) use reasons::{FieldTypes, Rejected, quoted};
 
 /// The most memory of points that wait in one shared writer, in bytes.
 const WRITER_BYTES: usize = 16 << 20;

@@ -1,5 +1,7 @@
 //! What was refused for good of a request, in the words that clients of InfluxDB know.
 
+use std::collections::HashMap;
+
 use quorate_client::{
     Batch, Code, Point,
     protocol::map::Schema,
@@ -15,10 +17,63 @@ const QUOTED: usize = 256;
 /// Times before this one, a month after 1970 began in ns, are those of senders that meant seconds, milliseconds or
 /// microseconds.
 const WRONG_UNIT: i64 = 31 * 86_400 * 1_000_000_000;
+/// The most new fields of one request whose types are remembered.
+const MOST_NEW: usize = 16_384;
 
 const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
 const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type";
+
+/// The types that the fields of a policy would have after the points of a request that were taken so far.
+pub(crate) struct FieldTypes<'a> {
+    schema: Schema<'a>,
+    /// By measurement and field.
+    new: HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>,
+    count: usize,
+}
+
+impl<'a> FieldTypes<'a> {
+    pub(crate) fn new(schema: Schema<'a>) -> Self {
+        Self { schema, new: HashMap::new(), count: 0 }
+    }
+
+    fn of(&self, measurement: &[u8], field: &[u8]) -> Option<FieldType> {
+        let known = self.schema.field(measurement, field).map(|it| it.kind);
+        known.or_else(|| self.new.get(measurement)?.get(field).copied())
+    }
+
+    /// Takes the new fields of a point, or else returns its conflict.
+    fn take(&mut self, point: &Point) -> Option<String> {
+        let measurement = SeriesName::parse(point.key()).measurement;
+        if let Some(reason) = self.conflict(&measurement, point) {
+            return Some(reason);
+        }
+        for (field, value) in point.fields() {
+            if self.count < MOST_NEW && self.of(&measurement, field).is_none() {
+                let fields = self.new.entry(measurement.clone()).or_default();
+                fields.insert(field.to_vec(), value.field_type());
+                self.count += 1;
+            }
+        }
+        None
+    }
+
+    /// The field of a point that has another type, as InfluxDB says it.
+    fn conflict(&self, measurement: &[u8], point: &Point) -> Option<String> {
+        point.fields().iter().find_map(|(field, value)| {
+            let (known, given) = (self.of(measurement, field)?, value.field_type());
+            (known != given).then(|| {
+                format!(
+                    "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
+                    String::from_utf8_lossy(field),
+                    String::from_utf8_lossy(measurement),
+                    given.name(),
+                    known.name()
+                )
+            })
+        })
+    }
+}
 
 /// Points that the cluster will never take.
 #[derive(Debug, Default)]
@@ -81,9 +136,9 @@ impl Rejected {
         self.tallies.add(Cause::Expired, others, String::new);
     }
 
-    /// The points of a batch that have a field of another type than the policy knows.
-    pub(crate) fn add_conflicts(&mut self, batch: &Batch, schema: Schema<'_>) {
-        for reason in batch.points().filter_map(|point| conflict(schema, &point)) {
+    /// The points of a batch that have a field of another type than the policy or an earlier point gives it.
+    pub(crate) fn add_conflicts(&mut self, batch: &Batch, types: &mut FieldTypes<'_>) {
+        for reason in batch.points().filter_map(|point| types.take(&point)) {
             self.refuse(Cause::TypeConflict, 1, || reason);
         }
     }
@@ -155,7 +210,9 @@ pub(crate) fn quoted(name: &[u8]) -> String {
 pub(super) fn of(code: Code, point: &Point, known: Option<Schema<'_>>) -> Option<String> {
     let series = || quoted(point.key());
     match code {
-        Code::TypeConflict => conflict(known?, point),
+        Code::TypeConflict => {
+            FieldTypes::new(known?).conflict(&SeriesName::parse(point.key()).measurement, point)
+        }
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
         Code::Deleted => Some(format!(
             "{code}: '{}' at {} ns was written before a deletion of it; send it again if it is wanted",
@@ -168,25 +225,6 @@ pub(super) fn of(code: Code, point: &Point, known: Option<Schema<'_>>) -> Option
         }
         _ => None,
     }
-}
-
-/// The field of a point that has another type than the policy knows, as InfluxDB says it.
-fn conflict(schema: Schema<'_>, point: &Point) -> Option<String> {
-    let name = SeriesName::parse(point.key());
-    let measurement = name.measurement;
-    point.fields().iter().find_map(|(field, value)| {
-        let (known, given): (FieldType, FieldType) =
-            (schema.field(&measurement, field)?.kind, value.field_type());
-        (known != given).then(|| {
-            format!(
-                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
-                String::from_utf8_lossy(field),
-                String::from_utf8_lossy(&measurement),
-                given.name(),
-                known.name()
-            )
-        })
-    })
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use crate::{
     request::{Request, destination},
     shared::Shared,
     store::{
-        Rejected, quoted,
+        FieldTypes, Rejected, quoted,
         spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
     },
 };
@@ -191,8 +191,9 @@ impl<'a> Lines<'a> {
 
     /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
     fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
+        let mut types = FieldTypes::new(schema.unwrap_or_default());
         while let Ok(Some(batch)) = self.next_batch() {
-            schema.into_iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
+            self.intake.rejected.add_conflicts(&batch, &mut types);
         }
         let faults = self.faults();
         if faults.is_empty() {
