@@ -175,8 +175,10 @@ pub fn main() -> ExitCode {
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help goes to standard output and is not an error, even if standard output is closed.
-            let _ = error.print();
+            if !(error.use_stderr() && logging::tell_journald(&error.render().to_string())) {
+                // Help goes to standard output and is not an error, even if standard output is closed.
+                let _ = error.print();
+            }
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };

@@ -83,6 +83,17 @@ pub fn start(filter: Option<&str>, default: &str) -> Result<(), Fail> {
     Ok(())
 }
 
+/// Writes whole lines with the priority of an error, if standard error goes to journald. Returns whether it does.
+#[doc(hidden)]
+#[must_use]
+pub fn tell_journald(error: &str) -> bool {
+    if journald::reads_stderr() {
+        // If standard error is closed, there is nowhere to report that.
+        let _ = Lines(Level::ERROR).write_all(error.as_bytes());
+    }
+    journald::reads_stderr()
+}
+
 /// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal, and its priority
 /// in journald.
 pub fn tell(line: &str) {
