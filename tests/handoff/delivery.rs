@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_client::{Client, WriteOptions, receipt::CopyState};
 use quorate_protocol::{consistency::Level, id::NodeId, message::QueueStatus, point::Point};
+use quorate_status::Survey;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     disk::{HANDOFF, Keep},
@@ -103,14 +104,16 @@ fn a_late_hint_never_overwrites_what_is_newer() {
         write(&client, "db", &[version_of_row(2)], &all, &ledger).await.unwrap();
         let held = queues(&client, &cluster.ids()).await.unwrap()[&(holder, THREE)];
         assert_eq!((held.pending, held.delivered), (1, 0), "the hint was not held back");
-        assert!((1..1_000).contains(&held.bytes), "one point takes {} bytes", held.bytes);
+        let size = async || Survey::take(&client).await.queue_size(holder, &held);
+        let waiting = size().await;
+        assert!((1..1_000).contains(&waiting) && held.bytes > waiting, "{waiting} bytes: {held:?}");
         let newest = export(&client, "db", Some(THREE)).await.unwrap();
         assert!(newest.contains("value=2i"), "{newest}");
 
         cluster.net().heal_all();
         let sum = wait_drained(&client, &cluster.ids()).await;
         assert_eq!(sum.delivered, 1, "the old value was never delivered, so nothing was tested");
-        assert_eq!(queues(&client, &cluster.ids()).await.unwrap()[&(holder, THREE)].bytes, 0);
+        assert_eq!(size().await, 0);
         let replicas = exports(&client, "db", &cluster.ids()).await;
         ledger.check(&replicas).assert_whole();
         for (node, text) in &replicas {

@@ -18,7 +18,8 @@ import { brief, count, localTime, size } from "./format.js";
  * @typedef {{id: number, database: string, policy: string, start: number, end: number, replicas: Replica[]}} Shard
  * @typedef {{database: string, policy: string, shards: number, replicas: number, sound: number, behind: number,
  *   without_quorum: number}} Policy
- * @typedef {{holder: number, target: number, pending: number, quarantined: number, bytes: number, oldest_ns: number}} Queue
+ * @typedef {{holder: number, target: number, pending: number, quarantined: number, bytes: number,
+ *   pending_bytes: ?number, oldest_ns: number}} Queue
  * @typedef {{shard: number, from: ?string, to: ?string, reason: string, step: ?string, bytes: number,
  *   copied_bytes: number, waits_for: ?string}} Move
  * @typedef {{count: number, bytes: number, seconds: number, moves: Move[]}} Plan
@@ -215,12 +216,12 @@ function queueRows({ nodes, queues }) {
   const open = queues
     .filter(({ pending, quarantined }) => pending || quarantined)
     .sort((a, b) => b.pending - a.pending);
-  return open.map(({ holder, target, pending, quarantined, bytes, oldest_ns: oldest }) => [
+  return open.map(({ holder, target, pending, quarantined, bytes, pending_bytes: waiting, oldest_ns: oldest }) => [
     name(holder),
     name(target),
     brief(pending),
     brief(quarantined),
-    size(bytes),
+    size(waiting ?? bytes),
     oldest > 0 && minute(oldest),
   ]);
 }

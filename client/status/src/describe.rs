@@ -15,7 +15,8 @@ pub fn describe(status: &Snapshot) -> Value {
     let survey = &status.survey;
     let nodes: Vec<Value> = survey.map.active_nodes().map(|known| node(status, known)).collect();
     let shards: Vec<Value> = survey.map.shards().map(|place| shard(status, &place)).collect();
-    let queues: Vec<Value> = survey.queues().map(|(holder, held)| queue(holder, held)).collect();
+    let queues: Vec<Value> =
+        survey.queues().map(|(holder, held)| queue(status, holder, held)).collect();
     json!({
         "cluster": survey.map.name,
         "nodes": nodes,
@@ -110,12 +111,14 @@ fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {
     })
 }
 
-fn queue(holder: NodeId, queue: &QueueStatus) -> Value {
+fn queue(status: &Snapshot, holder: NodeId, queue: &QueueStatus) -> Value {
     let mut object = accounting(queue);
     if let Some(object) = object.as_object_mut() {
         object.insert("holder".to_owned(), json!(holder));
         object.insert("target".to_owned(), json!(queue.target));
         object.insert("bytes".to_owned(), json!(queue.bytes));
+        let pending = status.survey.pending_bytes.get(&(holder, queue.target));
+        object.insert("pending_bytes".to_owned(), json!(pending));
         object.insert("oldest_ns".to_owned(), json!(queue.oldest_ns));
     }
     object

@@ -55,6 +55,9 @@ pub struct Survey {
     /// The nodes that the asking client has found much slower than the others.
     #[doc(hidden)]
     pub slow: Vec<NodeId>,
+    /// The bytes that wait in each queue, by holder and target. Nodes up to 0.1.5 report none.
+    #[doc(hidden)]
+    pub pending_bytes: BTreeMap<(NodeId, NodeId), u64>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -108,6 +111,9 @@ impl Survey {
                         replicas.add_comparisons(node, comparisons);
                     }
                     survey.joining.extend(answer.joining);
+                    for (target, bytes) in answer.pending_bytes {
+                        survey.pending_bytes.insert((node, target), bytes);
+                    }
                     survey.memory.extend(answer.memory.map(|memory| (node, memory)));
                     if let Some(notices) = answer.notices {
                         survey.notices.insert(node, notices);
@@ -170,6 +176,12 @@ impl Survey {
     /// All queues, with their holders.
     pub fn queues(&self) -> impl Iterator<Item = (NodeId, &QueueStatus)> {
         self.answers().flat_map(|node| node.queues.iter().map(move |queue| (node.node, queue)))
+    }
+
+    /// The size that tables show for a queue: the bytes that wait, or those of its files if its holder says no more.
+    #[doc(hidden)]
+    pub fn queue_size(&self, holder: NodeId, queue: &QueueStatus) -> u64 {
+        self.pending_bytes.get(&(holder, queue.target)).copied().unwrap_or(queue.bytes)
     }
 
     /// The protocol of a node, such as `1.4`.

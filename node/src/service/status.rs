@@ -1,11 +1,21 @@
 //! The state of this node, for `quorate status` and for programs.
 
-use quorate_protocol::message::{NodeStatus, QueueStatus, ShardState};
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    id::NodeId,
+    message::{NodeStatus, QueueStatus, ShardState},
+};
 
 use super::Core;
+use crate::handoff::QueueStats;
 
 impl Core {
     pub(crate) async fn status(&self) -> NodeStatus {
+        self.status_with(&self.handoff.stats_soon().await)
+    }
+
+    pub(super) fn status_with(&self, stats: &BTreeMap<NodeId, QueueStats>) -> NodeStatus {
         let log = self.cx.meta.log();
         let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         NodeStatus {
@@ -16,7 +26,7 @@ impl Core {
             poisoned: self.replicas.journal.poison().is_set(),
             fresh_bytes: self.shards.stats().fresh_bytes,
             journal_bytes: self.replicas.journal.stats().bytes,
-            queues: self.queues().await,
+            queues: Self::queues(stats),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             sync_interval_ms: self.cx.config.durability.interval_ms(),
             log_index: log.last,
@@ -43,8 +53,7 @@ impl Core {
         self.shards.sizes_on_disk().await.into_iter().map(state).collect()
     }
 
-    async fn queues(&self) -> Vec<QueueStatus> {
-        let stats = self.handoff.stats_soon().await;
+    fn queues(stats: &BTreeMap<NodeId, QueueStats>) -> Vec<QueueStatus> {
         stats
             .iter()
             .map(|(target, queue)| QueueStatus {
@@ -55,7 +64,7 @@ impl Core {
                 quarantined: queue.quarantined,
                 expired: queue.expired,
                 discarded: queue.discarded,
-                bytes: queue.bytes,
+                bytes: queue.disk_bytes,
                 oldest_ns: queue.oldest_appended_at.unwrap_or(0),
             })
             .collect()

@@ -69,14 +69,16 @@ impl Core {
         // Nodes on one disk then name the same free space, and `status` shows their notices as one.
         let measured = self.cx.disk.unless_hung(self.data.measure_free_bytes());
         let _ = tokio::time::timeout(crate::disk_watch::SUSPECT / 4, measured).await;
+        let queues = self.handoff.stats_soon().await;
         MemberReport {
-            status: self.status().await,
+            status: self.status_with(&queues),
             shards: self.shard_states().await,
             lacking: self.lacking().await,
             notices: Some(self.notices()),
             joining: self.membership.joining(),
             comparisons: self.anti_entropy.comparisons(),
             memory: memory_use(),
+            pending_bytes: queues.iter().map(|(target, queue)| (*target, queue.bytes)).collect(),
         }
     }
 

@@ -53,7 +53,7 @@ pub struct QueueStatus {
     pub expired: u64,
     /// Hints whose shard or target is gone.
     pub discarded: u64,
-    /// Bytes from the oldest pending hint on; 0 if none. Nodes up to 0.1.5 give the size of the queue's files.
+    /// Bytes on disk.
     pub bytes: u64,
     /// When the oldest pending hint was appended, ns since the Unix epoch; 0 if none.
     pub oldest_ns: u64,

@@ -80,7 +80,8 @@ pub struct Member {
     /// The postcard of a list of [`ShardState`], ascending by shard. From minor version 3 on, that of
     /// [`Comparisons`] may stand behind it.
     pub shards: Bytes,
-    /// The postcard of a list of [`Lacking`], ascending by shard and owner.
+    /// The postcard of a list of [`Lacking`], ascending by shard and owner. That of a list of targets with the bytes
+    /// of their pending hints may stand behind it.
     pub lacking: Bytes,
 }
 
@@ -114,6 +115,9 @@ pub struct MemberReport {
     pub comparisons: Option<Comparisons>,
     /// The memory of the node's process. It is `None` if the process has no limit, and before minor version 4.
     pub memory: Option<MemoryUse>,
+    /// The target of each queue, with the bytes from its oldest pending hint on. Nodes up to 0.1.5 report none.
+    #[doc(hidden)]
+    pub pending_bytes: Vec<(NodeId, u64)>,
 }
 
 impl Member {
@@ -133,12 +137,16 @@ impl Member {
         if let Some(comparisons) = &report.comparisons {
             shards = postcard::to_extend(comparisons, shards)?;
         }
+        let mut lacking = postcard::to_allocvec(&report.lacking)?;
+        if !report.pending_bytes.is_empty() {
+            lacking = postcard::to_extend(&report.pending_bytes, lacking)?;
+        }
         Ok(Self {
             node: report.status.node,
             failure: None,
             status: status.into(),
             shards: shards.into(),
-            lacking: postcard::to_allocvec(&report.lacking)?.into(),
+            lacking: lacking.into(),
         })
     }
 
@@ -168,14 +176,18 @@ impl Member {
         let memory = if more.is_empty() { None } else { Some(read("memory", more)?.0) };
         let (shards, more) = read("list of shards", &self.shards)?;
         let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
+        let (lacking, more) = read("list of what others lack", &self.lacking)?;
+        let pending_bytes =
+            if more.is_empty() { Vec::new() } else { read("pending bytes", more)?.0 };
         Ok(MemberReport {
             status,
             shards,
             comparisons,
-            lacking: read("list of what others lack", &self.lacking)?.0,
+            lacking,
             notices,
             joining,
             memory,
+            pending_bytes,
         })
     }
 }
@@ -217,6 +229,7 @@ mod tests {
             joining: vec!["n9".to_owned()],
             comparisons: Some(Comparisons { unheard: vec![NodeId(2)], shards: Vec::new() }),
             memory: Some(MemoryUse { limit: 256 << 20, used: 30 << 20 }),
+            pending_bytes: vec![(NodeId(2), 90)],
         }
     }
 
@@ -232,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_minor_tells_no_notices() {
-        let third = MemberReport { memory: None, ..report() };
+        let third = MemberReport { memory: None, pending_bytes: Vec::new(), ..report() };
         let first =
             MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..third.clone() };
         for earlier in [first, third] {

@@ -91,7 +91,7 @@ fn list_queues(survey: &Survey, json: bool) -> Result<(), Fail> {
             queue.quarantined.to_string(),
             queue.expired.to_string(),
             queue.discarded.to_string(),
-            bytes(queue.bytes),
+            bytes(survey.queue_size(holder, queue)),
             oldest,
         ]);
     }
@@ -108,6 +108,7 @@ fn queue_object(survey: &Survey, holder: NodeId, queue: &QueueStatus) -> Value {
         "target": queue.target,
         "target_name": survey.name(queue.target),
         "bytes": queue.bytes,
+        "pending_bytes": survey.pending_bytes.get(&(holder, queue.target)),
         "oldest_ns": queue.oldest_ns,
     });
     if let (Some(object), Some(counts)) = (object.as_object_mut(), accounting(queue).as_object()) {

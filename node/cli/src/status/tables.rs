@@ -61,7 +61,7 @@ pub(super) fn queue_table(status: &Snapshot, queues: &[(NodeId, &QueueStatus)]) 
             status.survey.name(queue.target),
             grouped(queue.pending),
             grouped(queue.quarantined),
-            bytes(queue.bytes),
+            bytes(status.survey.queue_size(*holder, queue)),
             if oldest == 0 { String::new() } else { format_time(oldest) },
         ]);
     }
