@@ -81,6 +81,47 @@ impl Grid {
         self
     }
 
+    /// Windows of unequal lengths, such as months. They begin `nanos` after each of these ascending seconds since the Unix
+    /// epoch, and the windows outside those are arbitrary. The lengths must fall short of the longest by less than 68 years in all.
+    ///
+    /// Every window is as long as the longest, on a clock that is put forward when a shorter one ends. So all nodes
+    /// understand such a grid, and [`Self::every`] is the longest length.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn beginning_at(seconds: &[i64], nanos: i64) -> Self {
+        let longest = seconds.windows(2).map(|two| two[1] - two[0]).max().unwrap_or(0);
+        let starts = seconds.iter().filter_map(|second| {
+            let start = i128::from(*second) * i128::from(SECOND) + i128::from(nanos);
+            Some((*second, i64::try_from(start).ok()?))
+        });
+        let Some((first, offset)) = starts.clone().next() else { return Self::WHOLE };
+        let zone = starts.zip(0_i64..).map(|((second, start), passed)| {
+            (start, i32::try_from(passed * longest - (second - first)).unwrap_or(i32::MAX))
+        });
+        let every = longest.unsigned_abs().saturating_mul(SECOND.unsigned_abs());
+        Self { every, offset, zone: zone.collect() }
+    }
+
+    /// The changes of the clock that lie within these times.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn changes(&self, times: Range<i64>) -> &[(i64, i32)] {
+        let earlier = &self.zone[..self.zone.partition_point(|(at, _)| *at < times.end)];
+        &earlier[earlier.partition_point(|(at, _)| *at < times.start)..]
+    }
+
+    /// A grid that has the same windows at these times, and only the changes of the clock that those need.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(&self, times: Range<i64>) -> Self {
+        let (start, end) = (self.bounds(times.start).0, self.bounds(times.end).1);
+        // A boundary depends on the clock of its time, and on the clock before that one.
+        let first = self.zone.partition_point(|(at, _)| *at <= start).saturating_sub(2);
+        let last = self.zone.partition_point(|(at, _)| *at <= end);
+        let zone = self.zone.iter().take(last + 1).skip(first).copied().collect();
+        Self { every: self.every, offset: self.offset, zone }
+    }
+
     /// The length of a window in ns, apart from clock changes; 0 for a single window.
     #[must_use]
     pub const fn every(&self) -> u64 {

@@ -53,6 +53,24 @@ proptest! {
         prop_assert!((start..end).contains(&time));
         prop_assert_eq!([grid.bounds(start), grid.bounds(end - 1)], [(start, end); 2]);
         prop_assert_eq!((grid.bounds(start - 1).1, grid.bounds(end).0), (start, end));
+        prop_assert_eq!(grid.within(time..time + 1).bounds(time), (start, end));
+    }
+
+    #[test]
+    fn unequal_windows_begin_where_they_are_told_to(
+        lengths in prop::collection::vec(1_i64..3_000_000, 1..20),
+        first in -4_000_000_000_i64..4_000_000_000, nanos in 0_i64..1_000_000_000,
+    ) {
+        let seconds = Vec::from_iter((0..=lengths.len()).map(|at| first + lengths[..at].iter().sum::<i64>()));
+        let grid = Grid::beginning_at(&seconds, nanos);
+        for two in seconds.windows(2) {
+            let [start, end] = [two[0], two[1]].map(|second| second * 1_000_000_000 + nanos);
+            for time in [start, start.midpoint(end), end - 1] {
+                let narrow = grid.within(time..time + 1);
+                prop_assert_eq!([grid.bounds(time), narrow.bounds(time)], [(start, end); 2]);
+                prop_assert!(narrow.changes(i64::MIN..i64::MAX).len() <= 5);
+            }
+        }
     }
 
     #[test]
