@@ -6,11 +6,12 @@
 //! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same
 //! answer as computing it from all rows.
 
-// `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` for GROUP BY, and `columns`, `outputs` and
+// `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` and `calendar` for GROUP BY, and `columns`, `outputs` and
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`.
 
 mod allowance;
 mod build;
+mod calendar;
 mod call;
 mod columns;
 mod condition;
@@ -33,14 +34,14 @@ use std::{ops::Range, sync::Arc};
 use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
+pub(crate) use self::{
+    calendar::Months, grouping::grid, kinds::Kinds, lookups::Lookups, resolve::Plan, time::is_time,
+};
 use self::{
     condition::{Division, Part},
     grouping::Windows,
     scope::Role,
     time::Clock,
-};
-pub(crate) use self::{
-    grouping::grid, kinds::Kinds, lookups::Lookups, resolve::Plan, time::is_time,
 };
 use crate::{
     SeriesFilter,
@@ -113,9 +114,9 @@ fn no_test(Part { expr, .. }: &Part) -> Error {
     )))
 }
 
-/// The length and the offset of the windows of a statement, if it has any.
+/// The length and the offset of the windows of a statement, if it has any. Of months, it gives the longest length.
 pub(crate) fn windows_of(select: &Select) -> Result<Option<(i64, i64)>, Error> {
-    let windows = Windows::of(&select.group_by, Clock { now: 0, zone: select.zone }, None)?;
+    let windows = Windows::of(select, Clock { now: 0, zone: select.zone }, None)?;
     Ok(windows.map(|windows| (windows.every, windows.offset)))
 }
 

@@ -16,7 +16,7 @@ use crate::{
     ast::{Expr, Fill, Input, Operator, Page, Select, Statement},
     error::Error,
     operator::Math,
-    plan,
+    plan::{self, Months},
     syntax::duration::short,
 };
 
@@ -46,8 +46,14 @@ const SOON: i64 = 60_000_000_000;
 /// The schedule of one continuous query.
 #[derive(Clone, Debug)]
 pub struct Schedule {
+    /// The length of a window. Of months, it is the shortest length.
     window: i64,
     offset: i64,
+    /// Set if the windows are calendar months or years.
+    months: Option<Months>,
+    /// Whether `RESAMPLE` gives an `EVERY`, and whether it gives anything.
+    has_every: bool,
+    is_resampled: bool,
     zone: Option<Tz>,
     every: i64,
     span: i64,
@@ -82,6 +88,8 @@ impl Schedule {
                 "a continuous query needs an aggregate and GROUP BY time(...), or it never writes",
             ));
         };
+        let months = query.select.calendar.map(Months::new).transpose()?;
+        let window = months.map_or(window, Months::shortest);
         let ns = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
         let every = query.every.map_or(window, ns);
         let (least, mut select) = (window.max(every), query.select.clone());
@@ -107,6 +115,9 @@ impl Schedule {
         Ok(Self {
             window,
             offset,
+            months,
+            has_every: query.every.is_some(),
+            is_resampled: query.every.or(query.span).is_some(),
             zone: select.zone,
             every,
             span,
@@ -127,26 +138,44 @@ impl Schedule {
     /// The window that holds a time.
     #[must_use]
     pub fn window(&self, time: i64) -> Range<i64> {
-        self.bounds(self.window, time)
+        match self.months {
+            Some(months) => months.window(self.zone, time),
+            None => self.bounds(self.window, time),
+        }
+    }
+
+    /// The length of the longest window, apart from changes of the clock.
+    fn longest(&self) -> i64 {
+        self.months.map_or(self.window, Months::longest)
+    }
+
+    /// The times from the last run at or before a time to the next run.
+    fn between_runs(&self, time: i64) -> Range<i64> {
+        if self.has_every { self.bounds(self.every, time) } else { self.window(time) }
     }
 
     /// When the first run after this time is due.
     #[must_use]
     pub fn next_due(&self, time: i64) -> i64 {
-        self.bounds(self.every, time).end
+        self.between_runs(time).end
     }
 
     /// When the last run at or before this time is due.
     #[must_use]
     pub fn last_due(&self, time: i64) -> i64 {
-        self.bounds(self.every, time).start
+        self.between_runs(time).start
     }
 
-    /// What is added to the time of a run to find its first window, and the window behind its last.
-    const fn shifts(&self) -> [i64; 2] {
+    /// What is added to the time of a run to find the window at which its times begin, and the one at which they end. They do so
+    /// at the start of that window, or at its end if the flag is set, because no fixed length leads from a month to the next.
+    const fn shifts(&self) -> [(i64, bool); 2] {
+        let is_early = self.every < self.window;
+        if self.months.is_some() {
+            return [(-self.span - 1, true), if is_early { (-1, true) } else { (0, false) }];
+        }
         [
-            self.window - self.span - 1,
-            if self.every < self.window { self.window - self.every } else { 0 },
+            (self.window - self.span - 1, false),
+            (if is_early { self.window - self.every } else { 0 }, false),
         ]
     }
 
@@ -154,7 +183,10 @@ impl Schedule {
     /// which may lie more than `FOR` ago, as on a day of 25 hours.
     #[must_use]
     pub fn times(&self, due: i64) -> Range<i64> {
-        let [start, end] = self.shifts().map(|shift| self.window(due.saturating_add(shift)).start);
+        let [start, end] = self.shifts().map(|(shift, is_at_end)| {
+            let window = self.window(due.saturating_add(shift));
+            if is_at_end { window.end } else { window.start }
+        });
         start.min(self.open_before(due))..end
     }
 
@@ -193,12 +225,15 @@ impl Schedule {
 
     /// Whether a run may cover a window that an earlier one has written.
     pub(crate) const fn overlaps_earlier_runs(&self) -> bool {
+        if self.months.is_some() {
+            return self.is_resampled;
+        }
         self.every % self.window != 0 || self.span > self.every
     }
 
     /// The longest time from a point to the run that finishes its window.
     pub(crate) fn longest_wait(&self) -> Duration {
-        Duration::from_nanos(self.every.max(self.window).unsigned_abs())
+        Duration::from_nanos(self.every.max(self.longest()).unsigned_abs())
     }
 
     /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them.
@@ -209,8 +244,10 @@ impl Schedule {
     }
 
     /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
-    const fn around(&self) -> i64 {
-        (self.span - 1) / self.window * self.window
+    fn around(&self) -> i64 {
+        // A run within a month also finishes the month before, unless the runs fall on the starts of months.
+        let more = i64::from(self.months.is_some() && self.has_every);
+        ((self.span - 1) / self.window + more).saturating_mul(self.longest())
     }
 
     /// The whole windows of the first step through these times.
@@ -223,7 +260,8 @@ impl Schedule {
     /// How long after a window's start its first result is written.
     #[must_use]
     pub fn first_result_after(&self) -> Duration {
-        Duration::from_nanos(self.every.min(self.window).unsigned_abs())
+        let every = if self.has_every { self.every } else { i64::MAX };
+        Duration::from_nanos(every.min(self.longest()).unsigned_abs())
     }
 
     /// The times that one step of a backfill covers.
@@ -242,7 +280,7 @@ impl Schedule {
         // Of runs with the same times, only the last one leaves a trace.
         let changes = self
             .shifts()
-            .map(|shift| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
+            .map(|(shift, _)| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
         let mut last = changes[0].min(changes[1]).saturating_sub(1);
         if self.is_separable {
             last = last.max(due.saturating_add(self.step() - self.window));
@@ -387,6 +425,38 @@ mod tests {
             schedule("RESAMPLE EVERY 1d", "GROUP BY time(1h) tz('Europe/Berlin')").unwrap();
         let due = schedule.next_due(1_730_026_800 * SECOND);
         assert_eq!(schedule.times(due), due - 25 * HOUR..due);
+    }
+
+    #[test]
+    fn runs_cover_whole_months() {
+        let at = |text: &str| {
+            let time = chrono::DateTime::parse_from_rfc3339(&format!("2024-{text}:00:00+09:00"));
+            time.unwrap().timestamp_nanos_opt().unwrap()
+        };
+        for (resample, windows, now, due, start, end) in [
+            ("", "1mo", "02-10T00", "03-01T00", "02-01T00", "03-01T00"),
+            ("", "1mo", "03-01T00", "04-01T00", "03-01T00", "04-01T00"),
+            ("", "3mo, 14d", "04-14T00", "04-15T00", "01-15T00", "04-15T00"),
+            ("RESAMPLE FOR 62d", "1mo", "08-31T00", "09-01T00", "07-01T00", "09-01T00"),
+            ("RESAMPLE EVERY 1h", "1mo", "03-31T22", "03-31T23", "03-01T00", "04-01T00"),
+            ("RESAMPLE EVERY 1h", "1mo", "03-31T23", "04-01T00", "03-01T00", "04-01T00"),
+            ("RESAMPLE EVERY 1h", "1mo", "04-01T00", "04-01T01", "04-01T00", "05-01T00"),
+            ("RESAMPLE EVERY 1w", "1mo", "04-01T00", "04-04T00", "03-01T00", "05-01T00"),
+        ] {
+            let rest = format!("GROUP BY time({windows}) tz('Asia/Tokyo')");
+            let (schedule, due) = (schedule(resample, &rest).unwrap(), at(due));
+            assert_eq!(schedule.next_due(at(now)), due, "{resample} {now}");
+            assert_eq!(schedule.run(due, due).times, at(start)..at(end), "{resample} {now}");
+        }
+        for fill in ["none", "previous"] {
+            let rest = format!("GROUP BY time(1mo) fill({fill}) tz('Asia/Tokyo')");
+            let schedule = schedule("", &rest).unwrap();
+            let months = [at("01-01T00"), at("02-01T00"), at("03-01T00"), at("04-01T00")];
+            assert_eq!(schedule.affected(months[2] - 1..months[2]), months[1]..months[2]);
+            let runs = schedule.runs_into(months[0]..i64::MAX, at("04-20T00"));
+            let expected = months.windows(2).map(|two| two[0]..two[1]);
+            assert_eq!(Vec::from_iter(runs.map(|run| run.times)), Vec::from_iter(expected));
+        }
     }
 
     #[test]

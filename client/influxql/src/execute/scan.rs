@@ -317,11 +317,18 @@ impl Scanning {
             (Arc::clone(&self.run), Arc::clone(source), grouping, self.scan.partials.clone());
         let items = reads.flat_map(move |stretches| {
             let (run, source, grouping, partials) = shared.clone();
-            stretches.read(move |query| {
-                let source = run.reader(&*source);
+            stretches.read(move |mut query| {
+                // A grid of months grows with its times, so each request gets only its own part.
+                let (source, times) = (run.reader(&*source), query.from..query.to);
+                if let Some(pick) = &mut query.pick {
+                    pick.grid = pick.grid.within(times.clone());
+                }
                 match &grouping {
-                    Some(grouping) => source.groups(query, Grouping::clone(grouping)),
-                    None => by_series(source, query, partials.clone()),
+                    Some(grouping) => {
+                        let grid = grouping.grid.within(times);
+                        source.groups(query, Grouping { grid, ..Grouping::clone(grouping) })
+                    }
+                    None => by_series(source, query, partials.as_ref().map(|it| it.within(times))),
                 }
             })
         });

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{
     ClusterMap, Query,
-    read::{Condition, Reduced, Rows, Selector},
+    read::{Condition, Grid, Reduced, Rows, Selector},
 };
 use quorate_protocol::{id::FieldId, map::Group, schema::FieldType};
 
@@ -41,6 +41,8 @@ const SHARE: usize = 8;
 /// and the factor by which each stretch is longer than the one before.
 const NEAREST: usize = 2;
 const GROWTH: usize = 4;
+/// The most changes of a grid's clock in a stretch, for which a request has room. Each month is one.
+const CHANGES: usize = 400;
 
 /// What a scan still lacks.
 #[derive(Clone)]
@@ -82,6 +84,8 @@ pub(super) struct Stretches {
     lack: Option<Lack>,
     /// Whether the scan takes every row, and not what the nodes make of them.
     takes_all_rows: bool,
+    /// The windows to which the nodes reduce.
+    grid: Option<Arc<Grid>>,
     /// The replicas of the last stretch, and the memory of its answer. `None` before the first.
     last: Option<(usize, usize)>,
     has_ended: bool,
@@ -98,7 +102,21 @@ impl Stretches {
             && query.pick.is_none()
             && query.limit_per_series.is_none();
         let (run, last, has_ended) = (Arc::clone(run), None, false);
-        Self { run, query, newest_first, lack, takes_all_rows, last, has_ended, is_final: true }
+        let grid = match &scan.work {
+            Work::Reduce { grid, .. } if !takes_all_rows => grid.clone(),
+            _ => None,
+        };
+        Self {
+            run,
+            query,
+            newest_first,
+            lack,
+            takes_all_rows,
+            grid,
+            last,
+            has_ended,
+            is_final: true,
+        }
     }
 
     /// The same read for each part of a list.
@@ -156,7 +174,9 @@ impl Stretches {
         let map = self.run.source.map();
         let (replicas, cut) = if is_whole { (0, None) } else { self.cut(&map) };
         let Query { from, to, .. } = self.query;
-        let times: Range<i64> = match cut.filter(|at| from < *at && *at < to) {
+        let cuts = cut.into_iter().chain(self.furthest()).filter(|at| from < *at && *at < to);
+        let cut = if self.newest_first { cuts.max() } else { cuts.min() };
+        let times: Range<i64> = match cut {
             Some(at) if self.newest_first => at..std::mem::replace(&mut self.query.to, at),
             Some(at) => std::mem::replace(&mut self.query.from, at)..at,
             None => {
@@ -166,6 +186,14 @@ impl Stretches {
         };
         self.last = Some((replicas, 0));
         Some(Query { from: times.start, to: times.end, ..self.query.clone() })
+    }
+
+    /// The time at which the next stretch must end for its grid to fit into a request, unless all that remains fits.
+    fn furthest(&self) -> Option<i64> {
+        let mut changes = self.grid.as_ref()?.changes(self.query.from..self.query.to).iter();
+        let change =
+            if self.newest_first { changes.nth_back(CHANGES) } else { changes.nth(CHANGES) };
+        change.map(|(at, _)| *at)
     }
 
     /// The replicas of the next stretch, and the time at which it is cut off, unless it takes all that remains.

@@ -76,6 +76,8 @@ struct State {
 /// A read of any of the measurements that are alike in the fields which the statement names.
 struct Question {
     text: String,
+    /// Its windows, which would make the text too long if they are many months.
+    grid: Option<Grid>,
     /// How often it was asked.
     asked: usize,
     /// The step of the last measurement that has asked it, or that it was read for.
@@ -226,12 +228,13 @@ impl Shared {
         let own = named(schema_of(&map, query)?, name, &state.fields);
         // The debug form has every part of a query, also those that are added later, and its size can be bounded.
         let (wide, mut text) = (Query { measurement: None, ..query.clone() }, Short(String::new()));
-        if query.limit.is_some() || write!(text, "{wide:?}{grid:?}{own:?}").is_err() {
+        if query.limit.is_some() || write!(text, "{wide:?}{own:?}").is_err() {
             return Ok(None);
         }
         state.questions.iter_mut().for_each(|question| _ = question.take(..step));
-        let Some(known) = state.questions.iter().rposition(|it| it.text == text.0) else {
-            return self.note(state, text.0, step).map(|()| None);
+        let is_same = |it: &Question| it.text == text.0 && it.grid.as_ref() == grid;
+        let Some(known) = state.questions.iter().rposition(is_same) else {
+            return self.note(state, (text.0, grid.cloned()), step).map(|()| None);
         };
         let mut question = state.questions.remove(known);
         question.asked += 1;
@@ -250,14 +253,20 @@ impl Shared {
     }
 
     /// Remembers a new question.
-    fn note(&self, state: &mut State, text: String, step: usize) -> Result<(), Error> {
+    fn note(
+        &self,
+        state: &mut State,
+        (text, grid): (String, Option<Grid>),
+        step: usize,
+    ) -> Result<(), Error> {
         if state.questions.len() == QUESTIONS {
             state.questions.remove(0);
         }
         let mut held = self.budget.hold();
-        held.set(OVERHEAD + text.capacity())?;
+        let changes = grid.as_ref().map_or(0, |it| size_of_val(it.changes(i64::MIN..i64::MAX)));
+        held.set(OVERHEAD + text.capacity() + changes)?;
         let answers = BTreeMap::new();
-        state.questions.push(Question { text, asked: 1, reached: step, answers, held });
+        state.questions.push(Question { text, grid, asked: 1, reached: step, answers, held });
         Ok(())
     }
 

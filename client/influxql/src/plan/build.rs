@@ -133,13 +133,12 @@ impl Plan {
         branch: usize,
         pipelines: &mut Vec<(usize, Pipeline)>,
     ) -> Result<Node, Error> {
-        let extent = self.scope.extent.clone().unwrap_or(0..0);
-        let cost = self.windows.map(|it| it.cost(&span(&demand.times, &extent), need.lookback));
+        let cost = self.windows.map(|it| it.cost(&(0..0), need.lookback));
         demand.allowance.spend(cost.unwrap_or(0))?;
-        let times = self.windows.map_or(demand.times.clone(), |windows| {
+        let mut times = self.windows.map_or(demand.times.clone(), |windows| {
             windows.widened(&demand.times, need.lookback, self.descending)
         });
-        let grid = self.windows.map(|windows| Arc::new(windows.grid(span(&times, &extent))));
+        let grid = self.grid(&times, demand)?;
         let variables = &self.outputs.variables.list[..];
         let (mut arguments, mut reductions) = (Variables::default(), Vec::new());
         let calls = self.outputs.calls.iter().enumerate();
@@ -167,7 +166,35 @@ impl Plan {
         } else {
             Work::Reduce { reductions, grid, beside }
         };
+        // A shard group that is created during the read must not bring rows from before the first month of the grid.
+        if self.has_months() && !self.scope.has_subquery(demand.measurement) {
+            times = self.span(&times);
+        }
         Input { demand: Demand { times, ..demand.clone() }, arguments, variables, work }.node(self)
+    }
+
+    fn has_months(&self) -> bool {
+        self.windows.is_some_and(|windows| windows.months.is_some())
+    }
+
+    fn span(&self, times: &Range<i64>) -> Range<i64> {
+        span(times, self.scope.extent.as_ref().unwrap_or(&(0..0)))
+    }
+
+    /// The grid of the statement for the rows that are read for these times, if it has windows.
+    pub(super) fn grid(
+        &self,
+        times: &Range<i64>,
+        demand: &Demand<'_>,
+    ) -> Result<Option<Arc<Grid>>, Error> {
+        let Some(windows) = self.windows else { return Ok(None) };
+        // A grid has only the months that it was made for, and a subquery can have rows far outside the range.
+        let is_open = self.has_months() && self.scope.has_subquery(demand.measurement);
+        let times = if is_open { ALWAYS } else { self.span(times) };
+        demand.allowance.spend(windows.cost(&times, 0))?;
+        let grid = windows.grid(times);
+        demand.allowance.hold(size_of_val(grid.changes(ALWAYS)))?;
+        Ok(Some(Arc::new(grid)))
     }
 
     fn reduction(&self, call: &Call, column: usize, times: &Range<i64>) -> Option<Reduction> {

@@ -56,6 +56,15 @@ impl Call {
         scope: &Scope,
         windows: Option<Windows>,
     ) -> Result<Self, Error> {
+        if matches!(name, "derivative" | "non_negative_derivative")
+            && matches!(arguments, [Expr::Call { .. }])
+            && windows.is_some_and(|it| it.months.is_some())
+        {
+            refuse!(
+                "months and years differ in length, so {name}() needs a unit, as in {name}(last(field), 1d); \
+                 difference() gives the change from one window to the next"
+            );
+        }
         let unit = match (arguments.first(), windows) {
             (Some(Expr::Call { .. }), Some(windows)) => windows.every,
             _ => SECOND,

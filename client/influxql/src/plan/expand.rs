@@ -101,7 +101,8 @@ impl Expansion<'_> {
         let (select, allowance) = (self.select, self.allowance);
         let wanted = Wanted::Fields(measurement.name.clone());
         let names = self.ask(Query { condition, ..place.clone() }, wanted)?;
-        let has_windows = select.group_by.iter().any(|it| matches!(it, Expr::Call { .. }));
+        let has_windows = select.calendar.is_some()
+            || select.group_by.iter().any(|it| matches!(it, Expr::Call { .. }));
         // Without windows, a selector of one column has the time of its point, so a call must not shrink to that.
         let calls = select.fields.iter().filter(|it| !has_windows && !is_pattern(&it.expr));
         for pattern in calls.filter_map(|call| call.expr.find(&is_pattern)) {

@@ -10,13 +10,14 @@ use quorate_protocol::select::Grid;
 
 use super::{
     allowance::Allowance,
+    calendar::Months,
     lower::arity,
     refuse,
     scope::Scope,
     time::{Clock, intersect, is_time},
 };
 use crate::{
-    ast::Expr,
+    ast::{Expr, Select},
     error::{Error, Limit},
     limits::Limits,
 };
@@ -30,9 +31,11 @@ const HOUR: i64 = 3_600_000_000_000;
 /// The windows of `GROUP BY time()`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Windows {
-    /// Their length in nanoseconds, above 0.
+    /// Their length in nanoseconds, above 0. Of months, it is the longest length.
     pub(super) every: i64,
     pub(super) offset: i64,
+    /// Set if they are calendar months or years.
+    pub(super) months: Option<Months>,
     zone: Option<Tz>,
     /// Whether a subquery has taken them from the statement around it.
     pub(super) is_inherited: bool,
@@ -51,11 +54,11 @@ pub(crate) fn grid((every, offset): (i64, i64), zone: Option<Tz>, times: Range<i
 impl Windows {
     /// The windows of a statement, or else those that it inherits.
     pub(super) fn of(
-        group_by: &[Expr],
+        select: &Select,
         clock: Clock,
         outer: Option<Self>,
     ) -> Result<Option<Self>, Error> {
-        let mut calls = group_by.iter().filter_map(|dimension| match dimension {
+        let mut calls = select.group_by.iter().filter_map(|dimension| match dimension {
             Expr::Call { name, arguments } if name == "time" => Some(arguments),
             _ => None,
         });
@@ -64,10 +67,21 @@ impl Windows {
             is_inherited: true,
             ..outer
         });
-        let Some(arguments) = calls.next() else { return Ok(inherited) };
-        if calls.next().is_some() {
+        if calls.clone().count() + usize::from(select.calendar.is_some()) > 1 {
             refuse!("multiple time dimensions not allowed");
         }
+        let zone = clock.zone;
+        if let Some(months) = select.calendar.map(Months::new).transpose()? {
+            let (every, offset) = (months.longest(), months.offset);
+            return Ok(Some(Self {
+                every,
+                offset,
+                months: Some(months),
+                zone,
+                is_inherited: false,
+            }));
+        }
+        let Some(arguments) = calls.next() else { return Ok(inherited) };
         arity("time", arguments, 1, 2)?;
         let every = match arguments.first() {
             Some(Expr::Duration(0)) => return Ok(inherited),
@@ -81,21 +95,27 @@ impl Windows {
             }
             Some(offset) => clock.nanos(offset)? % every,
         };
-        Ok(Some(Self { every, offset, zone: clock.zone, is_inherited: false }))
+        Ok(Some(Self { every, offset, months: None, zone, is_inherited: false }))
     }
 
-    /// What it costs to make the grids for some times and some more windows. A zone is asked about each day.
+    /// What it costs to make the grids for some times and some more windows. A zone is asked about each day, or each month.
     pub(super) fn cost(self, times: &Range<i64>, lookback: usize) -> usize {
         /// Zones know the changes of about so many days.
         const DAYS: u64 = 100_000;
         let more = self.every.unsigned_abs().saturating_mul(2 * lookback as u64 + 2);
         let days = times.end.abs_diff(times.start).saturating_add(more) / (24 * HOUR as u64);
+        if self.months.is_some() {
+            return days as usize / 30;
+        }
         self.zone.map_or(0, |_| days.min(DAYS) as usize / 2)
     }
 
-    /// The grid, which knows the changes of the zone's clock within these times.
+    /// The grid, which knows the months and the changes of the zone's clock within these times.
     pub(super) fn grid(self, times: Range<i64>) -> Grid {
-        grid((self.every, self.offset), self.zone, times)
+        match self.months {
+            Some(months) => months.grid(self.zone, times),
+            None => grid((self.every, self.offset), self.zone, times),
+        }
     }
 
     /// A range with so many more windows before it, in the order of the answer.

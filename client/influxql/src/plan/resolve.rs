@@ -113,7 +113,7 @@ impl Plan {
             .hold(size_of::<Self>() + select.condition.as_ref().map_or(0, Part::most_bytes))?;
         let (mut times, conditions) = time::split(select.condition.as_ref(), clock)?;
         let conditions = conditions.into_iter().map(Part::new).collect::<Result<Vec<_>, _>>()?;
-        let windows = Windows::of(&select.group_by, clock, outer.windows)?;
+        let windows = Windows::of(select, clock, outer.windows)?;
         if windows.is_some() && intersect(&times, &outer.times).end == i64::MAX {
             times.end = setting.now.saturating_add(1);
         }

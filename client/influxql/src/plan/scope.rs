@@ -182,6 +182,12 @@ impl Scope {
         Ok(())
     }
 
+    /// Whether a subquery can have rows of this measurement.
+    pub(super) fn has_subquery(&self, name: &Bytes) -> bool {
+        let reads = |it: &Origin| matches!(it, Origin::Subquery(plan) if plan.measurements().contains(name));
+        self.origins.iter().any(reads)
+    }
+
     /// The role of a field or of a subquery's column, if there is one with this name.
     pub(super) fn column(&self, name: &str) -> Option<Role> {
         let stored = self.unlisted.iter().filter_map(|it| it.field(name.as_bytes()));

@@ -52,6 +52,8 @@ pub struct Select {
     pub condition: Option<Expr>,
     /// What follows `GROUP BY`, unchecked. Valid are the call `time(..)`, names, wildcards and regular expressions.
     pub group_by: Vec<Expr>,
+    /// The windows of `GROUP BY time(1mo)` or `time(1y)`. That call is then not in `group_by`.
+    pub calendar: Option<Calendar>,
     /// What windows without points show.
     pub fill: Fill,
     /// The direction of `ORDER BY time`, if the statement gives one.
@@ -62,6 +64,24 @@ pub struct Select {
     pub series: Page,
     /// The zone of `tz()`.
     pub zone: Option<Tz>,
+}
+
+/// Windows of calendar months, which count from January 1970 on the local clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Calendar {
+    /// The months of one window, from 1 to 1,200. A year has 12.
+    pub months: u32,
+    /// How much later than midnight on the first of their month the windows begin.
+    pub offset: CalendarOffset,
+}
+
+/// The second argument of `time(1mo, ..)`. It may be negative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CalendarOffset {
+    /// So many months.
+    Months(i32),
+    /// So many nanoseconds on the local clock, which must be less than 28 days.
+    Duration(i64),
 }
 
 /// One entry of the list behind `SELECT`.

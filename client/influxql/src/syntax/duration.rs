@@ -26,12 +26,34 @@ pub(crate) enum DurationError {
     Invalid,
     #[error("overflowed duration: choose a smaller duration or INF")]
     TooLong,
+    #[error(
+        "invalid duration: months and years have no fixed length, so only GROUP BY time(1mo) and time(1y) take them; \
+         write days such as 30d or 365d, or compare time with a date such as '2024-01-01' (1m is a minute)"
+    )]
+    Calendar,
+}
+
+/// Reads a number of months, such as `3mo`, `1y` or `1y6mo`. It saturates.
+pub(crate) fn months(text: &str) -> Option<u32> {
+    let count = |digits: &str| {
+        let is_number = !digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit());
+        is_number.then(|| digits.parse().unwrap_or(u32::MAX))
+    };
+    let (years, rest) = match text.split_once('y') {
+        Some((years, "")) => (years, "0mo"),
+        Some(both) => both,
+        None => ("0", text),
+    };
+    Some(count(years)?.saturating_mul(12).saturating_add(count(rest.strip_suffix("mo")?)?))
 }
 
 /// Reads a duration of at most 292 years, the longest that fits in ns.
 pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
     if text.is_empty() {
         return Err(DurationError::Invalid);
+    }
+    if months(text).is_some() {
+        return Err(DurationError::Calendar);
     }
     let mut rest = text;
     let mut total = 0;

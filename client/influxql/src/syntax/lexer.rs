@@ -14,6 +14,7 @@ use super::{
 };
 
 /// Reads tokens from the front of a text.
+#[derive(Clone)]
 pub(super) struct Lexer<'a> {
     rest: &'a str,
     /// Where the rest begins.

@@ -4,6 +4,7 @@
 //! quotes the query, because a password with a wrong quote in it can go on anywhere.
 
 mod admin;
+mod calendar;
 mod delete;
 mod expression;
 mod manage;

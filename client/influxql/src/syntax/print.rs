@@ -9,9 +9,9 @@ use quorate_client::PolicyOptions;
 
 use super::{
     ast::{
-        Action, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill, Input, Keys, Manage,
-        Matcher, Measurement, Operator, Order, Page, Pattern, PolicyChange, Select, Show,
-        Statement, Subject, Target,
+        Action, Calendar, CalendarOffset, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill,
+        Input, Keys, Manage, Matcher, Measurement, Operator, Order, Page, Pattern, PolicyChange,
+        Select, Show, Statement, Subject, Target,
     },
     duration::{clock, short},
     parser::{Level, OPERATORS},
@@ -61,7 +61,8 @@ impl Display for Select {
         clause(f, " INTO ", &self.into)?;
         clause(f, " FROM ", &self.from)?;
         clause(f, " WHERE ", &self.condition)?;
-        clause(f, " GROUP BY ", &self.group_by)?;
+        clause(f, " GROUP BY ", self.calendar)?;
+        clause(f, if self.calendar.is_some() { ", " } else { " GROUP BY " }, &self.group_by)?;
         match self.fill {
             Fill::Null => Ok(()),
             Fill::None => f.write_str(" fill(none)"),
@@ -74,6 +75,20 @@ impl Display for Select {
         clause(f, " ORDER BY time ", self.order.map(direction))?;
         pages(f, self.rows, self.series)?;
         self.zone.map_or(Ok(()), |zone| write!(f, " TZ('{}')", zone.name()))
+    }
+}
+
+impl Display for Calendar {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self.months {
+            months if months.is_multiple_of(12) => write!(f, "time({}y", months / 12),
+            months => write!(f, "time({months}mo"),
+        }?;
+        match self.offset {
+            CalendarOffset::Duration(0) => f.write_str(")"),
+            CalendarOffset::Duration(ns) => write!(f, ", {})", Expr::Duration(ns)),
+            CalendarOffset::Months(months) => write!(f, ", {months}mo)"),
+        }
     }
 }
 

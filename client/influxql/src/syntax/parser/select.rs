@@ -30,12 +30,16 @@ impl Parser<'_, '_> {
         }
         let into = self.behind(Keyword::Into, Self::target)?;
         self.expect(Keyword::From)?;
+        let from = self.list(|parser| parser.input(nesting))?;
+        let condition = self.behind(Keyword::Where, Self::expression)?;
+        let (calendar, group_by) = self.dimensions()?;
         Ok(Select {
             fields,
             into,
-            from: self.list(|parser| parser.input(nesting))?,
-            condition: self.behind(Keyword::Where, Self::expression)?,
-            group_by: self.group_by()?,
+            from,
+            condition,
+            group_by,
+            calendar,
             fill: self.fill()?,
             order: self.behind(Keyword::Order, Self::order)?,
             rows: self.page(Keyword::Limit, Keyword::Offset)?,

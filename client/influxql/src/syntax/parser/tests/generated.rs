@@ -76,13 +76,20 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
     let order = option::of(select(vec![Order::Ascending, Order::Descending]));
     let zone = option::of(Just(chrono_tz::Europe::Berlin));
     let lists = (vec(field, 1..3), vec(input, 1..3), vec(value(), 0..2));
-    (lists, condition(), fill, order, page(), page(), zone).prop_map(
-        |((fields, from, group_by), condition, fill, order, rows, series, zone)| Select {
+    let offset = prop_oneof![
+        (-13..13_i32).prop_map(crate::ast::CalendarOffset::Months),
+        (-2..3_i64).prop_map(crate::ast::CalendarOffset::Duration),
+    ];
+    let calendar =
+        (0..30_u32, offset).prop_map(|(months, offset)| crate::ast::Calendar { months, offset });
+    (lists, option::of(calendar), condition(), fill, order, page(), page(), zone).prop_map(
+        |((fields, from, group_by), calendar, condition, fill, order, rows, series, zone)| Select {
             fields,
             into: None,
             from,
             condition,
             group_by,
+            calendar,
             fill,
             order,
             rows,

@@ -1,0 +1,77 @@
+//! Reads the `GROUP BY` of a `SELECT`, whose windows may be calendar months.
+//!
+//! Invariant: only a text that InfluxDB refuses gives a [`Calendar`], so no other statement changes its meaning.
+
+use super::{Parsed, Parser};
+use crate::syntax::{
+    ast::{Calendar, CalendarOffset, Expr},
+    duration,
+    token::{Keyword, Kind, Symbol, Token},
+};
+
+impl Parser<'_, '_> {
+    /// The calendar windows of `GROUP BY`, and its other dimensions.
+    pub(super) fn dimensions(&mut self) -> Parsed<(Option<Calendar>, Vec<Expr>)> {
+        let (mut calendar, mut others) = (None, Vec::new());
+        if !self.accept(Keyword::Group) {
+            return Ok((calendar, others));
+        }
+        self.expect(Keyword::By)?;
+        loop {
+            match self.months_ahead() {
+                Some(_) if calendar.is_some() => {
+                    return Err(self.refuse("multiple time dimensions not allowed"));
+                }
+                Some(months) => calendar = Some(self.calendar(months)?),
+                None => others.push(self.item()?),
+            }
+            if !self.accept(Symbol::Comma) {
+                others.shrink_to_fit();
+                return Ok((calendar, others));
+            }
+        }
+    }
+
+    /// The months of the next dimension, if it begins like `time(1mo`.
+    fn months_ahead(&self) -> Option<u32> {
+        if self.next.kind != Kind::Name || !self.next.text.eq_ignore_ascii_case("time") {
+            return None;
+        }
+        let mut lexer = self.lexer.clone();
+        if lexer.token().kind != Kind::Symbol(Symbol::Open) {
+            return None;
+        }
+        months_of(&lexer.token())
+    }
+
+    /// The dimension of which [`Self::months_ahead`] has seen the first three tokens.
+    fn calendar(&mut self, months: u32) -> Parsed<Calendar> {
+        for _ in 0..3 {
+            self.take();
+        }
+        let offset = match self.accept(Symbol::Comma) {
+            true => self.calendar_offset()?,
+            false => CalendarOffset::Duration(0),
+        };
+        self.expect_symbol(Symbol::Close)?;
+        Ok(Calendar { months, offset })
+    }
+
+    fn calendar_offset(&mut self) -> Parsed<CalendarOffset> {
+        let sign: i32 = if self.accept(Symbol::Minus) { -1 } else { 1 };
+        if let Some(months) = months_of(&self.next) {
+            self.take();
+            return Ok(CalendarOffset::Months(sign * i32::try_from(months).unwrap_or(i32::MAX)));
+        }
+        match self.expression()? {
+            Expr::Duration(ns) => Ok(CalendarOffset::Duration(i64::from(sign) * ns)),
+            _ => Err(self.refuse(
+                "the offset of calendar windows must be months or a duration, as in time(1y, 3mo) or time(1mo, 14d)",
+            )),
+        }
+    }
+}
+
+fn months_of(token: &Token<'_>) -> Option<u32> {
+    duration::months(&token.text).filter(|_| token.kind == Kind::Duration)
+}
