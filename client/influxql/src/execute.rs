@@ -4,6 +4,7 @@
 //! `regroup` collects the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
 //! through `pipeline`s, `join`s those, and computes the columns. `together` lets the scans of many measurements share
 //! reads, and `nearest` ends a read of first or last rows early. `lookup` asks the shards for the names that planning needs.
+//! `seed` finds the values with which `fill(previous, 30d)` begins.
 //!
 //! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
 //! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
@@ -20,6 +21,7 @@ mod pipeline;
 mod portions;
 mod regroup;
 mod scan;
+mod seed;
 mod shape;
 mod stage;
 mod stretches;

@@ -7,7 +7,7 @@
 //! answer as computing it from all rows.
 
 // `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` and `calendar` for GROUP BY, and `columns`, `outputs` and
-// `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`.
+// `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`, and `seed` for `fill(previous, 30d)`.
 
 mod allowance;
 mod build;
@@ -24,6 +24,7 @@ mod lower;
 mod outputs;
 mod resolve;
 mod scope;
+mod seed;
 mod tables;
 mod tags;
 mod time;

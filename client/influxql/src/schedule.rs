@@ -59,6 +59,8 @@ pub struct Schedule {
     span: i64,
     /// How long before its range a run may read, as a derivative does.
     reach: i64,
+    /// How long before that `fill(previous, 30d)` may read, for the gaps at the beginning of a run.
+    fill_reach: i64,
     /// Whether each window has the same result in any run, so that runs may be joined and divided.
     is_separable: bool,
     /// Whether a result may rest on the points of other windows of its run.
@@ -122,6 +124,7 @@ impl Schedule {
             every,
             span,
             reach,
+            fill_reach: fill_reach(&select),
             is_separable,
             reads_neighbours,
             follows_now,
@@ -239,7 +242,8 @@ impl Schedule {
     /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them.
     pub(crate) fn read_by(&self, windows: Range<i64>, neighbours: bool) -> Range<i64> {
         let around = if neighbours && self.reads_neighbours { self.around() } else { 0 };
-        let start = windows.start.saturating_sub(around).saturating_sub(self.reach);
+        let reach = self.reach.saturating_add(if neighbours { self.fill_reach } else { 0 });
+        let start = windows.start.saturating_sub(around).saturating_sub(reach);
         start..windows.end.saturating_add(around)
     }
 
@@ -318,7 +322,8 @@ impl Schedule {
     #[must_use]
     pub fn affected(&self, times: Range<i64>) -> Range<i64> {
         let around = if self.is_separable { 0 } else { self.around() };
-        let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(self.reach);
+        let reach = self.reach.saturating_add(self.fill_reach);
+        let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(reach);
         self.window(times.start.saturating_sub(around)).start..self.window(last).end
     }
 
@@ -338,6 +343,15 @@ fn follows_now(select: &Select) -> bool {
     let is_now = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "now");
     select.group_by.iter().any(|dimension| dimension.find(&is_now).is_some())
         || select.from.iter().any(|input| matches!(input, Input::Subquery(it) if follows_now(it)))
+}
+
+/// How long before its range a statement and its subqueries may look for a value to fill with.
+fn fill_reach(select: &Select) -> i64 {
+    let inner = select.from.iter().map(|input| match input {
+        Input::Subquery(inner) => fill_reach(inner),
+        Input::Measurement(_) => 0,
+    });
+    select.fill_reach().unwrap_or(0).saturating_add(inner.max().unwrap_or(0))
 }
 
 /// How many earlier windows the calls of a statement and its subqueries may read, and the longest of those windows.
@@ -457,6 +471,13 @@ mod tests {
             let expected = months.windows(2).map(|two| two[0]..two[1]);
             assert_eq!(Vec::from_iter(runs.map(|run| run.times)), Vec::from_iter(expected));
         }
+    }
+
+    #[test]
+    fn a_late_point_affects_the_windows_that_look_back_to_it() {
+        let schedule = schedule("", "GROUP BY time(1h) fill(previous, 3h)").unwrap();
+        assert_eq!(schedule.affected(HOUR..HOUR + 1), HOUR..5 * HOUR);
+        assert_eq!(schedule.read_by(4 * HOUR..5 * HOUR, true), HOUR..5 * HOUR);
     }
 
     #[test]

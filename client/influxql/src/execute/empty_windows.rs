@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Limit},
     limits::{Budget, Held},
     operator::{Fill, fill},
-    plan::tree::Filling,
+    plan::tree::{Filling, Seeded},
 };
 
 /// What the time or a value of a window takes while a line is drawn, and for how many windows that is counted at once.
@@ -89,7 +89,9 @@ impl Filler {
         let repeated = starts.len();
         let _line = self.advance(filling, &mut starts, position, budget)?;
         let filled = fill(self.rows.slice(first..self.returned), &starts, &filling.fill);
-        Ok(if repeated == 0 { filled } else { filled.slice(repeated..filled.len()) })
+        let has_seed =
+            starts.first() == Some(&Seeded::TIME) && filling.earliest > Some(Seeded::TIME);
+        Ok(if repeated == 0 && !has_seed { filled } else { filled.slice(1..filled.len()) })
     }
 
     /// Adds the starts of the next windows, whether they have a row or not. Returns the memory for filling those that

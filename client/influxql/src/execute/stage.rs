@@ -14,6 +14,7 @@ use super::{
     pipeline::Memory,
     regroup::Regrouping,
     scan::Scanning,
+    seed::Seeding,
 };
 use crate::{
     ast::Page,
@@ -82,10 +83,7 @@ impl Staging {
     pub(super) fn new(stage: Stage, width: usize, may_share: bool, run: &Arc<Run>) -> Self {
         let mut sharing = sharing(&stage).filter(|_| may_share && !run.descending);
         let Stage { branches, pipelines, fill, columns, rows, series } = stage;
-        let branches = branches.into_iter().map(|branch| match branch {
-            Node::Scan(scan) => Peeked::new(Scanning::new(scan, sharing.take(), run)),
-            Node::Regroup(regroup) => Peeked::new(Regrouping::new(regroup, run)),
-        });
+        let branches = branches.into_iter().map(|branch| start(branch, sharing.take(), run));
         let (branches, join) =
             (branches.collect(), Join::new(&pipelines, fill, columns.len().max(width), run));
         let pipelines =
@@ -188,6 +186,15 @@ impl Staging {
             columns
         };
         Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).await
+    }
+}
+
+/// Runs a node. Only a scan lets groups share a piece.
+pub(super) fn start(node: Node, sharing: Option<Sharing>, run: &Arc<Run>) -> Peeked {
+    match node {
+        Node::Scan(scan) => Peeked::new(Scanning::new(scan, sharing, run)),
+        Node::Regroup(regroup) => Peeked::new(Regrouping::new(regroup, run)),
+        Node::Seeded(seeded) => Peeked::new(Seeding::new(*seeded, run)),
     }
 }
 

@@ -118,6 +118,13 @@ impl Aggregate {
         )
     }
 
+    /// Whether `fill()` gives the function a row in each empty window.
+    #[must_use]
+    pub(crate) const fn is_filled(self) -> bool {
+        use Aggregate::*;
+        !matches!(self, Top { .. } | Bottom { .. } | Sample(_) | Distinct | Integral { .. })
+    }
+
     /// Whether [`Cells`] can take the place of rows. A partial has no columns beside its
     /// values, and does not know the times of its smallest and its largest value.
     #[must_use]

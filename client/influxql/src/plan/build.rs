@@ -170,7 +170,9 @@ impl Plan {
         if self.has_months() && !self.scope.has_subquery(demand.measurement) {
             times = self.span(&times);
         }
-        Input { demand: Demand { times, ..demand.clone() }, arguments, variables, work }.node(self)
+        let input =
+            Input { demand: Demand { times, ..demand.clone() }, arguments, variables, work };
+        self.seeded(input, demand.times.start)
     }
 
     fn has_months(&self) -> bool {
@@ -216,12 +218,10 @@ impl Plan {
         grid: Option<&Arc<Grid>>,
         times: &Range<i64>,
     ) -> Option<Filling> {
-        use Aggregate::{Bottom, Count, CountDistinct, Distinct, Integral, Sample, Top};
-        let fill = match (call.aggregate?, self.filler()?) {
-            (Top { .. } | Bottom { .. } | Sample(_) | Distinct | Integral { .. }, _) => {
-                return None;
+        let fill = match (call.aggregate.filter(|it| it.is_filled())?, self.filler()?) {
+            (Aggregate::Count | Aggregate::CountDistinct, Fill::Null) => {
+                Fill::Value(Value::Integer(0))
             }
-            (Count | CountDistinct, Fill::Null) => Fill::Value(Value::Integer(0)),
             (_, fill) => fill,
         };
         let grid = Arc::clone(grid?);

@@ -22,6 +22,7 @@ use super::{
     outputs::Outputs,
     refuse,
     scope::{Role, Scope},
+    seed,
     time::{self, ALWAYS, Clock, intersect},
 };
 use crate::{
@@ -50,6 +51,8 @@ pub(crate) struct Plan {
     pub(super) conditions: Vec<Arc<Part>>,
     pub(super) windows: Option<Windows>,
     pub(super) fill: Fill,
+    /// The ns for which `fill(previous)` looks before the range.
+    pub(super) fill_reach: Option<i64>,
     pub(super) rows: Page,
     pub(super) series: Page,
     pub(super) budget: Budget,
@@ -123,6 +126,10 @@ impl Plan {
             outer.allowance.spend(windows.cost(&(0..0), lookback))?;
             reach = windows.widened(&reach, lookback, outer.descending);
         }
+        let fill_reach = select.fill_reach();
+        if let Some(far) = fill_reach.filter(|_| !reach.is_empty()) {
+            reach.start = reach.start.saturating_sub(far);
+        }
         let heritage = Heritage {
             times: intersect(&times, &outer.times),
             reach,
@@ -150,6 +157,9 @@ impl Plan {
         outer.allowance.spend(COLUMN * (columns.fields.len() + tags.len()))?;
         let outputs = Outputs::new(&columns.fields, &scope, windows)?;
         outputs.check(select, windows)?;
+        if fill_reach.is_some() {
+            seed::check(&outputs, windows, outer.descending)?;
+        }
 
         let fill = if select.fill == Fill::Null && !shown { Fill::None } else { select.fill };
         if let Some(windows) =
@@ -170,6 +180,7 @@ impl Plan {
             conditions,
             windows,
             fill,
+            fill_reach,
             rows: select.rows,
             series: select.series,
             budget: setting.budget.clone(),

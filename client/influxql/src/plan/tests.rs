@@ -87,6 +87,7 @@ fn scans(stage: Stage) -> Vec<Scan> {
     let of_node = |node| match node {
         Node::Scan(scan) => vec![*scan],
         Node::Regroup(gather) => gather.feeds.into_iter().flat_map(of_feed).collect(),
+        Node::Seeded(_) => panic!("the reads of seeds depend on the data"),
     };
     stage.branches.into_iter().flat_map(of_node).collect()
 }

@@ -83,10 +83,29 @@ pub(crate) struct Filling {
 pub(crate) enum Node {
     Scan(Box<Scan>),
     Regroup(Regroup),
+    Seeded(Box<Seeded>),
+}
+
+/// A branch whose groups begin with a *seed*: the result of their last window with points before the range.
+#[derive(Debug)]
+pub(crate) struct Seeded {
+    /// The branch itself, which reads the range.
+    pub(crate) range: Node,
+    /// Reads the times before the range. Its last rows in each group are the seeds, unless there is a `window`.
+    pub(crate) earlier: Node,
+    /// With this, `earlier` only finds the time of the last point. The scan then reduces that point's window of the grid.
+    pub(crate) window: Option<(Box<Scan>, Arc<Grid>)>,
+    /// Whether the empty windows of each reduction are filled. The others get no seed.
+    pub(crate) filled: Vec<bool>,
+}
+
+impl Seeded {
+    /// The time of the row that holds a seed. It lies before all windows, and filling leaves it out of the answer.
+    pub(crate) const TIME: i64 = i64::MIN;
 }
 
 /// A read of one measurement.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Scan {
     /// The query, with everything that is pushed down. It names no fields if their names do not fit into a request.
     pub(crate) query: Query,
@@ -149,7 +168,7 @@ pub(crate) enum Feed {
 }
 
 /// Turns the rows of a source into the columns that a branch works on.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Shape {
     pub(crate) slots: Vec<Slot>,
     /// How many slots are kept. The others are read only by the filter.

@@ -4,6 +4,8 @@
 //! levels of subqueries, so every pass over it may recurse. A chain of `AND` or `OR` is one level, however long it is.
 //! Parentheses leave no node. The parser checks the grammar only; what a statement means is checked when it runs.
 
+use std::time::Duration;
+
 use chrono_tz::Tz;
 use quorate_client::PolicyOptions;
 
@@ -56,6 +58,8 @@ pub struct Select {
     pub calendar: Option<Calendar>,
     /// What windows without points show.
     pub fill: Fill,
+    /// How far `fill(previous, 30d)` looks before the range. It counts only with [`Fill::Previous`].
+    pub fill_lookback: Option<Duration>,
     /// The direction of `ORDER BY time`, if the statement gives one.
     pub order: Option<Order>,
     /// `LIMIT` and `OFFSET`, which count the rows of each series.
@@ -64,6 +68,14 @@ pub struct Select {
     pub series: Page,
     /// The zone of `tz()`.
     pub zone: Option<Tz>,
+}
+
+impl Select {
+    /// The ns for which `fill(previous)` looks before the range, if it does.
+    pub(crate) fn fill_reach(&self) -> Option<i64> {
+        let lookback = self.fill_lookback.filter(|_| self.fill == Fill::Previous)?;
+        Some(i64::try_from(lookback.as_nanos()).unwrap_or(i64::MAX))
+    }
 }
 
 /// Windows of calendar months, which count from January 1970 on the local clock.

@@ -66,7 +66,10 @@ impl Display for Select {
         match self.fill {
             Fill::Null => Ok(()),
             Fill::None => f.write_str(" fill(none)"),
-            Fill::Previous => f.write_str(" fill(previous)"),
+            Fill::Previous => match self.fill_lookback {
+                Some(lookback) => write!(f, " fill(previous, {})", short(lookback)),
+                None => f.write_str(" fill(previous)"),
+            },
             Fill::Linear => f.write_str(" fill(linear)"),
             Fill::Integer(value) => write!(f, " fill({value})"),
             Fill::Float(value) => write!(f, " fill({})", Expr::Float(value)),

@@ -3,6 +3,8 @@
 //! Invariants: subqueries lie at most [`MAX_SUBQUERIES`] deep and have no `INTO`, so a statement writes only to the
 //! target of its outermost `SELECT`. An empty name of a database or policy is the same as none.
 
+use std::time::Duration;
+
 use chrono_tz::Tz;
 
 use super::{Parsed, Parser};
@@ -33,6 +35,7 @@ impl Parser<'_, '_> {
         let from = self.list(|parser| parser.input(nesting))?;
         let condition = self.behind(Keyword::Where, Self::expression)?;
         let (calendar, group_by) = self.dimensions()?;
+        let (fill, fill_lookback) = self.fill()?;
         Ok(Select {
             fields,
             into,
@@ -40,7 +43,8 @@ impl Parser<'_, '_> {
             condition,
             group_by,
             calendar,
-            fill: self.fill()?,
+            fill,
+            fill_lookback,
             order: self.behind(Keyword::Order, Self::order)?,
             rows: self.page(Keyword::Limit, Keyword::Offset)?,
             series: self.page(Keyword::Slimit, Keyword::Soffset)?,
@@ -132,7 +136,8 @@ impl Parser<'_, '_> {
         }
     }
 
-    fn fill(&mut self) -> Parsed<Fill> {
+    /// The kind of `fill()`, and how far it looks before the range.
+    fn fill(&mut self) -> Parsed<(Fill, Option<Duration>)> {
         const WORDS: [(&str, Fill); 4] = [
             ("null", Fill::Null),
             ("none", Fill::None),
@@ -148,12 +153,22 @@ impl Parser<'_, '_> {
                 known.map(|(_, fill)| *fill)
             }
             Some([_]) => None,
+            Some([Expr::Name { name, cast: None }, far])
+                if name.eq_ignore_ascii_case("previous") =>
+            {
+                let Expr::Duration(ns @ 1..) = far else {
+                    return Err(self.refuse(
+                        "fill(previous) looks back by a positive duration, as in fill(previous, 30d)",
+                    ));
+                };
+                return Ok((Fill::Previous, Some(Duration::from_nanos(ns.unsigned_abs()))));
+            }
             Some(_) => {
                 let text = "fill requires an argument, e.g.: 0, null, none, previous, linear";
                 return Err(self.refuse(text));
             }
         };
-        fill.ok_or_else(|| self.refuse("expected number argument in fill()"))
+        Ok((fill.ok_or_else(|| self.refuse("expected number argument in fill()"))?, None))
     }
 
     fn zone(&mut self) -> Parsed<Option<Tz>> {

@@ -71,8 +71,14 @@ fn page() -> impl Strategy<Value = Page> {
 
 fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
     let field = (value(), option::of(name())).prop_map(|(expr, alias)| Field { expr, alias });
-    let fill =
-        select(vec![Fill::Null, Fill::None, Fill::Linear, Fill::Integer(-1), Fill::Float(2.0)]);
+    let fill = select(vec![
+        Fill::Null,
+        Fill::None,
+        Fill::Previous,
+        Fill::Linear,
+        Fill::Integer(-1),
+        Fill::Float(2.0),
+    ]);
     let order = option::of(select(vec![Order::Ascending, Order::Descending]));
     let zone = option::of(Just(chrono_tz::Europe::Berlin));
     let lists = (vec(field, 1..3), vec(input, 1..3), vec(value(), 0..2));
@@ -91,6 +97,8 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
             group_by,
             calendar,
             fill,
+            fill_lookback: (fill == Fill::Previous && order.is_none())
+                .then_some(std::time::Duration::from_secs(90)),
             order,
             rows,
             series,

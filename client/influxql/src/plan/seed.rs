@@ -1,0 +1,88 @@
+//! Plans `fill(previous, 30d)`: the reads that find the result of each group's last window before the range.
+//!
+//! | The branch has | The times before the range are read as |
+//! |---|---|
+//! | only `last()` | one lookup of the last values |
+//! | one stored source | that lookup, and then the window of each last value |
+//! | subqueries, or several sources | all windows, of which the last is kept |
+//!
+//! Invariant: the range itself is read as under plain `fill(previous)`, so its windows with points are the same.
+
+use super::{
+    build::Demand,
+    grouping::Windows,
+    input::Input,
+    outputs::Outputs,
+    refuse,
+    resolve::Plan,
+    tree::{Node, Seeded, Work},
+};
+use crate::{
+    error::Error,
+    operator::{Aggregate, Reduction, Stamp},
+};
+
+/// Refuses a statement in which looking before the range has no meaning.
+pub(super) fn check(
+    outputs: &Outputs,
+    windows: Option<Windows>,
+    descending: bool,
+) -> Result<(), Error> {
+    if descending {
+        refuse!(
+            "fill(previous) cannot look before the range with ORDER BY time DESC, because it then repeats the later window; \
+             remove ORDER BY, or the duration in fill()"
+        );
+    }
+    if windows.is_none() || outputs.calls.iter().all(|call| call.aggregate.is_none()) {
+        refuse!(
+            "fill(previous) looks before the range only for windows, as in SELECT last(field) ... GROUP BY time(1m) fill(previous, 30d)"
+        );
+    }
+    Ok(())
+}
+
+impl Plan {
+    /// The node of a branch, with seeds if the statement asks for them. The statement's range begins at `start`, whereas the
+    /// branch may also read some windows before that for its transformations.
+    pub(super) fn seeded(&self, input: Input<'_>, start: i64) -> Result<Node, Error> {
+        let (Some(far), Work::Reduce { reductions, beside, .. }) = (self.fill_reach, &input.work)
+        else {
+            return input.node(self);
+        };
+        let Input { arguments, variables, .. } = input;
+        let times = start.saturating_sub(far)..input.demand.times.start;
+        let filled = Vec::from_iter(reductions.iter().map(|it| it.aggregate.is_filled()));
+        let is_needless = start == i64::MIN || times.is_empty() || input.demand.times.is_empty();
+        if is_needless || !filled.contains(&true) {
+            return input.node(self);
+        }
+        let demand = Demand { times, ..input.demand.clone() };
+        let reduce = |grid| {
+            let work =
+                Work::Reduce { reductions: reductions.clone(), grid, beside: beside.clone() };
+            Input { demand: demand.clone(), arguments, variables, work }.node(self)
+        };
+        let (earlier, window) = if reductions.iter().all(|it| it.aggregate == Aggregate::Last) {
+            (reduce(None)?, None)
+        } else if self.scope.has_subquery(demand.measurement) {
+            (reduce(self.grid(&demand.times, &demand)?)?, None)
+        } else {
+            match (reduce(None)?, self.grid(&demand.times, &demand)?) {
+                (Node::Scan(scan), Some(grid)) => {
+                    let last = |it: &Reduction| Reduction {
+                        aggregate: Aggregate::Last,
+                        stamp: Stamp::Point,
+                        ..*it
+                    };
+                    let reductions = reductions.iter().map(last).collect();
+                    let work = Work::Reduce { reductions, grid: None, beside: 0..0 };
+                    let lookup = Input { demand: demand.clone(), arguments, variables: &[], work };
+                    (lookup.node(self)?, Some((scan, grid)))
+                }
+                (_, grid) => (reduce(grid)?, None),
+            }
+        };
+        Ok(Node::Seeded(Box::new(Seeded { range: input.node(self)?, earlier, window, filled })))
+    }
+}
