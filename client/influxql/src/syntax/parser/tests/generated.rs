@@ -83,11 +83,10 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
     let zone = option::of(Just(chrono_tz::Europe::Berlin));
     let lists = (vec(field, 1..3), vec(input, 1..3), vec(value(), 0..2));
     let offset = prop_oneof![
-        (-13..13_i32).prop_map(crate::ast::CalendarOffset::Months),
-        (-2..3_i64).prop_map(crate::ast::CalendarOffset::Duration),
+        (-13..13_i32).prop_map(CalendarOffset::Months),
+        (-2..3_i64).prop_map(CalendarOffset::Duration),
     ];
-    let calendar =
-        (0..30_u32, offset).prop_map(|(months, offset)| crate::ast::Calendar { months, offset });
+    let calendar = (0..30_u32, offset).prop_map(|(months, offset)| Calendar { months, offset });
     (lists, option::of(calendar), condition(), fill, order, page(), page(), zone).prop_map(
         |((fields, from, group_by), calendar, condition, fill, order, rows, series, zone)| Select {
             fields,
@@ -98,7 +97,7 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
             calendar,
             fill,
             fill_lookback: (fill == Fill::Previous && order.is_none())
-                .then_some(std::time::Duration::from_secs(90)),
+                .then_some(Duration::from_secs(90)),
             order,
             rows,
             series,
