@@ -1,0 +1,86 @@
+//! Calendar windows have their real lengths, in every way in which a statement can be read.
+
+use super::*;
+
+const DAY: i64 = 86_400 * SECOND;
+/// 1 January 2024, in days.
+const YEAR: i64 = 19_723;
+
+/// A series that has the value 1 at the start of each of these days.
+async fn days(days: impl Iterator<Item = i64>) -> Arc<Watched> {
+    let mut batch = Batch::new();
+    days.for_each(|day| batch.push(&Point::builder("m").field("v", 1.0).at(day * DAY).unwrap()));
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Watched::new(memory, u32::MAX)
+}
+
+/// The day and the first value of each row, and the number of calls.
+async fn values(source: &Arc<Watched>, text: &str) -> (Vec<(i64, f64)>, usize) {
+    let (rows, calls) = ask(source, Limits::default(), text).await.unwrap();
+    let value = |row: &Row| (row.1 / DAY, row.2[0].as_ref().and_then(Value::as_f64).unwrap());
+    (rows.iter().map(value).collect(), calls)
+}
+
+#[tokio::test]
+async fn functions_use_the_real_length_of_each_month() {
+    let source = days(YEAR - 40..YEAR + 100).await;
+    let rest = "WHERE time >= '2024-01-01' AND time < '2024-04-01' GROUP BY time(1mo)";
+    let months =
+        |values: [f64; 3]| Vec::from_iter([YEAR, YEAR + 31, YEAR + 60].into_iter().zip(values));
+    for (select, expected) in [
+        ("sum(v) FROM m", [31.0, 29.0, 31.0]),
+        ("median(v) * count(v) FROM m", [31.0, 29.0, 31.0]),
+        ("sum(s) FROM (SELECT sum(v) AS s FROM m GROUP BY time(1d))", [31.0, 29.0, 31.0]),
+        ("max(s) FROM (SELECT sum(v) AS s FROM m)", [31.0, 29.0, 31.0]),
+        // The last point of the range is at the start of 31 March.
+        ("integral(v, 1d) FROM m", [31.0, 29.0, 30.0]),
+        ("derivative(sum(v), 1d) FROM m", [0.0, -2.0 / 31.0, 2.0 / 29.0]),
+    ] {
+        let (found, _) = values(&source, &format!("SELECT {select} {rest}")).await;
+        assert_eq!(found, months(expected), "{select}");
+    }
+    let (mut found, calls) =
+        values(&source, &format!("SELECT sum(v) FROM m {rest} ORDER BY time DESC")).await;
+    found.reverse();
+    assert_eq!((found, calls), (months([31.0, 29.0, 31.0]), 1));
+}
+
+#[tokio::test]
+async fn centuries_are_read_in_requests_of_a_bounded_size() {
+    // These are 1 January of 1800, 1900 and 2000.
+    let firsts = [-62_091, -25_567, 10_957];
+    let source = days(firsts.into_iter().flat_map(|day| [day, day + 30])).await;
+    let text = "SELECT sum(v) FROM m WHERE time >= '1800-01-01' AND time < '2000-02-01' GROUP BY time(1mo) fill(none)";
+    let mut expected = firsts.map(|day| (day, 2.0)).to_vec();
+    for order in ["ASC", "DESC"] {
+        let (found, calls) = values(&source, &format!("{text} ORDER BY time {order}")).await;
+        assert_eq!(found, expected);
+        assert!((6..=8).contains(&calls), "{calls}");
+        expected.reverse();
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_use_of_months_says_what_to_write() {
+    let source = days(0..1).await;
+    for (rest, advice) in [
+        ("derivative(sum(v)) FROM m GROUP BY time(1y)", "needs a unit"),
+        ("sum(v) FROM m GROUP BY time(1mo, 28d)", "below 28d"),
+        ("sum(v) FROM m GROUP BY time(0mo)", "from 1mo to 100y"),
+        ("sum(v) FROM m GROUP BY time(99999999999y)", "from 1mo to 100y"),
+        ("sum(v) FROM m GROUP BY time(1d), time(1mo)", "multiple time dimensions"),
+    ] {
+        let error = ask(&source, Limits::default(), &format!("SELECT {rest}")).await.unwrap_err();
+        assert!(error.to_string().contains(advice), "{rest}: {error}");
+    }
+    for (rest, advice) in [
+        ("WHERE time > now() - 1mo", "write days such as 30d"),
+        ("GROUP BY time(1d, 1mo)", "write days such as 30d"),
+        ("GROUP BY time(1mo, now())", "months or a duration"),
+        ("GROUP BY time(1y), time(1mo)", "multiple time dimensions"),
+    ] {
+        let error = parse(&format!("SELECT sum(v) FROM m {rest}"), &Bound::default()).unwrap_err();
+        assert!(error.to_string().contains(advice), "{rest}: {error}");
+    }
+}

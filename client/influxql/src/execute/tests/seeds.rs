@@ -1,0 +1,88 @@
+//! `fill(previous, 30d)` begins with the last window before the range, and reads no other.
+
+use super::*;
+
+/// The range begins in the middle of a window.
+const REST: &str = "WHERE time >= 105s AND time < 130s GROUP BY time(10s), host";
+
+/// The host `a` has a point in the first window of the range, `b` a later one, and the others have none.
+async fn sensors() -> Arc<Watched> {
+    let mut batch = Batch::new();
+    let early = (0..50).map(|second| ("c", second, 100));
+    let a = [("a", 101, 1), ("a", 106, 2)];
+    let b = [("b", 70, 50), ("b", 81, 3), ("b", 88, 5), ("b", 115, 7)];
+    let others = [("c", 52, 1), ("c", 57, 2), ("d", 95, 9), ("d", 104, 4)];
+    for (host, second, value) in early.chain(a).chain(b).chain(others) {
+        let point = Point::builder("m").tag("host", host).field("v", Value::Integer(value));
+        let point = if second == 70 { point.field("w", Value::Integer(value)) } else { point };
+        batch.push(&point.at(second * SECOND).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Watched::new(memory, u32::MAX)
+}
+
+/// Each host with its values, and `-` for a null.
+async fn shown(source: &Arc<Watched>, text: &str) -> String {
+    let limits = Limits { max_windows: 3, ..Limits::default() };
+    let (rows, _) = ask(source, limits, text).await.unwrap();
+    let mut words = Vec::new();
+    for series in rows.chunk_by(|one, other| one.0.tags == other.0.tags) {
+        assert!(series.iter().map(|row| row.1 / SECOND).eq([100, 110, 120]), "{text}");
+        words.push(series[0].0.tags[0].1.clone());
+        let values = series.iter().flat_map(|row| &row.2);
+        let numbers = values.map(|value| value.as_ref().and_then(Value::as_f64));
+        words.extend(numbers.map(|it| it.map_or("-".to_owned(), |number| number.to_string())));
+    }
+    words.join(" ")
+}
+
+#[tokio::test]
+async fn the_first_windows_repeat_the_last_one_before_the_range() {
+    let source = sensors().await;
+    for (calls, fill, expected) in [
+        ("sum(v)", "fill(previous)", "a 2 2 2 b - 7 7"),
+        ("sum(v)", "fill(previous, 1d)", "a 2 2 2 b 8 7 7 c 3 3 3 d 4 4 4"),
+        ("sum(v)", "fill(previous, 20s)", "a 2 2 2 b 5 7 7 d 4 4 4"),
+        ("last(v)", "fill(previous, 1d)", "a 2 2 2 b 5 7 7 c 2 2 2 d 4 4 4"),
+        ("median(v)", "fill(previous, 1d)", "a 2 2 2 b 4 7 7 c 1.5 1.5 1.5 d 4 4 4"),
+        ("sum(v), max(w)", "fill(previous, 40s)", "a 2 - 2 - 2 - b 8 50 7 50 7 50 d 4 - 4 - 4 -"),
+        ("sum(v)", "fill(previous, 1d) SLIMIT 2 SOFFSET 1", "b 8 7 7 c 3 3 3"),
+    ] {
+        for from in ["m", "(SELECT v, w FROM m GROUP BY host)"] {
+            let text = format!("SELECT {calls} FROM {from} {REST} {fill}");
+            assert_eq!(shown(&source, &text).await, expected, "{text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_the_last_window_is_read() {
+    let source = sensors().await;
+    let text = format!("SELECT median(v) FROM m {REST} fill(previous, 1d)");
+    let (_, calls) = ask(&source, Limits::default(), &text).await.unwrap();
+    // These are the range, the lookup, and the three windows that the hosts end in.
+    assert_eq!(calls, 5);
+    // The fifty early points of `c` add nothing to what is delivered.
+    let far = source.delivered.swap(0, Relaxed);
+    let near = text.replace("1d", "54s");
+    ask(&source, Limits::default(), &near).await.unwrap();
+    assert_eq!(source.delivered.load(Relaxed), far);
+}
+
+#[tokio::test]
+async fn looking_back_needs_ascending_windows() {
+    let source = sensors().await;
+    for (text, why) in [
+        (
+            format!("SELECT last(v) FROM m {REST} fill(previous, 1d) ORDER BY time DESC"),
+            "the later window",
+        ),
+        ("SELECT last(v) FROM m fill(previous, 1d)".to_owned(), "only for windows"),
+    ] {
+        let error = ask(&source, Limits::default(), &text).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{text}: {error}");
+    }
+    let error = parse("SELECT last(v) FROM m fill(previous, 0s)", &Bound::default()).unwrap_err();
+    assert!(error.to_string().contains("positive duration"), "{error}");
+}
