@@ -395,7 +395,11 @@ module.exports = {
       "SELECT * FROM m1; SELECT 2 * idl| FROM /^cp/": ["SELECT * FROM m1; SELECT 2 * idle FROM /^cp/"],
       "SELECT max(x) FROM (SELECT idl| FROM cpu)": ["SELECT max(x) FROM (SELECT idle FROM cpu)"],
       "SELECT * FROM cpu GROUP BY time(1m), ho|": ["SELECT * FROM cpu GROUP BY time(1m), host"],
-      "SELECT * FROM cpu GROUP BY host fill(pre|": ["SELECT * FROM cpu GROUP BY host fill(previous"],
+      "SELECT * FROM cpu GROUP BY host fill(pre|": [
+        "SELECT * FROM cpu GROUP BY host fill(previous",
+        "SELECT * FROM cpu GROUP BY host fill(previous, 30d",
+      ],
+      "SELECT * FROM cpu GROUP BY time(1|)": ["SELECT * FROM cpu GROUP BY time(1mo)", "SELECT * FROM cpu GROUP BY time(1y)"],
       "SELECT * FROM cpu WHERE time > $f|": ["SELECT * FROM cpu WHERE time > $from"],
       "SELECT * FROM cpu WHERE host =~ /h|": [],
       "SELECT * FROM cpu -- whe|": [],

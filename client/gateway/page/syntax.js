@@ -49,8 +49,8 @@ const AFTER = new Map([
 const AFTER_SHOW = list("FROM, WHERE, WITH KEY =, WITH MEASUREMENT =, ON, AND, OR, LIMIT, OFFSET");
 /** The words that may be the argument of a function. */
 const ARGUMENTS = new Map([
-  ["time", ["$interval"]],
-  ["fill", list("none, null, previous, linear")],
+  ["time", list("$interval, 1mo, 3mo, 1y")],
+  ["fill", ["none", "null", "previous", "previous, 30d", "linear"]],
   ["now", []],
   ["tz", []],
 ]);
@@ -217,7 +217,8 @@ export function placesOf(text, caret) {
   let place = empty;
   if (last?.end !== caret || last.kind === "symbol") place = described(text, tokens, empty);
   else {
-    const isWord = /^[\p{L}_$]/u.test(text.slice(last.start));
+    const isWindow = last.kind === "number" && is(tokens.at(-2), "(") && tokens.at(-3)?.value.toLowerCase() === "time";
+    const isWord = isWindow || /^[\p{L}_$]/u.test(text.slice(last.start));
     // An odd number of quotes behind the caret means that the first of them closes this one.
     const closing = last.open && rest.split(last.open).length % 2 === 0 ? rest.indexOf(last.open) + 1 : 0;
     const own = { ...empty, start: last.start, end: isWord ? wordEnd : caret + closing, typed: last.value, quote: last.open };
