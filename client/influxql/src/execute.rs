@@ -11,6 +11,7 @@
 
 mod collect;
 mod empty_windows;
+mod forecast;
 mod group;
 mod into;
 mod join;

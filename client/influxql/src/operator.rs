@@ -7,6 +7,8 @@
 mod aggregate;
 mod expression;
 mod fill;
+mod holt_winters;
+mod indicator;
 mod key;
 mod math;
 mod transform;
@@ -15,6 +17,8 @@ pub(crate) use self::{
     aggregate::{Aggregate, Aggregator, Cells, Reduction, Stamp},
     expression::Expression,
     fill::{Fill, fill},
+    holt_winters::{Fit, Forecast, Model, Observation},
+    indicator::{Formula, Indicator, WarmUp},
     math::Math,
     transform::{Transform, Transformer},
 };

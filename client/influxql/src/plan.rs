@@ -10,6 +10,7 @@
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`, and `seed` for `fill(previous, 30d)`.
 
 mod allowance;
+mod analysis;
 mod build;
 mod calendar;
 mod call;

@@ -1,4 +1,4 @@
-//! Runs the rows of one call through the operators that need them in order: `integral`, `fill` and transformations.
+//! Runs the rows of one call through the operators that need them in order: `integral`, `fill`, transformations and forecasts.
 //!
 //! Invariant: the result does not depend on where the rows of a group were cut into frames.
 
@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use quorate_protocol::select::Grid;
 
-use super::empty_windows::{Filler, Position};
+use super::{
+    empty_windows::{Filler, Position},
+    forecast::Forecaster,
+};
 use crate::{
     column::Frame,
     error::Error,
@@ -28,6 +31,7 @@ struct Remembered {
     aggregator: Option<Aggregator>,
     transformer: Option<Transformer>,
     filler: Filler,
+    forecaster: Forecaster,
     /// The rows of a reduction in a descending answer.
     rows: Frame,
 }
@@ -58,7 +62,11 @@ impl Memory {
                         None => Frame::default(),
                     }
                 }
+                Step::Forecast(forecast, grid) => {
+                    memory.forecaster.push(*forecast, grid, &frame, position, budget)?
+                }
             };
+            position.is_last &= !memory.has_more();
         }
         Ok(frame)
     }
@@ -71,7 +79,7 @@ impl Memory {
 
     /// Whether the pipeline has more rows to give without further input.
     pub(super) fn has_more(&self) -> bool {
-        self.steps.iter().any(|step| step.filler.has_more())
+        self.steps.iter().any(Remembered::has_more)
     }
 
     /// Whether the pipeline has given all rows of the group.
@@ -83,6 +91,7 @@ impl Memory {
         let bytes = |it: &Remembered| {
             it.rows.bytes()
                 + it.filler.bytes()
+                + it.forecaster.bytes()
                 + it.aggregator.as_ref().map_or(0, Aggregator::bytes)
                 + it.transformer.as_ref().map_or(0, Transformer::bytes)
         };
@@ -91,6 +100,10 @@ impl Memory {
 }
 
 impl Remembered {
+    fn has_more(&self) -> bool {
+        self.filler.has_more() || self.forecaster.has_more()
+    }
+
     /// A reduction needs ascending rows, so a descending group is turned round when it is complete.
     fn reduce(
         &mut self,

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use quorate_protocol::{aggregate::Sum, point::Value, schema::FieldType};
 
 use super::{
-    Overflow, finite, fitted, is_number,
+    Forecast, Indicator, Overflow, finite, fitted,
+    indicator::Analysis,
+    is_number,
     key::{difference, distance},
 };
 use crate::column::{Column, Frame};
@@ -37,6 +39,10 @@ pub(crate) enum Transform {
         /// The nanoseconds that count as 1. The fraction is cut off.
         unit: i64,
     },
+    /// A function for technical analysis.
+    Indicator(Indicator),
+    /// `holt_winters`. It needs all rows and the windows, so it has a step of its own, and a [`Transformer`] gives no rows.
+    Forecast(Forecast),
 }
 
 impl Transform {
@@ -46,7 +52,10 @@ impl Transform {
         match self {
             Self::Elapsed { .. } => Some(FieldType::Integer),
             _ if !is_number(input) => None,
-            Self::Derivative { .. } | Self::MovingAverage(_) => Some(FieldType::Float),
+            Self::Derivative { .. }
+            | Self::MovingAverage(_)
+            | Self::Indicator(_)
+            | Self::Forecast(_) => Some(FieldType::Float),
             Self::Difference { .. } | Self::CumulativeSum => Some(input),
         }
     }
@@ -61,13 +70,18 @@ pub(crate) struct Transformer {
     sum: Option<Sum>,
     /// The values of a moving average.
     recent: VecDeque<Sum>,
+    analysis: Option<Box<Analysis>>,
 }
 
 impl Transformer {
     /// A transformer that has seen no rows.
     #[must_use]
-    pub(crate) const fn new(transform: Transform) -> Self {
-        Self { transform, previous: None, sum: None, recent: VecDeque::new() }
+    pub(crate) fn new(transform: Transform) -> Self {
+        let analysis = match transform {
+            Transform::Indicator(indicator) => Some(Box::new(Analysis::new(indicator))),
+            _ => None,
+        };
+        Self { transform, previous: None, sum: None, recent: VecDeque::new(), analysis }
     }
 
     /// Takes in the next rows, and gives a frame of one column with the rows that have a result.
@@ -76,11 +90,15 @@ impl Transformer {
             Column::new(self.transform.result(column.kind()).unwrap_or(column.kind()));
         let mut kept = Vec::with_capacity(times.len());
         for (row, time) in times.iter().enumerate() {
-            if let Some(value) = column.value(row)
-                && let Some(result) = self.step(*time, value)?
-            {
+            let Some(value) = column.value(row) else { continue };
+            // Only an indicator has rows whose result is null.
+            let result = match &mut self.analysis {
+                Some(analysis) => value.as_f64().and_then(|it| analysis.step(it)).map(finite),
+                None => self.step(*time, value)?.map(Some),
+            };
+            if let Some(result) = result {
                 kept.push(*time);
-                results.push(Some(result));
+                results.push(result);
             }
         }
         Ok(Frame { times: kept, columns: vec![results] })
@@ -89,7 +107,8 @@ impl Transformer {
     /// Roughly how much memory the transformer holds.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.recent.capacity() * size_of::<Sum>()
+        let analysis = self.analysis.as_deref().map_or(0, Analysis::bytes);
+        size_of::<Self>() + self.recent.capacity() * size_of::<Sum>() + analysis
     }
 
     fn step(&mut self, time: i64, value: Value) -> Result<Option<Value>, Overflow> {
@@ -115,6 +134,7 @@ impl Transformer {
                     time.checked_sub(since)?.checked_div(unit).map(Value::Integer)
                 })
             }
+            Transform::Indicator(_) | Transform::Forecast(_) => None,
         })
     }
 

@@ -154,7 +154,11 @@ impl Plan {
                 Part::Frame(reductions.len() - 1)
             };
             steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
-            steps.extend(call.transforms.iter().copied().map(Step::Transform));
+            steps.extend(self.transforming(
+                &call.transforms,
+                span(&times, &extent),
+                demand.allowance,
+            )?);
             let roles = [call.role()].into_iter().chain(variables.iter().map(|it| it.role));
             let kinds = roles.map(Role::kind).collect();
             pipelines.push((number, Pipeline { branch, part, steps, kinds, is_call: true }));

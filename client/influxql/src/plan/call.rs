@@ -5,6 +5,7 @@
 use quorate_protocol::schema::FieldType;
 
 use super::{
+    analysis,
     grouping::Windows,
     lower::{arity, constant},
     refuse,
@@ -13,27 +14,13 @@ use super::{
 use crate::{
     ast::Expr,
     error::Error,
-    operator::{Aggregate, Math, Transform},
+    operator::{Aggregate, Formula, Math, Transform},
 };
 
 const SECOND: i64 = 1_000_000_000;
 
 /// Functions of InfluxDB that Quorate does not have.
-const UNSUPPORTED: [&str; 13] = [
-    "chande_momentum_oscillator",
-    "count_hll",
-    "double_exponential_moving_average",
-    "exponential_moving_average",
-    "holt_winters",
-    "holt_winters_with_fit",
-    "kaufmans_adaptive_moving_average",
-    "kaufmans_efficiency_ratio",
-    "merge_hll",
-    "relative_strength_index",
-    "sum_hll",
-    "triple_exponential_derivative",
-    "triple_exponential_moving_average",
-];
+const UNSUPPORTED: [&str; 3] = ["count_hll", "merge_hll", "sum_hll"];
 
 /// A call, together with the calls inside it.
 #[derive(Clone, Debug)]
@@ -113,11 +100,17 @@ impl Call {
     }
 
     /// How many windows before the range are read, so that the first window in the range has a result. InfluxDB reads
-    /// one for each transformation, but more than one only for a moving average.
+    /// one for each transformation, but more than one only for a moving average or an indicator.
     pub(super) fn lookback(&self) -> usize {
-        let looking = self.transforms.iter().filter(|it| **it != Transform::CumulativeSum);
-        let most =
-            looking.clone().map(|it| if let Transform::MovingAverage(n) = it { *n } else { 1 });
+        let looking = self
+            .transforms
+            .iter()
+            .filter(|it| !matches!(it, Transform::CumulativeSum | Transform::Forecast(_)));
+        let most = looking.clone().map(|it| match it {
+            Transform::MovingAverage(count) => *count,
+            Transform::Indicator(indicator) => indicator.period,
+            _ => 1,
+        });
         self.aggregate.and(most.max()).map_or(0, |most| most.min(looking.count()))
     }
 
@@ -194,7 +187,7 @@ fn transform(name: &str, arguments: &[Expr], unit: i64) -> Result<Option<Transfo
             arity(name, arguments, 2, 2)?;
             Transform::MovingAverage(count(name, arguments, 2)?)
         }
-        _ => return Ok(None),
+        _ => return analysis::transform(name, arguments),
     }))
 }
 
@@ -265,7 +258,8 @@ fn count(name: &str, arguments: &[Expr], least: i64) -> Result<usize, Error> {
 /// A bound of [`Call::lookback`] for the calls in an expression, which needs no names to be resolved.
 pub(super) fn most_lookback(expr: &Expr) -> usize {
     let looking = ["derivative", "difference", "elapsed", "moving_average"];
-    let looks =
-        matches!(expr, Expr::Call { name, .. } if looking.iter().any(|it| name.ends_with(it)));
+    let looks_back =
+        |name: &str| looking.iter().any(|it| name.ends_with(it)) || Formula::named(name).is_some();
+    let looks = matches!(expr, Expr::Call { name, .. } if looks_back(name));
     usize::from(looks) + expr.children().map(most_lookback).max().unwrap_or(0)
 }

@@ -19,7 +19,7 @@ use crate::{
     SeriesFilter,
     ast::Page,
     limits::Budget,
-    operator::{Expression, Fill, Reduction, Transform},
+    operator::{Expression, Fill, Forecast, Reduction, Transform},
     source::Source,
 };
 
@@ -65,6 +65,8 @@ pub(crate) enum Step {
     Reduce(Reduction, Option<Arc<Grid>>),
     Fill(Filling),
     Transform(Transform),
+    /// A forecast, with a grid that also has the windows that it adds.
+    Forecast(Forecast, Arc<Grid>),
 }
 
 /// Adds a row for each empty window.

@@ -1,0 +1,152 @@
+//! Runs `holt_winters` for one group: collects its windows, fits a model, and gives the rows.
+//!
+//! Invariant: each call does a small part of the fit or gives a limited number of rows, so the query can pause or be
+//! dropped between calls.
+
+use quorate_protocol::select::Grid;
+
+use super::empty_windows::Position;
+use crate::{
+    column::{Column, Frame, capacity_bytes},
+    error::{Error, Limit},
+    limits::Budget,
+    operator::{Fit, Forecast, Model, Observation},
+};
+
+/// One call makes the passes of a fit that visit about so many windows, and at least one pass.
+const VISITS: usize = 1 << 14;
+
+/// While a fit begins, its models and their regression take so many floats for each window of a season.
+const FLOATS_BY_PLACE: usize = 5;
+
+#[derive(Default)]
+pub(super) struct Forecaster {
+    values: Vec<Observation>,
+    /// The start of the first window that has a value, and the end of the last one.
+    first: i64,
+    end: i64,
+    /// The memory of the models.
+    model_bytes: usize,
+    phase: Phase,
+}
+
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Collecting,
+    Fitting(Fit),
+    /// The model, and the start of its next window.
+    Giving(Model, i64),
+    Ended,
+}
+
+impl Forecaster {
+    /// Takes in the next rows of the group, and returns those that can be given now.
+    pub(super) fn push(
+        &mut self,
+        forecast: Forecast,
+        grid: &Grid,
+        frame: &Frame,
+        position: Position,
+        budget: &Budget,
+    ) -> Result<Frame, Error> {
+        let windows = self.values.last().map_or(0, |(last, _)| last + 1);
+        match &mut self.phase {
+            // As in InfluxDB, a descending answer has no forecast.
+            Phase::Collecting if position.descending => self.phase = Phase::Ended,
+            Phase::Collecting => {
+                self.collect(grid, frame, budget)?;
+                let places = forecast.season.min(self.values.len());
+                self.model_bytes = places * FLOATS_BY_PLACE * size_of::<f64>();
+                if position.is_last {
+                    let fit = Fit::new(&self.values, forecast.season);
+                    self.phase = fit.map_or(Phase::Ended, Phase::Fitting);
+                }
+            }
+            Phase::Fitting(fit) => {
+                if !(0..=VISITS / windows.max(1)).all(|_| fit.improve(&self.values)) {
+                    self.phase = match fit.best() {
+                        Some(model) if forecast.with_fit => Phase::Giving(model, self.first),
+                        Some(mut model) => {
+                            model.learn(&self.values);
+                            Phase::Giving(model, self.end)
+                        }
+                        None => Phase::Ended,
+                    };
+                }
+            }
+            Phase::Giving(model, start) => {
+                let (mut times, mut values) = (Vec::new(), Vec::new());
+                let end = windows.saturating_add(forecast.count);
+                // The grid ends where times do.
+                let is_open = |model: &Model, start: i64| model.window() < end && start < i64::MAX;
+                while is_open(model, *start) && times.len() < position.wanted {
+                    times.push(*start);
+                    values.push(Some(model.step(&self.values)).filter(|it| it.is_finite()));
+                    *start = grid.bounds(*start).1;
+                }
+                if !is_open(model, *start) {
+                    self.phase = Phase::Ended;
+                }
+                return Ok(Frame { times, columns: vec![Column::collect(values.into_iter())] });
+            }
+            Phase::Ended => {}
+        }
+        Ok(Frame::default())
+    }
+
+    /// Whether more rows will come without further input.
+    pub(super) const fn has_more(&self) -> bool {
+        matches!(self.phase, Phase::Fitting(_) | Phase::Giving(..))
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        capacity_bytes(&self.values) + self.model_bytes
+    }
+
+    /// Notes the first value of each window. Empty windows between them count against the limit also under
+    /// `fill(none)`, because each pass visits them.
+    fn collect(&mut self, grid: &Grid, frame: &Frame, budget: &Budget) -> Result<(), Error> {
+        let Some(column) = frame.columns.first() else { return Ok(()) };
+        for (row, time) in frame.times.iter().copied().enumerate() {
+            let Some(value) = column.value(row).and_then(|it| it.as_f64()) else { continue };
+            let Some(&(last, _)) = self.values.last() else {
+                (self.first, self.end) = grid.bounds(time);
+                self.values.push((0, value));
+                continue;
+            };
+            let mut window = last;
+            while self.end <= time {
+                (window, self.end) = (window + 1, grid.bounds(self.end).1);
+                budget.limits().check(Limit::Windows, window as u64)?;
+            }
+            if window > last {
+                self.values.push((window, value));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Governor, Limits};
+
+    #[tokio::test]
+    async fn a_long_fit_returns_between_its_passes_and_gives_only_the_wanted_rows() {
+        let (grid, budget) = (Grid::new(10, 0), Governor::new(Limits::default()).budget());
+        let forecast = Forecast { count: 5, season: 1, with_fit: false };
+        let position = Position { descending: false, is_last: true, wanted: 3 };
+        let column = Column::collect([Some(1.0), Some(20_001.0)].into_iter());
+        let mut input = Frame { times: vec![0, 200_000], columns: vec![column] };
+        let (mut forecaster, mut given) = (Forecaster::default(), Vec::new());
+        while given.is_empty() || forecaster.has_more() {
+            let frame = std::mem::take(&mut input);
+            given.push(forecaster.push(forecast, &grid, &frame, position, &budget).unwrap().times);
+        }
+        let last = given.split_off(given.len() - 2);
+        assert_eq!(last, [vec![200_010, 200_020, 200_030], vec![200_040, 200_050]]);
+        assert!(given.len() > 50 && given.iter().all(Vec::is_empty), "{}", given.len());
+    }
+}

@@ -1,0 +1,214 @@
+//! The functions for technical analysis: exponential averages, oscillators, and Kaufman's ratio and average.
+//!
+//! Invariant: a result depends only on the values so far, and not on their times. Until a function has seen a whole
+//! period, it computes what InfluxDB does, because a short hold period shows those results.
+
+use std::collections::VecDeque;
+
+use quorate_protocol::aggregate::Sum;
+
+/// The weights of a new value in Kaufman's average, which are those of exponential averages over 2 and 30 values.
+const FASTEST: f64 = 2.0 / 3.0;
+const SLOWEST: f64 = 2.0 / 31.0;
+
+/// What an [`Indicator`] computes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Formula {
+    Average,
+    DoubleAverage,
+    TripleAverage,
+    /// The change of a threefold average from one row to the next, in percent.
+    TripleDerivative,
+    RelativeStrength,
+    Momentum,
+    Efficiency,
+    AdaptiveAverage,
+}
+
+impl Formula {
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            "exponential_moving_average" => Self::Average,
+            "double_exponential_moving_average" => Self::DoubleAverage,
+            "triple_exponential_moving_average" => Self::TripleAverage,
+            "triple_exponential_derivative" => Self::TripleDerivative,
+            "relative_strength_index" => Self::RelativeStrength,
+            "chande_momentum_oscillator" => Self::Momentum,
+            "kaufmans_efficiency_ratio" => Self::Efficiency,
+            "kaufmans_adaptive_moving_average" => Self::AdaptiveAverage,
+            _ => return None,
+        })
+    }
+}
+
+/// How an exponential average treats its first period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WarmUp {
+    /// Its period is the number of values so far.
+    Exponential,
+    /// It is their plain mean, and an average of averages begins only after that.
+    Simple,
+    /// The function uses the sums over one period, and no exponential average.
+    None,
+}
+
+/// A function for technical analysis with its arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Indicator {
+    pub(crate) formula: Formula,
+    /// A number of values, above 0.
+    pub(crate) period: usize,
+    /// How many values give no row. By default these are the values that the function needs to warm up.
+    pub(crate) hold: Option<usize>,
+    pub(crate) warm_up: WarmUp,
+}
+
+impl Indicator {
+    /// How many of the first values give no row.
+    fn held(self) -> usize {
+        let filling = self.period.saturating_sub(1);
+        let nested =
+            |depth| filling.saturating_mul(if self.warm_up == WarmUp::Simple { depth } else { 1 });
+        self.hold.unwrap_or_else(|| match self.formula {
+            Formula::Average => filling,
+            Formula::DoubleAverage => nested(2),
+            Formula::TripleAverage => nested(3),
+            Formula::TripleDerivative => nested(3).saturating_add(1),
+            Formula::Momentum if self.warm_up == WarmUp::None => filling,
+            _ => self.period,
+        })
+    }
+}
+
+/// An exponential average.
+#[derive(Clone, Copy, Debug, Default)]
+struct Average {
+    value: f64,
+    count: usize,
+}
+
+impl Average {
+    /// Adds a value, which has this weight once `first` values have warmed the average up.
+    fn add(&mut self, value: f64, weight: f64, first: usize, warm_up: WarmUp) -> f64 {
+        self.count += 1;
+        let weight = match warm_up {
+            _ if self.count > first => weight,
+            WarmUp::Simple => 1.0 / self.count as f64,
+            WarmUp::Exponential | WarmUp::None => 2.0 / (self.count as f64 + 1.0),
+        };
+        self.value += (value - self.value) * weight;
+        self.value
+    }
+}
+
+/// Computes one [`Indicator`] for one group of series.
+#[derive(Debug)]
+pub(super) struct Analysis {
+    indicator: Indicator,
+    count: usize,
+    /// The last value. As in InfluxDB, a 0 comes before the first one.
+    previous: f64,
+    /// The average that the last row had, for the functions that build on it.
+    last_average: f64,
+    averages: [Average; 3],
+    /// The changes of the last period, each as the value before it and its size.
+    changes: VecDeque<(f64, f64)>,
+    /// The sum of those sizes.
+    path: Sum,
+}
+
+impl Analysis {
+    pub(super) fn new(indicator: Indicator) -> Self {
+        Self {
+            indicator,
+            count: 0,
+            previous: 0.0,
+            last_average: 0.0,
+            averages: [Average::default(); 3],
+            changes: VecDeque::new(),
+            path: Sum::float(0.0, 0.0),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.changes.capacity() * size_of::<(f64, f64)>()
+    }
+
+    /// Takes in the next value, and returns the result of its row if it has one. That is NaN where 0 is divided by 0.
+    pub(super) fn step(&mut self, value: f64) -> Option<f64> {
+        let Indicator { formula, period, warm_up, .. } = self.indicator;
+        let result = match formula {
+            Formula::Average => self.nested(value)[0],
+            Formula::DoubleAverage => {
+                let [once, twice, _] = self.nested(value);
+                2.0 * once - twice
+            }
+            Formula::TripleAverage => {
+                let [once, twice, thrice] = self.nested(value);
+                3.0 * once - 3.0 * twice + thrice
+            }
+            Formula::TripleDerivative => {
+                let [.., thrice] = self.nested(value);
+                (thrice / std::mem::replace(&mut self.last_average, thrice) - 1.0) * 100.0
+            }
+            Formula::RelativeStrength => {
+                let (gain, loss) = self.gain_and_loss(value);
+                100.0 - 100.0 / (1.0 + gain / loss)
+            }
+            Formula::Momentum if warm_up != WarmUp::None => {
+                let (gain, loss) = self.gain_and_loss(value);
+                100.0 * ((gain - loss) / (gain + loss))
+            }
+            // This is the only function that does not count the change from 0 to the first value.
+            Formula::Momentum if self.count == 0 => 0.0,
+            Formula::Momentum => 100.0 * self.efficiency(value),
+            Formula::Efficiency => self.efficiency(value).abs(),
+            Formula::AdaptiveAverage => {
+                let weight = (self.efficiency(value).abs() * (FASTEST - SLOWEST) + SLOWEST).powi(2);
+                let from = if self.count > period { self.last_average } else { self.previous };
+                self.last_average = from + weight * (value - from);
+                self.last_average
+            }
+        };
+        (self.previous, self.count) = (value, self.count + 1);
+        (self.count > self.indicator.held() && !result.is_infinite()).then_some(result)
+    }
+
+    /// The average of the values, the average of that, and the average of that in turn.
+    fn nested(&mut self, mut value: f64) -> [f64; 3] {
+        let Indicator { period, warm_up, .. } = self.indicator;
+        let (weight, mut is_fed) = (2.0 / (period as f64 + 1.0), true);
+        self.averages.each_mut().map(|average| {
+            if is_fed {
+                value = average.add(value, weight, period, warm_up);
+                is_fed = warm_up != WarmUp::Simple || average.count >= period;
+            }
+            value
+        })
+    }
+
+    /// Wilder's averages of the rises and of the falls.
+    fn gain_and_loss(&mut self, value: f64) -> (f64, f64) {
+        let Indicator { period, warm_up, .. } = self.indicator;
+        let (change, weight) = (value - self.previous, 1.0 / period as f64);
+        let ([gain, loss, _], first) = (&mut self.averages, period.saturating_add(1));
+        (
+            gain.add(change.max(0.0), weight, first, warm_up),
+            loss.add((-change).max(0.0), weight, first, warm_up),
+        )
+    }
+
+    /// The change over the last period, divided by the sizes of all changes within it.
+    fn efficiency(&mut self, value: f64) -> f64 {
+        if self.changes.len() == self.indicator.period
+            && let Some((_, size)) = self.changes.pop_front()
+        {
+            self.path.merge(Sum::float(-size, 0.0));
+        }
+        let size = (value - self.previous).abs();
+        self.changes.push_back((self.previous, size));
+        self.path.merge(Sum::float(size, 0.0));
+        let change = self.changes.front().map_or(0.0, |(from, _)| value - from);
+        if change == 0.0 { 0.0 } else { change / self.path.to_f64().unwrap_or(f64::NAN) }
+    }
+}

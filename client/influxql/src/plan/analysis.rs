@@ -1,0 +1,102 @@
+//! Calls of `holt_winters` and of the functions for technical analysis.
+//!
+//! Invariant: the windows of a forecast are those of its statement, continued beyond the statement's range.
+
+use std::{ops::Range, sync::Arc};
+
+use super::{allowance::Allowance, lower::arity, refuse, resolve::Plan, tree::Step};
+use crate::{
+    ast::Expr,
+    error::{Error, Limit},
+    operator::{Forecast, Formula, Indicator, Transform, WarmUp},
+};
+
+/// Finding the end of so many windows costs as much as a field.
+const WINDOWS_BY_COST: usize = 8;
+
+/// The function with this name, if it is one of these.
+pub(super) fn transform(name: &str, arguments: &[Expr]) -> Result<Option<Transform>, Error> {
+    Ok(match (name, Formula::named(name)) {
+        (_, Some(formula)) => Some(Transform::Indicator(indicator(name, formula, arguments)?)),
+        ("holt_winters" | "holt_winters_with_fit", _) => {
+            Some(Transform::Forecast(forecast(name, arguments)?))
+        }
+        _ => None,
+    })
+}
+
+fn indicator(name: &str, formula: Formula, arguments: &[Expr]) -> Result<Indicator, Error> {
+    let is_kaufmans = matches!(formula, Formula::Efficiency | Formula::AdaptiveAverage);
+    arity(name, arguments, 2, if is_kaufmans { 3 } else { 4 })?;
+    let period = integer(name, "period", arguments.get(1), 1)?;
+    // The first value has no derivative.
+    let least = i64::from(formula == Formula::TripleDerivative);
+    let hold = match arguments.get(2) {
+        None | Some(Expr::Integer(-1)) => None,
+        hold => Some(integer(name, "hold period", hold, least)?),
+    };
+    let takes_none = formula == Formula::Momentum;
+    let warm_up = match arguments.get(3) {
+        None if takes_none => WarmUp::None,
+        None => WarmUp::Exponential,
+        Some(Expr::Text(text)) => match text.as_str() {
+            "none" if takes_none => WarmUp::None,
+            "exponential" => WarmUp::Exponential,
+            "simple" => WarmUp::Simple,
+            _ => {
+                let none = if takes_none { "'none' " } else { "" };
+                refuse!("{name} warmup type must be one of: {none}'exponential' 'simple'")
+            }
+        },
+        Some(_) => refuse!("{name} warmup type must be a string"),
+    };
+    Ok(Indicator { formula, period, hold, warm_up })
+}
+
+fn forecast(name: &str, arguments: &[Expr]) -> Result<Forecast, Error> {
+    arity(name, arguments, 3, 3)?;
+    if !matches!(arguments.first(), Some(Expr::Call { .. })) {
+        refuse!("must use aggregate function with {name}, as in {name}(mean(field), 10, 4)");
+    }
+    Ok(Forecast {
+        count: integer(name, "number of forecasts", arguments.get(1), 1)?,
+        season: integer(name, "length of a season", arguments.get(2), 0)?.max(1),
+        with_fit: name == "holt_winters_with_fit",
+    })
+}
+
+fn integer(name: &str, what: &str, argument: Option<&Expr>, least: i64) -> Result<usize, Error> {
+    match argument {
+        Some(Expr::Integer(value)) if *value >= least => {
+            Ok(usize::try_from(*value).unwrap_or(usize::MAX))
+        }
+        Some(Expr::Integer(_)) => refuse!("{name} {what} must be greater than or equal to {least}"),
+        _ => refuse!("{name} {what} must be an integer"),
+    }
+}
+
+impl Plan {
+    /// The steps for the transformations of one call, whose rows lie within `times`.
+    pub(super) fn transforming(
+        &self,
+        transforms: &[Transform],
+        mut times: Range<i64>,
+        allowance: &Allowance,
+    ) -> Result<Vec<Step>, Error> {
+        let mut steps = Vec::new();
+        for transform in transforms {
+            steps.push(match (*transform, self.windows) {
+                (Transform::Forecast(forecast), Some(windows)) => {
+                    let count = forecast.count;
+                    self.budget.limits().check(Limit::Windows, count as u64)?;
+                    allowance.spend(count / WINDOWS_BY_COST)?;
+                    allowance.spend(windows.cost(&times, count))?;
+                    times = windows.widened(&times, count, true);
+                    Step::Forecast(forecast, Arc::new(windows.grid(times.clone())))
+                }
+                (transform, _) => Step::Transform(transform),
+            });
+        }
+        Ok(steps)
+    }
+}
