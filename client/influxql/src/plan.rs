@@ -9,6 +9,7 @@
 // `resolve` uses `time` for the range, `scope` and `expand` for the sources, `grouping` and `calendar` for GROUP BY, and `columns`, `outputs` and
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`, and `seed` for `fill(previous, 30d)`.
 
+mod absent;
 mod allowance;
 mod analysis;
 mod build;

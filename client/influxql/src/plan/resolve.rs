@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    PlanContext,
+    PlanContext, absent,
     allowance::{Allowance, COLUMN, NAME_BYTES, SOURCE},
     call::most_lookback,
     columns::{Columns, selects_tags},
@@ -147,6 +147,8 @@ impl Plan {
             lookups,
         };
         let scope = Self::scope(&mut expansion, &heritage)?;
+        let resolved = |part| absent::resolved(part, &scope, outer.allowance);
+        let conditions = conditions.into_iter().map(resolved).collect::<Result<Vec<_>, _>>()?;
 
         let tags = grouping::tags(&select.group_by, &scope, outer.allowance)?;
         let groups_all = select.group_by.iter().any(is_pattern);

@@ -2,7 +2,8 @@
 //!
 //! Invariant: conditions mean what they mean in InfluxDB 1.8. The index knows no fields, so every name is a tag, except
 //! `time`, `_name` (the measurement), and in lists of tags `_tagKey` and `value`. Dashboards rely on InfluxDB's ignoring
-//! a test for equality with a number or a boolean, so such a test is true here too.
+//! a test for equality with a number or a boolean, so such a test is true here too. In lists of tags, so is any test of a
+//! name that is marked as a field.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -12,7 +13,7 @@ use quorate_protocol::select::Condition;
 use super::Row;
 use crate::{
     SeriesFilter,
-    ast::{Expr, Keys, Matcher, Operator, Pattern, Show, Subject},
+    ast::{Cast, Expr, Keys, Matcher, Operator, Pattern, Show, Subject},
     error::Error,
     limits::Budget,
     plan::{self, is_time},
@@ -49,7 +50,8 @@ impl Filter {
         };
         let lists_names = show.subject == Subject::Measurements && show.cardinality.is_none();
         let timeless = lists_names || (show.cardinality.is_some() && keys.is_none());
-        let condition = show.condition.as_ref().map(on_index).transpose()?;
+        let lists_tags = !of_tags.is_empty() && show.cardinality.is_none();
+        let condition = show.condition.as_ref().map(|it| on_index(it, lists_tags)).transpose()?;
         if timeless && condition.as_ref().is_some_and(|it| it.find(&is_time).is_some()) {
             let words = show.words();
             return Err(Error::statement(format!("{words} doesn't support time in WHERE clause")));
@@ -125,9 +127,13 @@ pub(super) fn matches(matcher: &Matcher, text: &[u8]) -> bool {
 }
 
 /// A condition without the comparisons that only a field could answer.
-fn on_index(expr: &Expr) -> Result<Expr, Error> {
+fn on_index(expr: &Expr, lists_tags: bool) -> Result<Expr, Error> {
     use Expr::{Boolean, Float, Integer, Unsigned};
-    let each = |list: &[Expr]| list.iter().map(on_index).collect::<Result<Vec<_>, _>>();
+    let each = |list: &[Expr]| {
+        list.iter().map(|it| on_index(it, lists_tags)).collect::<Result<Vec<_>, _>>()
+    };
+    let is_field =
+        |it: &Expr| matches!(it, Expr::Name { cast: Some(cast), .. } if *cast != Cast::Tag);
     match expr {
         Expr::And(list) => each(list).map(Expr::And),
         Expr::Or(list) => each(list).map(Expr::Or),
@@ -135,6 +141,7 @@ fn on_index(expr: &Expr) -> Result<Expr, Error> {
             match (wanted(*op), &**right) {
                 (None, _) => Err(invalid(expr)),
                 (_, Boolean(_) | Float(_) | Integer(_) | Unsigned(_)) => Ok(Boolean(true)),
+                _ if lists_tags && expr.find(&is_field).is_some() => Ok(Boolean(true)),
                 _ => Ok(expr.clone()),
             }
         }
