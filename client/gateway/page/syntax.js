@@ -31,10 +31,13 @@ const BEGINNINGS = list(`SELECT, SHOW DATABASES, SHOW MEASUREMENTS, SHOW FIELD K
   SHOW GRANTS FOR, SHOW QUERIES, SHOW SHARDS, SHOW SHARD GROUPS, SHOW STATS, SHOW DIAGNOSTICS, CREATE DATABASE,
   CREATE RETENTION POLICY, CREATE CONTINUOUS QUERY, CREATE SUBSCRIPTION, CREATE USER, ALTER RETENTION POLICY, DELETE FROM,
   DROP DATABASE, DROP MEASUREMENT, DROP SERIES, DROP RETENTION POLICY, DROP CONTINUOUS QUERY, DROP SUBSCRIPTION, DROP USER,
-  DROP SHARD, GRANT, REVOKE, SET PASSWORD FOR, KILL QUERY`);
+  DROP SHARD, GRANT, REVOKE, SET PASSWORD FOR, KILL QUERY, EXPLAIN SELECT, EXPLAIN ANALYZE SELECT`);
 const FUNCTIONS = list(`mean, max, min, sum, count, last, first, median, percentile, derivative, non_negative_derivative,
   difference, non_negative_difference, cumulative_sum, moving_average, elapsed, distinct, integral, mode, spread, stddev, top,
-  bottom, sample, abs, ceil, floor, round, sqrt, pow, exp, ln, log, log2, log10, sin, cos, tan, asin, acos, atan, atan2`);
+  bottom, sample, abs, ceil, floor, round, sqrt, pow, exp, ln, log, log2, log10, sin, cos, tan, asin, acos, atan, atan2,
+  holt_winters, holt_winters_with_fit, exponential_moving_average, double_exponential_moving_average,
+  triple_exponential_moving_average, triple_exponential_derivative, relative_strength_index, chande_momentum_oscillator,
+  kaufmans_efficiency_ratio, kaufmans_adaptive_moving_average`);
 const PAGING = "LIMIT, OFFSET, SLIMIT, SOFFSET, tz(";
 /** The words that may follow a complete part of each clause. */
 const AFTER = new Map([

@@ -3,6 +3,8 @@
 //! Invariants: nothing happens before an answer is polled. Whatever reads points or the index runs under the engine's
 //! [`Governor`]. A database that the caller may not see appears not to exist.
 
+mod explain;
+
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, stream};
@@ -290,19 +292,21 @@ impl Engine {
     /// Like [`Self::run`], for a statement of any kind. A server first checks [`Command::needs`].
     #[must_use = "a statement runs only while its answer is polled"]
     pub fn execute(&self, command: &Command, context: &Context) -> Chunks {
-        let admin = match command {
+        let chunks = match command {
             Command::Statement(statement) => return self.run(statement, context),
-            Command::Admin(admin) => admin.clone(),
+            Command::Explain(explain) => self
+                .explain(command, explain, context)
+                .unwrap_or_else(|error| stream::iter([Err(error)]).boxed()),
+            Command::Admin(admin) => {
+                let (engine, admin, own) = (self.clone(), admin.clone(), context.clone());
+                let chunks = async move {
+                    let chunks = engine.administer(&admin, &own).await?;
+                    Ok::<_, Error>(stream::iter(chunks.into_iter().map(Ok::<Chunk, Error>)))
+                };
+                chunks.try_flatten_stream().boxed()
+            }
         };
-        let (engine, own) = (self.clone(), context.clone());
-        let chunks = async move {
-            Ok(stream::iter(engine.administer(&admin, &own).await?.into_iter().map(Ok)))
-        };
-        self.running.track(
-            shorten(format_args!("{command}")),
-            context.database.as_deref(),
-            chunks.try_flatten_stream().boxed(),
-        )
+        self.running.track(shorten(format_args!("{command}")), context.database.as_deref(), chunks)
     }
 
     /// Returns what a statement would destroy if it ran now, so that a user can be asked first. This changes nothing.
@@ -315,7 +319,7 @@ impl Engine {
         statement: &Statement,
         context: &Context,
     ) -> Result<Option<Loss>, Error> {
-        check_visible(statement, context)?;
+        check_visible(statement.needs(context.database.as_deref()), context)?;
         match statement {
             Statement::Delete(statement) => {
                 delete::loss(self.cluster()?, statement, context, self.deletion_policy(context))
@@ -335,7 +339,7 @@ impl Engine {
     }
 
     async fn start(self, statement: Statement, context: Context) -> Result<Chunks, Error> {
-        check_visible(&statement, &context)?;
+        check_visible(statement.needs(context.database.as_deref()), &context)?;
         let source = Arc::clone(&self.source);
         Ok(match statement {
             Statement::Select(select) => {
@@ -400,11 +404,11 @@ impl fmt::Debug for Engine {
     }
 }
 
-fn check_visible(statement: &Statement, context: &Context) -> Result<(), Error> {
+fn check_visible(needs: Vec<Need>, context: &Context) -> Result<(), Error> {
     let hidden = |need: &Need| {
         matches!(need.role, Role::Read | Role::Write) && !(context.visible)(&need.database)
     };
-    let found = statement.needs(context.database.as_deref()).into_iter().find(hidden);
+    let found = needs.into_iter().find(hidden);
     found.map_or(Ok(()), |need| Err(Error::DatabaseNotFound(need.database)))
 }
 

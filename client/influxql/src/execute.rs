@@ -11,6 +11,7 @@
 
 mod collect;
 mod empty_windows;
+mod explain;
 mod forecast;
 mod group;
 mod into;
@@ -40,6 +41,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
 use quorate_protocol::map::ClusterMap;
 
+pub(crate) use self::explain::explain;
 use self::{
     piece::{Group, Pieces, Run},
     stage::Staging,
@@ -62,11 +64,8 @@ pub(crate) fn select(
     context: Context,
     budget: Budget,
 ) -> Chunks {
-    let (select, source): (Arc<Select>, _) = (select.into(), budget.reading(source));
-    let descending = select.order == Some(Order::Descending);
-    let together = Together::new(source, budget.clone(), descending);
-    let (source, has_read) = (Arc::new(together.clone()), AtomicBool::new(false));
-    let run = Arc::new(Run { source, together, budget, descending, has_read });
+    let select: Arc<Select> = select.into();
+    let run = begin(source, &select, budget);
     let started = async move {
         if let Some(target) = &select.into {
             return Ok(stream::iter([into::write(&run, &select, target, &context).await]).boxed());
@@ -75,6 +74,13 @@ pub(crate) fn select(
         Ok::<Chunks, Error>(stream::try_unfold(Box::new(answer), Answer::counted).boxed())
     };
     started.try_flatten_stream().boxed()
+}
+
+fn begin(source: Arc<dyn Source>, select: &Select, budget: Budget) -> Arc<Run> {
+    let descending = select.order == Some(Order::Descending);
+    let together = Together::new(budget.reading(source), budget.clone(), descending);
+    let (source, has_read) = (Arc::new(together.clone()), AtomicBool::new(false));
+    Arc::new(Run { source, together, budget, descending, has_read })
 }
 
 /// The chunks of a statement, measurement by measurement.

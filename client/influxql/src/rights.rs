@@ -54,12 +54,7 @@ impl Statement {
             Self::ShowDatabases | Self::ShowPolicies { .. } => {}
             Self::ShowUsers | Self::Unsupported(_) => {}
         }
-        // Thousands of sources may stand for one long default, so repeats go before it is filled in.
-        let (named, default) = (BTreeSet::from_iter(named), default.filter(|it| !it.is_empty()));
-        let need = |(role, database): (Role, Option<&str>)| {
-            Some(Need { role, database: database.or(default)?.to_owned() })
-        };
-        Vec::from_iter(named.into_iter().filter_map(need).collect::<BTreeSet<Need>>())
+        needs_of(named, default)
     }
 
     /// Whether running the statement can change anything.
@@ -76,12 +71,27 @@ impl Statement {
     }
 }
 
+/// The needs for these databases, each once. `None` stands for the default one.
+fn needs_of(named: Vec<(Role, Option<&str>)>, default: Option<&str>) -> Vec<Need> {
+    // Thousands of sources may stand for one long default, so repeats go before it is filled in.
+    let (named, default) = (BTreeSet::from_iter(named), default.filter(|it| !it.is_empty()));
+    let need = |(role, database): (Role, Option<&str>)| {
+        Some(Need { role, database: database.or(default)?.to_owned() })
+    };
+    Vec::from_iter(named.into_iter().filter_map(need).collect::<BTreeSet<Need>>())
+}
+
 impl Command {
     /// As [`Statement::needs`]. A statement about the cluster needs [`Role::Admin`] for a database without a name, except
     /// for `SHOW CONTINUOUS QUERIES`, which shows what the caller may see.
     pub fn needs(&self, default: Option<&str>) -> Vec<Need> {
         match self {
             Self::Statement(statement) => statement.needs(default),
+            Self::Explain(explain) => {
+                let mut named = Vec::new();
+                explain.select.name_databases(&mut named);
+                needs_of(named, default)
+            }
             Self::Admin(Admin::Show(List::ContinuousQueries)) => Vec::new(),
             Self::Admin(_) => vec![Need { role: Role::Admin, database: String::new() }],
         }
@@ -110,6 +120,7 @@ impl Command {
         match self {
             Self::Statement(statement) => statement.changes(),
             Self::Admin(admin) => !matches!(admin, Admin::Show(_)),
+            Self::Explain(_) => false,
         }
     }
 

@@ -106,7 +106,10 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
 /// Whether a statement reads points or series, and so runs under the limits of queries. All others concern only the
 /// cluster map, and have the time limit of writes.
 const fn reads_data(statement: &Command) -> bool {
-    matches!(statement, Command::Statement(Statement::Select(_) | Statement::Show(_)))
+    matches!(
+        statement,
+        Command::Statement(Statement::Select(_) | Statement::Show(_)) | Command::Explain(_)
+    )
 }
 
 /// The statements of a request, and their memory, which counts as that of queries.

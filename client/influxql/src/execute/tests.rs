@@ -19,6 +19,8 @@ use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::
 mod exact;
 mod months;
 mod seeds;
+mod explained;
+mod forecasts;
 mod shared_chunks;
 
 const SECOND: i64 = 1_000_000_000;

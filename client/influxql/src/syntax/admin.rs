@@ -4,6 +4,7 @@
 
 use std::{
     fmt::{self, Display, Formatter},
+    sync::Arc,
     time::Duration,
 };
 
@@ -24,6 +25,18 @@ pub enum Command {
     Statement(Statement),
     /// A statement about the cluster.
     Admin(Admin),
+    /// `EXPLAIN`, with or without `ANALYZE`.
+    Explain(Explain),
+}
+
+/// Asks how a `SELECT` is answered. It needs the rights of that statement, but never writes.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Explain {
+    /// The statement.
+    pub select: Arc<Select>,
+    /// Whether the statement is also run and measured.
+    pub analyze: bool,
 }
 
 /// A statement about the cluster.
@@ -144,7 +157,7 @@ pub enum List {
 }
 
 impl Command {
-    /// The statement, unless it is about the cluster.
+    /// The statement, unless it is about the cluster or an `EXPLAIN`.
     #[must_use]
     pub const fn as_statement(&self) -> Option<&Statement> {
         if let Self::Statement(statement) = self { Some(statement) } else { None }
@@ -162,6 +175,9 @@ impl Display for Command {
         match self {
             Self::Statement(statement) => statement.fmt(f),
             Self::Admin(admin) => admin.fmt(f),
+            Self::Explain(Explain { select, analyze }) => {
+                write!(f, "EXPLAIN {}{select}", if *analyze { "ANALYZE " } else { "" })
+            }
         }
     }
 }

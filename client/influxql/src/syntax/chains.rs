@@ -27,7 +27,7 @@ impl Statement {
 }
 
 impl Select {
-    fn gather_chains(&mut self) {
+    pub(crate) fn gather_chains(&mut self) {
         self.condition.iter_mut().for_each(Expr::gather_chains);
         for input in &mut self.from {
             if let Input::Subquery(inner) = input {

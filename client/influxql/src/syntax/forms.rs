@@ -38,8 +38,7 @@ pub(super) enum Rest {
     DropSeries,
     DropMeasurement,
     Admin(AdminRest),
-    /// The statement is not supported, and this is the advice.
-    Unsupported(&'static str),
+    Explain,
 }
 
 /// Which grammar follows the first words of a statement about the cluster.
@@ -69,8 +68,6 @@ impl fmt::Display for Form {
         f.write_str(&words.join(" "))
     }
 }
-
-const EXPLAIN: Rest = Rest::Unsupported("run the SELECT without it");
 
 const fn form(words: &'static [Keyword], rest: Rest) -> Form {
     Form { words, rest }
@@ -116,7 +113,7 @@ pub(super) static FORMS: [Form; 40] = [
     admin(&[Drop, Shard], AdminRest::DropShard),
     admin(&[Drop, Subscription], AdminRest::DropSubscription),
     admin(&[Drop, User], AdminRest::DropUser),
-    form(&[Explain], EXPLAIN),
+    form(&[Explain], Rest::Explain),
     admin(&[Grant], AdminRest::Grant),
     admin(&[Revoke], AdminRest::Revoke),
     form(&[Alter, Retention, Policy], Rest::AlterPolicy),

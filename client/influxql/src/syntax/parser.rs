@@ -13,7 +13,7 @@ mod show;
 
 pub(super) use self::expression::{Level, OPERATORS};
 use super::{
-    admin::{Admin, Command, List},
+    admin::{Admin, Command, Explain, List},
     ast::{Action, DeleteKind, Expr, Input, Select, Statement, Subject, Unsupported},
     bound::Bound,
     forms::{FORMS, Form, Rest},
@@ -74,8 +74,8 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
     let statement = |command| match command {
         Command::Statement(statement) => statement,
         Command::Admin(Admin::Show(List::Users)) => Statement::ShowUsers,
-        Command::Admin(admin) => {
-            let (text, none, mut meter) = (admin.to_string(), Bound::default(), Meter::default());
+        other => {
+            let (text, none, mut meter) = (other.to_string(), Bound::default(), Meter::default());
             let words = Parser::new(&text, &none, &mut meter)
                 .form()
                 .map(Form::to_string)
@@ -198,11 +198,10 @@ impl<'a, 'h> Parser<'a, 'h> {
             Rest::Delete => self.delete(DeleteKind::Points),
             Rest::DropSeries => self.delete(DeleteKind::Series),
             Rest::DropMeasurement => self.drop_measurement(),
-            Rest::Unsupported(advice) => {
-                while !self.is_after_statement() {
-                    self.take();
-                }
-                Ok(Statement::Unsupported(Unsupported { words: form.to_string(), advice }))
+            Rest::Explain => {
+                let analyze = self.accept(Keyword::Analyze);
+                self.expect(Keyword::Select)?;
+                return Ok(Command::Explain(Explain { select: self.select(0)?.into(), analyze }));
             }
         };
         statement.map(Command::Statement)

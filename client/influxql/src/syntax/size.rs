@@ -46,6 +46,7 @@ impl Size {
         match command {
             Command::Statement(statement) => return Self::of(statement),
             Command::Admin(Admin::CreateQuery(query)) => size.select(&query.select),
+            Command::Explain(explain) => size.select(&explain.select),
             Command::Admin(other) => size.tree += other.to_string().len(),
         }
         size

@@ -126,16 +126,10 @@ fn semicolons_stand_between_statements() {
 }
 
 #[test]
-fn only_a_semicolon_outside_of_texts_ends_an_unsupported_statement() {
-    let statements = [
-        "EXPLAIN SELECT a FROM b WHERE c = 'x;y' AND \"d;\" = 1",
-        "EXPLAIN SELECT mean(a)/2 FROM /b;c/ WHERE d =~ /;'/ GROUP BY e",
-        "SHOW DATABASES",
-        "EXPLAIN /* ; */ -- ;\n SELECT",
-        "EXPLAIN it's; wrong",
-    ];
-    let words = ["EXPLAIN", "EXPLAIN", "SHOW DATABASES", "EXPLAIN", "EXPLAIN"];
-    assert_eq!(printed(&statements.join(";")), words);
+fn explain_takes_only_a_select() {
+    assert_eq!(printed("explain analyze SELECT a FROM b; SHOW USERS"), ["EXPLAIN", "SHOW USERS"]);
+    let error = read("EXPLAIN SHOW DATABASES").unwrap_err();
+    assert_eq!(error, "found SHOW, expected SELECT at line 1, char 9");
 }
 
 /// The messages of InfluxDB 1.8, of which some clients and many people know the words.
@@ -301,5 +295,5 @@ fn unsupported_statements_say_what_to_do() {
     for text in [continuous, "SHOW CONTINUOUS QUERIES", "DROP SHARD 1", "DROP USER a"] {
         assert!(advice(text).contains("'quorate ql'"), "{text}");
     }
-    assert!(advice("EXPLAIN SELECT a FROM b").contains("without it"));
+    assert!(advice("EXPLAIN SELECT a FROM b").contains("'quorate ql'"));
 }

@@ -1,0 +1,37 @@
+//! Starts an `EXPLAIN`.
+//!
+//! Invariant: it sees the databases that its `SELECT` would see and runs within the same limits, but without `INTO`.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+
+use super::{Context, Engine, check_visible};
+use crate::{
+    Command, admin::Explain, ast::Select, error::Error, execute, result::Chunks, syntax::Size,
+};
+
+impl Engine {
+    /// The answer to `command`, which is this `EXPLAIN`.
+    pub(super) fn explain(
+        &self,
+        command: &Command,
+        explain: &Explain,
+        context: &Context,
+    ) -> Result<Chunks, Error> {
+        check_visible(command.needs(context.database.as_deref()), context)?;
+        let mut held = self.governor.budget().hold();
+        let names = [&context.database, &context.policy].into_iter().flatten().map(String::len);
+        held.set(Size::of_command(command).tree + 3 * names.sum::<usize>())?;
+        let mut select = Select { into: None, ..Select::clone(&explain.select) };
+        select.gather_chains();
+        let explain = Arc::new(Explain { select: Arc::new(select), analyze: explain.analyze });
+        let (source, context) = (Arc::clone(&self.source), context.clone());
+        let chunks = self.governor.run_repeatable(move |budget| {
+            let (source, explain) = (Arc::clone(&source), Arc::clone(&explain));
+            stream::once(execute::explain(source, explain, context.clone(), budget))
+        });
+        // The copy stays on the account until the answer is dropped.
+        Ok(chunks.inspect(move |_| _ = held.bytes()).boxed())
+    }
+}

@@ -1,0 +1,110 @@
+//! `EXPLAIN`: the reads of a `SELECT`, and with `ANALYZE` what running it takes.
+//!
+//! Invariants: nothing is written, because `INTO` is never run. Without `ANALYZE`, only series are listed.
+
+mod reads;
+mod tally;
+
+use std::sync::Arc;
+
+use futures_util::TryStreamExt;
+use quorate_protocol::select::Listed;
+use tokio::time::Instant;
+
+use self::{reads::Read, tally::Tallied};
+use super::{begin, plan, setting};
+use crate::{
+    Context,
+    admin::Explain,
+    ast::Select,
+    error::Error,
+    limits::Budget,
+    plan::{Kinds, Lookups},
+    result::Chunk,
+    show::catalog::{list, texts},
+    source::Source,
+};
+
+/// The most reads that are described. The measurements of a pattern are mostly read alike.
+const MOST_READS: usize = 20;
+
+/// The answer to the statement, whose `SELECT` must have no `INTO`.
+pub(crate) async fn explain(
+    source: Arc<dyn Source>,
+    explain: Arc<Explain>,
+    context: Context,
+    budget: Budget,
+) -> Result<Chunk, Error> {
+    let mut lines = planned(Arc::clone(&source), &explain.select, &context, &budget).await?;
+    if explain.analyze {
+        lines.push(String::new());
+        lines.extend(measured(source, Arc::clone(&explain.select), context, budget).await?);
+    }
+    let column = if explain.analyze { "EXPLAIN ANALYZE" } else { "QUERY PLAN" };
+    Ok(list(None, [(column, texts(lines.into_iter()))]))
+}
+
+/// Describes the reads of a statement.
+async fn planned(
+    source: Arc<dyn Source>,
+    select: &Select,
+    context: &Context,
+    budget: &Budget,
+) -> Result<Vec<String>, Error> {
+    source.confirm(context.level).await?;
+    let run = begin(Arc::clone(&source), select, budget.clone());
+    let (map, kinds, mut lookups) = (source.map(), Kinds::new(), Lookups::default());
+    let plan = plan(&run, select, setting(&run, &map, context, &kinds), &mut lookups).await?;
+    let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
+    let (source, mut described) = (budget.reading(source), 0);
+    for name in plan.measurements() {
+        let reads = reads::of(&plan.tree(name)?, &map, &source, budget);
+        for read in reads {
+            if described == MOST_READS {
+                lines.extend([
+                    String::new(),
+                    format!("(only the first {MOST_READS} reads are shown)"),
+                ]);
+                return Ok(lines);
+            }
+            let Read { place, work, source, query } = read;
+            let (mut keys, mut count) = (source.list(query, Listed::Series), 0_u64);
+            let most = budget.limits().max_series;
+            while count <= most && keys.try_next().await?.is_some() {
+                count += 1;
+                budget.pause().await;
+            }
+            let more = if count > most { "more than " } else { "" };
+            lines.push(String::new());
+            lines.extend(place);
+            lines.push(format!("NUMBER OF SERIES: {more}{}", count.min(most)));
+            lines.extend(work);
+            described += 1;
+        }
+        budget.pause().await;
+    }
+    Ok(lines)
+}
+
+/// Runs a statement, discards its rows, and says what that took.
+async fn measured(
+    source: Arc<dyn Source>,
+    select: Arc<Select>,
+    context: Context,
+    budget: Budget,
+) -> Result<Vec<String>, Error> {
+    let (source, tally) = Tallied::over(source);
+    let (began, mut series, mut rows) = (Instant::now(), 0, 0);
+    let mut chunks = super::select(source, select, context, budget);
+    while let Some(chunk) = chunks.try_next().await? {
+        series += usize::from(!chunk.continues) + chunk.later.len();
+        rows += chunk.len();
+    }
+    let mut lines = Vec::from(tally.lines());
+    lines.extend([
+        format!("SERIES RETURNED: {series}"),
+        format!("ROWS RETURNED: {rows}"),
+        format!("TIME: {:.1?}", began.elapsed()),
+    ]);
+    Ok(lines)
+}

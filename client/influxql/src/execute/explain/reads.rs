@@ -1,0 +1,170 @@
+//! Says in words what the nodes compute for each read of a plan, and what keeps them from computing more.
+//!
+//! Invariant: the words come from the tree that would run, so they cannot differ from what the planner has chosen.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_client::Query;
+use quorate_protocol::map::ClusterMap;
+
+use crate::{
+    execute::text,
+    limits::Budget,
+    operator::Aggregate,
+    plan::tree::{Feed, Node, Scan, Stage, Work},
+    series_filter::for_keys,
+    source::{self, Source},
+    syntax::shorten,
+};
+
+/// One read of a measurement.
+pub(super) struct Read {
+    /// The lines that say what is read, and those that say who computes.
+    pub(super) place: [String; 3],
+    pub(super) work: Vec<String>,
+    /// Where and how to list its series.
+    pub(super) source: Arc<dyn Source>,
+    pub(super) query: Query,
+}
+
+/// What takes the rows of a scan.
+#[derive(Clone, Copy)]
+enum Reader {
+    /// A statement without calls.
+    Rows,
+    /// The calls of a statement that has no other source.
+    Calls,
+    /// The calls of a statement around a subquery of raw rows, or of one with several sources.
+    LaterCalls,
+}
+
+/// The reads of a tree.
+pub(super) fn of(
+    stage: &Stage,
+    map: &ClusterMap,
+    source: &Arc<dyn Source>,
+    budget: &Budget,
+) -> Vec<Read> {
+    let mut scans = Vec::new();
+    find_scans(stage, false, &mut scans);
+    let read = |(scan, reader): (&Scan, Reader)| Read {
+        place: place(&scan.query, map),
+        work: work(scan, reader),
+        source: scan.source(Arc::clone(source), budget),
+        query: for_keys(&scan.query),
+    };
+    // One more than are shown tells that there are more.
+    scans.into_iter().take(super::MOST_READS + 1).map(read).collect()
+}
+
+fn find_scans<'s>(stage: &'s Stage, under_calls: bool, scans: &mut Vec<(&'s Scan, Reader)>) {
+    let has_calls = stage.pipelines.iter().any(|pipeline| pipeline.is_call);
+    let later = if has_calls || under_calls { Reader::LaterCalls } else { Reader::Rows };
+    for branch in &stage.branches {
+        match branch {
+            Node::Scan(scan) => {
+                scans.push((&**scan, if has_calls { Reader::Calls } else { later }))
+            }
+            Node::Regroup(regroup) => {
+                for feed in &regroup.feeds {
+                    match feed {
+                        Feed::Scan(scan) => scans.push((&**scan, later)),
+                        Feed::Subquery(inner, _) => {
+                            find_scans(inner, has_calls || under_calls, scans)
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn place(query: &Query, map: &ClusterMap) -> [String; 3] {
+    let (database, policy) = (&query.database, query.policy.as_deref().unwrap_or_default());
+    let name = text(query.measurement.as_deref().unwrap_or_default());
+    let fields = match &query.fields[..] {
+        [] => "all".to_owned(),
+        names => Vec::from_iter(names.iter().map(|it| text(it))).join(", "),
+    };
+    let shards: usize = source::shard_groups(map, query).iter().map(|it| it.shards.len()).sum();
+    [
+        shorten(format_args!("READ: {database}.{policy}.{name}")),
+        shorten(format_args!("FIELDS: {fields}")),
+        format!("NUMBER OF SHARDS: {shards}"),
+    ]
+}
+
+fn work(scan: &Scan, reader: Reader) -> Vec<String> {
+    let computed = match &scan.query {
+        _ if scan.grouping.is_some() => "the aggregates of each group",
+        _ if scan.partials.is_some() => "the aggregates of each series",
+        Query { pick: Some(_), .. } => "the rows that the selector picks in each series",
+        Query { limit_per_series: Some(_), .. } => "the rows of each series up to the LIMIT",
+        Query { condition: Some(_), .. } => "the rows that meet their conditions",
+        _ => "nothing, and send all rows",
+    };
+    let mut lines = vec![format!("NODES COMPUTE: {computed}")];
+    lines.extend(obstacles(scan, reader).iter().map(|it| format!("KEPT FROM MORE BY: {it}")));
+    lines
+}
+
+/// What keeps the nodes from computing more. This follows the choices of `plan::input` and `plan::tables`.
+fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
+    const ON_ROWS: &str =
+        "a condition on fields that has arithmetic, a cast or two names, or is very long";
+    const ON_TAGS: &str = "a condition on tags that is very long, or that nodes cannot test";
+    let tests_rows = scan.shape.filter.is_some();
+    let tests_keys = scan.selector.filter.is_some()
+        || scan.filter.as_ref().is_some_and(|filter| filter.as_parts().is_none());
+    let mut found = Vec::new();
+    let mut note = |holds: bool, what: &str| found.extend(holds.then(|| what.to_owned()));
+    note(tests_rows, ON_ROWS);
+    note(tests_keys, ON_TAGS);
+    match (&scan.work, reader) {
+        (Work::Sort { .. }, Reader::Rows) => {}
+        (Work::Sort { .. }, Reader::Calls) => {
+            note(
+                true,
+                "integral() or a transformation of raw rows, which needs every row in order",
+            );
+        }
+        (Work::Sort { .. }, Reader::LaterCalls) => {
+            note(true, "a function over several sources, or over a subquery of raw rows");
+        }
+        (Work::Reduce { reductions, beside, .. }, _) => {
+            let is_reduced = scan.partials.is_some() || scan.query.pick.is_some();
+            let names = reductions.iter().filter_map(|it| needing_rows(it.aggregate));
+            let names = BTreeSet::from_iter(names);
+            for name in &names {
+                note(true, &format!("{name}(), which needs every value"));
+            }
+            let by_series = is_reduced && scan.grouping.is_none() && !tests_keys;
+            note(by_series && !beside.is_empty(), "the columns beside the selector");
+            note(
+                by_series && beside.is_empty(),
+                "a selector of strings, or of several fields without windows",
+            );
+            note(
+                !is_reduced && !tests_rows && names.is_empty(),
+                "a field that is read in another type than it is stored in",
+            );
+        }
+    }
+    found
+}
+
+/// The name of an aggregate that nodes do not compute.
+fn needing_rows(aggregate: Aggregate) -> Option<&'static str> {
+    Some(match aggregate {
+        _ if aggregate.takes_partials() => return None,
+        Aggregate::Stddev => "stddev",
+        Aggregate::Median => "median",
+        Aggregate::Mode => "mode",
+        Aggregate::Percentile(_) => "percentile",
+        Aggregate::Sample(_) => "sample",
+        Aggregate::Top { .. } => "top",
+        Aggregate::Bottom { .. } => "bottom",
+        Aggregate::Distinct | Aggregate::CountDistinct => "distinct",
+        _ => "integral",
+    })
+}

@@ -1,0 +1,105 @@
+//! Counts what a statement asks of its source, and what it gets.
+//!
+//! Invariant: the source answers exactly as the one that it wraps, so the statement runs as it would without the count.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
+use quorate_client::{
+    Query,
+    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+};
+
+use crate::source::{self, Items, Keys, Source, forward};
+
+#[derive(Default)]
+pub(super) struct Tally {
+    requests: AtomicUsize,
+    rows: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+impl Tally {
+    pub(super) fn lines(&self) -> [String; 3] {
+        [
+            ("REQUESTS", &self.requests),
+            ("ROWS RECEIVED", &self.rows),
+            ("BYTES RECEIVED", &self.bytes),
+        ]
+        .map(|(name, count)| format!("{name}: {}", count.load(Relaxed)))
+    }
+}
+
+pub(super) struct Tallied {
+    source: Arc<dyn Source>,
+    tally: Arc<Tally>,
+}
+
+impl Tallied {
+    pub(super) fn over(source: Arc<dyn Source>) -> (Arc<dyn Source>, Arc<Tally>) {
+        let tally = Arc::new(Tally::default());
+        (Arc::new(Self { source, tally: Arc::clone(&tally) }), tally)
+    }
+
+    /// Another source that adds to the same counts.
+    fn beside(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+        Arc::new(Self { source, tally: Arc::clone(&self.tally) })
+    }
+
+    /// Counts a request. `size` gives the rows and the bytes of an item of its answer.
+    fn count<T: Send + 'static>(
+        &self,
+        items: Items<T>,
+        size: fn(&T) -> (usize, usize),
+    ) -> Items<T> {
+        let tally = Arc::clone(&self.tally);
+        tally.requests.fetch_add(1, Relaxed);
+        let add = move |item: &T| {
+            let (rows, bytes) = size(item);
+            tally.rows.fetch_add(rows, Relaxed);
+            tally.bytes.fetch_add(bytes, Relaxed);
+        };
+        items.inspect_ok(add).boxed()
+    }
+}
+
+impl Source for Tallied {
+    forward!(|it| &*it.source => map, confirm, write);
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        self.count(self.source.rows(query), |(_, rows)| (rows.len(), rows.approximate_bytes()))
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        self.count(self.source.windows(query, grid), size_of_windows)
+    }
+
+    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
+        self.count(self.source.groups(query, grouping), |(_, item)| match item {
+            Reduced::Groups(table) => (table.starts().len(), table.bytes()),
+            Reduced::Windows(series) => size_of_windows(series),
+            Reduced::Rows(_, rows) => (rows.len(), rows.approximate_bytes()),
+        })
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        self.count(self.source.list(query, listed), |name| (1, name.len()))
+    }
+
+    fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        self.source.within(query, bytes).map(|(source, bytes)| (self.beside(source), bytes))
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        self.source.narrowed(keys).map(|source| self.beside(source))
+    }
+}
+
+fn size_of_windows(series: &SeriesWindows) -> (usize, usize) {
+    let fields = || series.fields.iter().map(|field| &field.windows[..]);
+    (fields().map(<[_]>::len).max().unwrap_or(0), fields().map(size_of_val).sum())
+}
