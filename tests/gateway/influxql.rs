@@ -13,18 +13,21 @@ use tokio::{
 use super::process::{GatewayProcess, start_cluster};
 
 const JUDGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/influxql/judge.py");
+const FUNCTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/influxql/functions.py");
 
-/// Lets the judge question the gateway of a new cluster.
+/// Lets both judges question the gateway of a new cluster.
 async fn judge(nodes: u64, arguments: &[&str]) {
     let cluster = start_cluster(nodes).await;
     let gateway = GatewayProcess::start(&cluster, &[]).await;
-    let mut command = Command::new("python3");
-    command.arg(JUDGE).arg(format!("http://{}", gateway.addr())).args(arguments);
-    let output = command.kill_on_drop(true).output().await.expect("install python3");
-    let [report, errors] =
-        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    assert!(output.status.success(), "{report}{errors}\n{}", gateway.log());
-    println!("{}", report.lines().last().unwrap());
+    for (script, arguments) in [(JUDGE, arguments), (FUNCTIONS, &[][..])] {
+        let mut command = Command::new("python3");
+        command.arg("-B").arg(script).arg(format!("http://{}", gateway.addr())).args(arguments);
+        let output = command.kill_on_drop(true).output().await.expect("install python3");
+        let [report, errors] =
+            [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+        assert!(output.status.success(), "{report}{errors}\n{}", gateway.log());
+        println!("{}", report.lines().last().unwrap());
+    }
 }
 
 /// Starts InfluxDB with its files in a directory, and returns its address. It ends when the child is dropped.
