@@ -156,7 +156,7 @@ impl Plan {
             steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
             steps.extend(self.transforming(
                 &call.transforms,
-                span(&times, &extent),
+                self.reach_of(&times, demand),
                 demand.allowance,
             )?);
             let roles = [call.role()].into_iter().chain(variables.iter().map(|it| it.role));
@@ -187,6 +187,12 @@ impl Plan {
         span(times, self.scope.extent.as_ref().unwrap_or(&(0..0)))
     }
 
+    /// The times for which a grid is made. It has only those months, and a subquery can have rows far outside the range.
+    fn reach_of(&self, times: &Range<i64>, demand: &Demand<'_>) -> Range<i64> {
+        let is_open = self.has_months() && self.scope.has_subquery(demand.measurement);
+        if is_open { ALWAYS } else { self.span(times) }
+    }
+
     /// The grid of the statement for the rows that are read for these times, if it has windows.
     pub(super) fn grid(
         &self,
@@ -194,9 +200,7 @@ impl Plan {
         demand: &Demand<'_>,
     ) -> Result<Option<Arc<Grid>>, Error> {
         let Some(windows) = self.windows else { return Ok(None) };
-        // A grid has only the months that it was made for, and a subquery can have rows far outside the range.
-        let is_open = self.has_months() && self.scope.has_subquery(demand.measurement);
-        let times = if is_open { ALWAYS } else { self.span(times) };
+        let times = self.reach_of(times, demand);
         demand.allowance.spend(windows.cost(&times, 0))?;
         let grid = windows.grid(times);
         demand.allowance.hold(size_of_val(grid.changes(ALWAYS)))?;

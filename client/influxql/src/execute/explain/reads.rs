@@ -60,21 +60,23 @@ pub(super) fn of(
 fn find_scans<'s>(stage: &'s Stage, under_calls: bool, scans: &mut Vec<(&'s Scan, Reader)>) {
     let has_calls = stage.pipelines.iter().any(|pipeline| pipeline.is_call);
     let later = if has_calls || under_calls { Reader::LaterCalls } else { Reader::Rows };
-    for branch in &stage.branches {
-        match branch {
+    let mut nodes = Vec::from_iter(stage.branches.iter().rev());
+    while let Some(node) = nodes.pop() {
+        match node {
             Node::Scan(scan) => {
-                scans.push((&**scan, if has_calls { Reader::Calls } else { later }))
+                scans.push((&**scan, if has_calls { Reader::Calls } else { later }));
             }
             Node::Regroup(regroup) => {
                 for feed in &regroup.feeds {
                     match feed {
                         Feed::Scan(scan) => scans.push((&**scan, later)),
                         Feed::Subquery(inner, _) => {
-                            find_scans(inner, has_calls || under_calls, scans)
+                            find_scans(inner, has_calls || under_calls, scans);
                         }
                     }
                 }
             }
+            Node::Seeded(seeded) => nodes.extend([&seeded.earlier, &seeded.range]),
         }
     }
 }
