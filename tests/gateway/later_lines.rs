@@ -55,6 +55,12 @@ async fn post(gateway: &Gateway, lines: &str) -> Answer {
     ask(gateway.addr(), &Request::new("POST /write?db=metrics").body(lines).gzip()).await.unwrap()
 }
 
+/// Posts lines while another small request waits for the leader, which refuses a group in the year 2200.
+async fn post_in_company(gateway: &Gateway, lines: &str) -> Answer {
+    let other = post(gateway, "m,__name__=m,h=0 v=1 7258118400000000000");
+    tokio::join!(biased; other, post(gateway, lines)).1
+}
+
 /// Batches of 341 points.
 fn small_batches() -> GatewayConfig {
     GatewayConfig { buffer_bytes: 4 << 20, timeout_ms: 60_000, ..GatewayConfig::default() }
@@ -72,8 +78,10 @@ enum Way {
     Writer,
     /// The files in `refused/` are checked too.
     Spool,
-    /// A request that goes through the gateway's shared writer.
+    /// A request that goes through the gateway's shared writer, because another one is under way.
     Shared,
+    /// The same request without company.
+    Lone,
     /// A request of several batches.
     Large,
     Listener,
@@ -180,7 +188,7 @@ impl Scene {
             fields.insert(format!("new{round}_{}", dice.below(3)), value());
         }
         // A request with two types for a field does not go through the shared writer.
-        let is_mixed = || way != Way::Shared && dice.below(2) == 0;
+        let is_mixed = || !matches!(way, Way::Shared | Way::Lone) && dice.below(2) == 0;
         let kind = if way == Way::Raised { 2 + dice.below(22) } else { dice.below(24) };
         match kind {
             0 => series += SERIES,
@@ -238,8 +246,12 @@ impl Scene {
                 return Some(push(&client.writer("metrics", config), &rows).await);
             }
             Way::Spool => return Some(self.spool(&rows, &lines.refused).await),
-            Way::Shared | Way::Large => {
-                let answer = post(&gateway(client, small_batches()).await, &lines.text).await;
+            Way::Shared | Way::Lone | Way::Large => {
+                let gateway = gateway(client, small_batches()).await;
+                let answer = match way {
+                    Way::Shared => post_in_company(&gateway, &lines.text).await,
+                    _ => post(&gateway, &lines.text).await,
+                };
                 return Some(if answer.status == 204 { 0 } else { dropped(&answer) });
             }
             Way::Listener => {
@@ -390,7 +402,7 @@ async fn push(writer: &Writer, rows: &Batch) -> usize {
 
 #[test]
 fn a_divided_write_equals_its_lines_in_order() {
-    use Way::{Again, Large, Listener, Raised, Resend, Shared, Spool, Write, Writer};
+    use Way::{Again, Large, Listener, Lone, Raised, Resend, Shared, Spool, Write, Writer};
     let clusters: [&[u16]; 4] = [&[MINOR], &[OLD], &[MINOR; 3], &[MINOR, OLD, OLD]];
     let seeds = if std::env::var_os("QUORATE_SOAK").is_some() { 40 } else { 4 };
     for (seed, minors) in (7400..7400 + seeds).zip(clusters.into_iter().cycle()) {
@@ -400,7 +412,7 @@ fn a_divided_write_equals_its_lines_in_order() {
             let ahead = scene.cluster.client_ahead(30_000).await;
             // One node of three can be late without a loss of the quorum.
             let raised = if minors.len() == 3 { Raised } else { Write };
-            let ways = [Write, Writer, Shared, Large, Listener, raised, Resend, Spool, Again];
+            let ways = [Write, Writer, Shared, Large, Listener, raised, Resend, Spool, Again, Lone];
             for (round, way) in (1..).zip(ways) {
                 if dice.below(2) == 0 {
                     scene.write_ahead(&ahead).await;
@@ -414,6 +426,19 @@ fn a_divided_write_equals_its_lines_in_order() {
             scene.cluster.finish().await;
         });
     }
+}
+
+#[test]
+fn a_small_request_gets_the_same_report_alone_and_in_company() {
+    simulated(async {
+        let (cluster, client) = one_node(7460).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        assert_eq!(post(&gateway, "m,__name__=m,h=0 v=1,a=1,b=1 1").await.status, 204);
+        let lines = "m b=1i 2\nm v=2 7258118500000000000\nm v=2 3\nm a=1i 4\nm b=2i 5";
+        let (alone, shared) = (post(&gateway, lines).await, post_in_company(&gateway, lines).await);
+        assert_eq!((dropped(&alone), alone.error()), (4, shared.error()));
+        cluster.finish().await;
+    });
 }
 
 #[test]

@@ -137,7 +137,7 @@ pub struct GatewayConfig {
     /// Bytes of writes that are on their way to the nodes. Default: derived from `memory`. When they are used up,
     /// requests wait for room until `timeout_ms`. More outlasts longer pauses of a node.
     pub budget_bytes: u32,
-    /// Requests with at most this many points share batches with others. Default 200. Such batches make many small
+    /// Requests with at most this many points share batches if they overlap. Default 200. Such batches make many small
     /// senders cheap; a request with more points, or with more than 256 KiB, is a batch of its own.
     pub shared_points: u32,
     /// Combinations of database, policy and level whose small requests share batches. Default 64. Requests of further

@@ -5,11 +5,11 @@
 //!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level, or was refused
 //! permanently and is named. If any point may still succeed, the whole request gets 503, and sending it again does not
-//! change stored points. Requests with few points share batches through one [`Writer`] for each destination, and each
-//! request still gets its own outcome.
+//! change stored points. Requests with few points share batches through one [`Writer`] for each destination, but only
+//! while another one is under way. Either way, each request gets its own outcome, with the same reasons.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     pin::pin,
     sync::{Mutex, PoisonError},
     time::Duration,
@@ -21,7 +21,7 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::series_cache_memory::UNUSED_FOR;
+use self::{series_cache_memory::UNUSED_FOR, small_writes::SmallWrites};
 use crate::{
     access::audit::Author,
     config::GatewayConfig,
@@ -35,6 +35,7 @@ mod active_series;
 pub(crate) mod known_series;
 mod reasons;
 pub(crate) mod series_cache_memory;
+mod small_writes;
 pub(crate) mod spare_batches;
 
 pub(crate) use reasons::{FieldTypes, Rejected, quoted};
@@ -107,11 +108,12 @@ pub(crate) struct Store {
     config: GatewayConfig,
     /// The shared writer of each destination, and when it was last used.
     writers: Mutex<HashMap<Destination, (Writer, Instant)>>,
+    small_writes: SmallWrites,
 }
 
 impl Store {
     pub(crate) fn new(client: Client, config: GatewayConfig) -> Self {
-        Self { client, config, writers: Mutex::default() }
+        Self { client, config, writers: Mutex::default(), small_writes: SmallWrites::default() }
     }
 
     pub(crate) const fn client(&self) -> &Client {
@@ -153,8 +155,8 @@ impl Store {
         found
     }
 
-    /// Writes a batch to a destination from [`Self::find`], together with the points of other requests if it is small.
-    /// Points that are refused permanently are not an error.
+    /// Writes a batch to a destination from [`Self::find`], together with the points of other requests if it is small
+    /// and has company. Points that are refused permanently are not an error.
     pub(crate) async fn write(
         &self,
         to: &Destination,
@@ -162,11 +164,14 @@ impl Store {
         deadline: Instant,
         written: &mut Written,
     ) -> Result<(), Refusal> {
-        if is_small(batch, self.config.shared_points)
-            && !has_mixed_fields(batch)
-            && let Some(writer) = self.writer(to)
-        {
-            return self.share(&writer, to, batch, deadline, written).await;
+        if is_small(batch, self.config.shared_points) && !has_mixed_fields(batch) {
+            let write = self.small_writes.begin(to);
+            if write.is_lone {
+                return self.lone(to, batch, deadline, written).await;
+            }
+            if let Some(writer) = self.writer(to) {
+                return self.share(&writer, to, batch, deadline, written).await;
+            }
         }
         self.alone(to, batch, None, deadline, written).await
     }
@@ -207,6 +212,34 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Writes a small batch as it is, which saves copying it into points and back. Like [`Self::share`], this finds the
+    /// reason of each refused point, so that the answer does not depend on other senders.
+    async fn lone(
+        &self,
+        to: &Destination,
+        batch: &Batch,
+        deadline: Instant,
+        written: &mut Written,
+    ) -> Result<(), Refusal> {
+        let options = to.options(deadline.saturating_duration_since(Instant::now()));
+        let outcome = self.client.write(&to.database, batch, &options).await;
+        written.add(batch.rows(), &outcome);
+        let Err(error) = outcome else { return Ok(()) };
+        let mut rows = BTreeMap::new();
+        for failed in error.failed.iter().filter(|failed| stays(failed.code)) {
+            for row in &failed.rows {
+                rows.insert((row.measurement, row.row), failed);
+            }
+        }
+        for ((measurement, row), failed) in rows {
+            written.rejected.refuse(Cause::of_code(failed.code), 1, || {
+                let point = batch.point(measurement as usize, row);
+                self.reason(to, failed.code, &failed.detail, point.as_ref())
+            });
+        }
+        passing(&error)
     }
 
     /// Sends points together with those of other requests.

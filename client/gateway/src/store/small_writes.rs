@@ -1,0 +1,75 @@
+//! Counts the small writes that are under way to each destination, because only those can share a batch.
+//!
+//! Invariant: a destination has an entry exactly while it has such a write, also if a request is cancelled.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use super::Destination;
+
+#[derive(Debug, Default)]
+pub(super) struct SmallWrites(Mutex<HashMap<Destination, usize>>);
+
+/// A write that counts until this is dropped.
+#[derive(Debug)]
+pub(super) struct SmallWrite<'a> {
+    all: &'a SmallWrites,
+    to: &'a Destination,
+    /// Whether its destination had no other write when it began.
+    pub(super) is_lone: bool,
+}
+
+impl SmallWrites {
+    fn counts(&self) -> MutexGuard<'_, HashMap<Destination, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn begin<'a>(&'a self, to: &'a Destination) -> SmallWrite<'a> {
+        let mut counts = self.counts();
+        let is_lone = match counts.get_mut(to) {
+            Some(count) => {
+                *count += 1;
+                false
+            }
+            None => counts.insert(to.clone(), 1).is_none(),
+        };
+        SmallWrite { all: self, to, is_lone }
+    }
+}
+
+impl Drop for SmallWrite<'_> {
+    fn drop(&mut self) {
+        let mut counts = self.all.counts();
+        match counts.get_mut(self.to) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                counts.remove(self.to);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_write_is_lone_only_if_no_other_is_under_way_to_its_destination() {
+        let [one, other] = ["one", "other"].map(|database| Destination {
+            database: database.to_owned(),
+            policy: None,
+            level: Level::Quorum,
+        });
+        let writes = SmallWrites::default();
+        let (first, second) = (writes.begin(&one), writes.begin(&one));
+        assert!(first.is_lone && !second.is_lone && writes.begin(&other).is_lone);
+        drop(first);
+        assert!(!writes.begin(&one).is_lone);
+        drop(second);
+        assert!(writes.counts().is_empty());
+    }
+}
