@@ -3,7 +3,7 @@
 //!
 //! Invariants: a slot is valid only in the batch that it was made in, so both are cached together. The cache is
 //! bounded: a batch that has outgrown its share, or has many series that have ended, is dropped. A request holds a
-//! batch only until its rows are encoded, so few batches serve many requests. A request waits a moment for a free batch,
+//! batch only until its rows are encoded, so few batches serve many requests. A large request waits a moment for a free batch,
 //! because without one it would parse all labels and then discard the result.
 
 use std::{
@@ -24,9 +24,11 @@ use super::{
     series_cache_memory::{Allowance, UNUSED_FOR},
 };
 
-/// Minimum size in bytes of a request that uses the cache. Smaller requests have so few samples that they share batches with
-/// other requests. Without the cache, a request builds the tables of a measurement for almost every sample.
-const MIN_REQUEST_BYTES: usize = 16 << 10;
+/// Minimum size in bytes of a request that uses the cache. Smaller requests have so few samples that they gain more from
+/// sharing batches. Without the cache, a request builds the tables of a measurement for almost every sample.
+const MIN_REQUEST_BYTES: usize = 1 << 10;
+/// A request of fewer bytes uses the cache only if a batch is free, because a wait would take longer than its own work.
+const SMALL_BYTES: usize = 16 << 10;
 /// The memory that a measurement takes in a batch apart from its series, in bytes.
 const MEASUREMENT_BYTES: usize = 2 << 10;
 
@@ -163,7 +165,17 @@ impl KnownSeries {
             self.allowance.claim(0);
             return None;
         }
+        if bytes < SMALL_BYTES {
+            // A request pays for every measurement of the batch, roughly as much as for a byte of its own without the cache.
+            let is_worthwhile = bytes >= self.next_measurements();
+            return self.permits.try_acquire().ok().filter(|_| is_worthwhile);
+        }
         timeout(wait, self.permits.acquire()).await.ok()?.ok()
+    }
+
+    /// The number of measurements in the batch that [`Self::take`] returns next.
+    fn next_measurements(&self) -> usize {
+        self.kept().batches.last().map_or(0, |(cached, ..)| cached.batch.measurements().len())
     }
 
     /// A cached batch, or an empty batch if there is none.

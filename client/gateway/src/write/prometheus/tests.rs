@@ -311,20 +311,34 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
 #[tokio::test(start_paused = true)]
 async fn further_requests_wait_a_moment_for_what_is_learnt() {
     let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
-    // Small requests share batches with other requests, so they do not use the cache.
+    // Tiny requests share batches with other requests, so they do not use the cache.
     assert!(kept.permit(1_000, wait).await.is_none());
+    assert!(kept.permit(2_000, wait).await.is_some());
     let (begun, mut permits) = (Instant::now(), Vec::new());
     while permits.len() < 10
         && let Some(permit) = kept.permit(1 << 20, wait).await
     {
         permits.push(permit);
     }
+    assert!(kept.permit(2_000, wait).await.is_none(), "a small request does not wait");
     assert_eq!((permits.len(), begun.elapsed()), (4, wait));
     let answered = async {
         tokio::time::sleep(wait / 2).await;
         drop(permits.pop());
     };
     assert!(tokio::join!(kept.permit(1 << 20, wait), answered).0.is_some());
+}
+
+#[tokio::test]
+async fn a_small_request_does_not_pay_for_thousands_of_other_measurements() {
+    let kept = KnownSeries::new(64 << 20, 1);
+    let mut cached = kept.take();
+    for at in 0..3_000 {
+        cached.batch.measurement_index(format!("m{at}").as_bytes()).unwrap();
+    }
+    kept.keep(cached);
+    assert!(kept.permit(2_000, Duration::ZERO).await.is_none());
+    assert!(kept.permit(4_000, Duration::ZERO).await.is_some());
 }
 
 #[test]
