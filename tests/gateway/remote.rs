@@ -9,7 +9,7 @@ use quorate_tests::harness::limit::real;
 use tokio::task::JoinSet;
 
 use super::{
-    encoded::{STALE, sample, snappy},
+    encoded::{STALE, field, fixed, sample, snappy, varint},
     http::{Answer, Request, ask},
     process::{GatewayProcess, create_database, start_cluster},
     refused::check_stored,
@@ -41,6 +41,25 @@ async fn post(gateway: SocketAddr, body: &[u8]) -> Answer {
     let request =
         Request::new("POST /api/v1/write?db=metrics").header("Content-Encoding", "snappy");
     ask(gateway, &request.body(snappy(body))).await.unwrap()
+}
+
+/// Posts a request of version 2.0 with a sample of 100 hosts from `first` on, whose last one has the time `last`. Returns
+/// the answer, and the lines that can be stored.
+async fn post_symbols(gateway: SocketAddr, first: u64, last: u64) -> (Answer, Vec<String>) {
+    let mut body = ["", "__name__", "second", "host"].map(|symbol| field(4, symbol)).concat();
+    let mut lines = Vec::new();
+    for (symbol, host) in (4_u8..).zip(first..first + 100) {
+        let time = if host == first + 99 { last } else { EPOCH + first };
+        let sample = [fixed(1, (host as f64).to_bits()), vec![2 << 3], varint(time)].concat();
+        body.extend(field(4, format!("h{host}")));
+        body.extend(field(5, [field(1, [1, 2, 3, symbol]), field(2, sample)].concat()));
+        lines.push(format!("second,__name__=second,host=h{host} value={host} {time}000000"));
+    }
+    lines.truncate(if last == FUTURE { 99 } else { 100 });
+    let request = Request::new("POST /api/v1/write?db=metrics")
+        .header("Content-Encoding", "snappy")
+        .header("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
+    (ask(gateway, &request.body(snappy(&body))).await.unwrap(), lines)
 }
 
 /// Six senders whose series overlap, the last one with more than a batch of them; the lines of all.
@@ -85,6 +104,14 @@ fn requests_that_share_known_series_each_get_their_own_outcome() {
             answer.error()
         );
         stored.extend(lines);
+
+        // Version 2.0 has the same references for other hosts each time, and is told how many samples are stored.
+        for (first, last, status) in [(0, EPOCH, 204), (50, EPOCH, 204), (20, FUTURE, 400)] {
+            let (answer, lines) = post_symbols(gateway.addr(), first, last).await;
+            let written = answer.header("x-prometheus-remote-write-samples-written");
+            assert_eq!((answer.status, written), (status, Some(&lines.len().to_string()[..])));
+            stored.extend(lines);
+        }
 
         // The first batch is on its way when the end turns out to be missing.
         let (body, lines) = scrape(0..5_500, 101);

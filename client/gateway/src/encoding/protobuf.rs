@@ -182,6 +182,27 @@ pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     Ok((name, value))
 }
 
+/// Appends a field with a number below 16, whose message [`pair`] reads as this name and value.
+#[inline]
+pub(crate) fn put_pair(out: &mut Vec<u8>, number: u32, name: &[u8], value: &[u8]) {
+    let size = |text: &[u8]| 1 + prost::length_delimiter_len(text.len()) + text.len();
+    put_head(out, number, size(name) + size(value));
+    for (number, text) in [(1, name), (2, value)] {
+        put_head(out, number, text.len());
+        out.extend_from_slice(text);
+    }
+}
+
+#[inline]
+fn put_head(out: &mut Vec<u8>, number: u32, mut length: usize) {
+    out.push(((number << 3) | 2) as u8);
+    while length >= 0x80 {
+        out.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    out.push(length as u8);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

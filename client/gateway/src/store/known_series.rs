@@ -1,4 +1,4 @@
-//! A cache of the series in earlier Prometheus requests. It finds a series by the raw bytes of its labels, which saves
+//! A cache of the series in earlier Prometheus requests. It finds a series by its labels as version 1.0 sends them, which saves
 //! more than half of the work of a request: parsing, checking and sorting the labels.
 //!
 //! Invariants: a slot is valid only in the batch that it was made in, so both are cached together. The cache is
@@ -54,6 +54,11 @@ pub(crate) struct SeriesIndex {
 }
 
 impl SeriesIndex {
+    /// Whether this index learns series at all.
+    pub(crate) const fn is_on(&self) -> bool {
+        self.max_bytes > 0
+    }
+
     pub(crate) fn find(&mut self, labels: &[u8]) -> Option<SeriesSlot> {
         self.next = self.labels.find(labels)?;
         self.take_expected()
@@ -74,7 +79,7 @@ impl SeriesIndex {
     }
 
     pub(crate) fn learn(&mut self, labels: &[u8], slot: SeriesSlot) {
-        if self.max_bytes > 0 && self.labels.intern(labels).1 {
+        if self.is_on() && self.labels.intern(labels).1 {
             self.slots.push(slot);
         }
     }
@@ -93,7 +98,7 @@ impl SeriesIndex {
 
     /// Whether this index and its batch, which has no rows, are small enough to be used again.
     pub(crate) fn fits(&self, batch: &Batch) -> bool {
-        self.max_bytes > 0 && self.bytes(batch) <= self.max_bytes
+        self.is_on() && self.bytes(batch) <= self.max_bytes
     }
 
     fn bytes(&self, batch: &Batch) -> usize {
@@ -190,7 +195,7 @@ impl KnownSeries {
     /// Returns a batch to the cache, unless it has outgrown its share.
     pub(crate) fn keep(&self, cached: CachedBatch) {
         let (bytes, mut kept) = (cached.known.bytes(&cached.batch), self.kept());
-        if cached.known.max_bytes > 0 && bytes <= self.share() {
+        if cached.known.is_on() && bytes <= self.share() {
             kept.batches.push((cached, bytes, Instant::now()));
         }
         // Batches that are in use are about as large as the others.

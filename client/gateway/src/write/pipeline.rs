@@ -188,14 +188,13 @@ pub(crate) struct UnderWay {
 }
 
 /// Sends the first batches of a request without waiting for the cluster, and returns each batch to the request at once
-/// for reuse. Few requests have more batches; [`write()`] sends those.
+/// for reuse. Few requests have more batches; [`write()`] sends those. The caller sets the limits of the batches.
 pub(crate) async fn send(
     shared: &Shared,
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
 ) -> UnderWay {
-    request.intake().limits = BatchLimits::within(&shared.memory_budget);
     let mut under_way = UnderWay::default();
     while under_way.sent.len() < MAX_UNANSWERED {
         let batch = match request.next_batch() {
@@ -225,7 +224,7 @@ impl UnderWay {
         deadline: Instant,
         again: &mut Option<Version>,
     ) -> Result<bool, Refusal> {
-        let mut is_stored = !self.is_cut_short;
+        let (mut is_stored, mut in_time) = (!self.is_cut_short, Ok(()));
         let (mut as_sent, mut raised, mut is_covered) = (None, None, false);
         for (sent, rows) in self.sent {
             as_sent = as_sent.max(Some(sent.version()));
@@ -235,12 +234,15 @@ impl UnderWay {
             let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
             raised = raised.max(Some(receipt.highest_version()));
             let Err(error) = outcome else { continue };
-            if is_stored && Instant::now() >= deadline && intake.stored == 0 {
-                store::passing(&error)?;
+            if is_stored && Instant::now() >= deadline {
+                in_time = store::passing(&error);
             }
             is_stored = false;
             // Rows that meet a deletion fail with this code, and must not be raised above it.
             is_covered |= error.failed.iter().any(|failed| failed.code == Code::StaleMeta);
+        }
+        if intake.stored == 0 {
+            in_time?;
         }
         let highest = if is_covered || !self.is_divided { as_sent } else { raised };
         *again = highest.map(|it| Version(it.0.saturating_add(self.is_divided.into())));

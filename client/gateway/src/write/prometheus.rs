@@ -53,6 +53,18 @@ const HISTOGRAMS: HeaderName =
 const EXEMPLARS: HeaderName =
     HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
 
+/// What a batch of version 2.0 may cost for each byte of its request. A series of 35 bytes costs about 650.
+const COST_PER_BYTE: usize = 32;
+
+/// What an attempt with the cache of series leaves for the next one.
+#[derive(Debug, Default)]
+struct Attempt {
+    /// Storing its rows again changes nothing, if their versions begin here.
+    again: Option<quorate_client::Version>,
+    /// The samples that have reached the level.
+    stored: usize,
+}
+
 /// Writes the samples of a request.
 pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
@@ -65,19 +77,19 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
-    let mut again = None;
-    // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
-    if version == Version::V1
-        && let Some(answer) =
-            write_known((shared, memory_budget, caller), &to, &bytes, deadline, &mut again).await?
+    let (context, mut first) = ((shared, memory_budget, caller), Attempt::default());
+    if let Some(answer) =
+        write_known(context, &to, (version, &bytes[..]), deadline, &mut first).await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
-    mapping.intake.version = again;
+    mapping.intake.version = first.again;
     let deadline = shared.with_time_left(deadline);
-    let written =
-        pipeline::write((shared, memory_budget, caller), &to, &mut mapping, deadline).await;
+    let written = pipeline::write(context, &to, &mut mapping, deadline).await;
+    if written.is_err() {
+        mapping.intake.stored = mapping.intake.stored.max(first.stored);
+    }
     Ok(answer(&mapping, version, written))
 }
 
@@ -88,36 +100,45 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 }
 
 /// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
-/// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
-/// nothing, if their versions begin at `again`.
+/// the cache, because the cache is busy for too long or some rows have failed.
 async fn write_known(
     (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
-    bytes: &[u8],
+    (version, bytes): (Version, &[u8]),
     deadline: Instant,
-    again: &mut Option<quorate_client::Version>,
+    attempt: &mut Attempt,
 ) -> Result<Option<Answer>, Refusal> {
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
     let known = &shared.known_series;
     let Some(permit) = known.permit(bytes.len(), wait).await else { return Ok(None) };
-    // New series and encoded rows take about as much as their text, and a batch ends at its cost.
-    let share =
-        memory_budget.take_for_work(bytes.len().min(BatchLimits::within(memory_budget).cost))?;
-    let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
+    let mut limits = BatchLimits::within(memory_budget);
+    // A batch ends at its cost. New series and encoded rows take about as much as their text, but a reference to a symbol
+    // may stand for any amount.
+    let work = match version {
+        Version::V1 => limits.cost.min(bytes.len()),
+        Version::V2 => {
+            limits.cost = limits.cost.min(bytes.len().saturating_mul(COST_PER_BYTE));
+            limits.cost
+        }
+    };
+    let Ok(share) = memory_budget.take_for_work(work) else { return Ok(None) };
+    let mut mapping = Mapping::new(Message::read(version, bytes), known.take());
+    mapping.intake.limits = limits;
     let sent = pipeline::send(shared, to, &mut mapping, deadline).await;
     if !sent.is_cut_short {
         known.keep(mapping.take_cached());
     }
     drop((permit, share));
-    if !sent.arrive(&mut mapping.intake, deadline, again).await? {
+    if !sent.arrive(&mut mapping.intake, deadline, &mut attempt.again).await? {
+        attempt.stored = mapping.intake.stored;
         return Ok(None);
     }
     // Only a very long request has anything left.
     let deadline = Instant::now() + shared.config.timeout();
     let written =
         pipeline::write((shared, memory_budget, caller), to, &mut mapping, deadline).await;
-    Ok(Some(answer(&mapping, Version::V1, written)))
+    Ok(Some(answer(&mapping, version, written)))
 }
 
 /// The protocol version that the headers announce. After a 415, some senders try another version.

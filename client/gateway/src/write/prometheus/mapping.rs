@@ -34,8 +34,10 @@ pub(crate) const NS_PER_MS: i64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Mapping<'a> {
     message: Message<'a>,
-    /// The raw labels of the current series, if the cache can use them as a key.
+    /// The raw labels of the current series, if the cache can have it.
     raw_labels: Option<&'a [u8]>,
+    /// In version 2.0, those labels with their symbols spelled out. They are then the key of the cache.
+    spelled: Option<Vec<u8>>,
     /// The raw labels while they have not been parsed into `labels`. A cached series seldom needs them parsed.
     unread: Option<&'a [u8]>,
     labels: Labels<'a>,
@@ -56,6 +58,7 @@ pub(super) struct Mapping<'a> {
 impl<'a> Mapping<'a> {
     pub(super) fn new(message: Message<'a>, cached: CachedBatch) -> Self {
         Self {
+            spelled: message.has_symbols().then(Vec::new),
             message,
             raw_labels: None,
             unread: None,
@@ -78,11 +81,12 @@ impl<'a> Mapping<'a> {
     /// The fast path: adds series as long as each is the expected series and has one storable sample. Returns the first
     /// other series, or none if the batch is full or the request has ended.
     fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
-        let Self { message, known, intake, .. } = self;
+        let Self { message, spelled, known, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
-            let Some((slot, labels)) = known.expected(series) else { return Ok(Some(series)) };
+            let expected = if spelled.is_none() { known.expected(series) } else { None };
+            let Some((slot, labels)) = expected else { return Ok(Some(series)) };
             let sample = Sample::lone(&series[labels..]);
             if sample.is_none_or(|sample| add(&mut intake.batch, slot, sample).is_err()) {
                 return Ok(Some(series));
@@ -96,18 +100,27 @@ impl<'a> Mapping<'a> {
 
     /// Makes a series the current series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        let expected = self.known.expected(message).map(|(_, labels)| labels);
-        let split = self.message.split(message, expected.unwrap_or(0));
-        (self.raw_labels, self.unread, self.slot) = (split.map(|(labels, _)| labels), None, None);
-        if let Some((labels, samples)) = split
-            && let Some(slot) = match expected == Some(labels.len()) {
-                true => self.known.take_expected(),
-                false => self.known.find(labels),
+        let known = &self.known;
+        let (split, expected) = match &mut self.spelled {
+            Some(_) if !known.is_on() => (None, None),
+            Some(spelled) => (self.message.spell(message, spelled), known.expected(spelled)),
+            None => {
+                let expected = known.expected(message);
+                (Message::split(message, expected.map_or(0, |(_, labels)| labels)), expected)
             }
-        {
-            self.intake.spend(batching::SERIES + labels.len());
-            (self.samples, self.unread, self.slot) = (samples, Some(labels), Some(slot));
-            return Ok(());
+        };
+        (self.raw_labels, self.unread, self.slot) = (split.map(|(labels, _)| labels), None, None);
+        if let Some((labels, samples)) = split {
+            let key = self.spelled.as_deref().unwrap_or(labels);
+            self.slot = match expected.is_some_and(|(_, length)| length == key.len()) {
+                true => self.known.take_expected(),
+                false => self.known.find(key),
+            };
+            if self.slot.is_some() {
+                self.intake.spend(batching::SERIES + key.len().max(labels.len()));
+                (self.samples, self.unread) = (samples, Some(labels));
+                return Ok(());
+            }
         }
         let series = self.message.read_series(message, &mut self.labels)?;
         self.intake.spend(batching::SERIES + self.labels.bytes());
@@ -133,13 +146,13 @@ impl<'a> Mapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
-        let Self { raw_labels, labels, samples, slot, known, intake, .. } = self;
+        let Self { raw_labels, spelled, labels, samples, slot, known, intake, .. } = self;
         let (mut seen, mut refused, mut reason) = (0, 0, None);
         let mut samples = samples.by_ref().take(intake.headroom()).peekable();
         if samples.peek().is_some() {
             let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
-            if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, raw_labels) {
-                known.learn(raw_labels, *found);
+            if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, *raw_labels) {
+                known.learn(spelled.as_deref().unwrap_or(raw_labels), *found);
             }
             *slot = found.as_ref().ok().copied();
             for sample in samples {
@@ -194,7 +207,7 @@ impl Batches for Mapping<'_> {
     }
 
     fn kept_bytes(&self) -> usize {
-        self.labels.memory()
+        self.labels.memory() + self.spelled.as_ref().map_or(0, Vec::capacity)
     }
 
     fn give_back(&mut self, mut batch: Batch) {

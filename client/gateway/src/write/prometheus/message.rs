@@ -4,6 +4,8 @@
 //! Invariant: a series is read when it is reached, in place. Beside the labels of one series only the places of the
 //! symbols of 2.0 are kept, four bytes for each, and a symbol has at least two.
 
+use quorate_protocol::point::MAX_KEY_LEN;
+
 use super::labels::{Fault, Labels};
 use crate::encoding::protobuf::{self, Fields, Malformed, Value};
 
@@ -77,13 +79,15 @@ impl<'a> Message<'a> {
         self.fields.next_bytes(self.version.series())
     }
 
-    /// The labels of a series as the wire has them, and its samples. None if those bytes mean something else in another
-    /// request, or if there is anything beside them. Its first `known` bytes are labels, and are not looked at.
+    /// Whether the labels are references to symbols, which mean something else in another request.
+    pub(super) fn has_symbols(&self) -> bool {
+        self.version == Version::V2
+    }
+
+    /// The labels of a series of 1.0 as the wire has them, and its samples. None if there is anything beside them. Its
+    /// first `known` bytes are labels, and are not looked at.
     #[inline]
-    pub(super) fn split(&self, series: &'a [u8], known: usize) -> Option<(&'a [u8], Samples<'a>)> {
-        if self.version != Version::V1 {
-            return None;
-        }
+    pub(super) fn split(series: &'a [u8], known: usize) -> Option<(&'a [u8], Samples<'a>)> {
         let mut fields = Fields::of(series.get(known..)?);
         let samples = loop {
             let here = fields;
@@ -95,6 +99,36 @@ impl<'a> Message<'a> {
         };
         let only_samples = fields.all(|field| matches!(field, Ok((SAMPLES, Value::Bytes(_)))));
         only_samples.then(|| (&series[..series.len() - samples.left()], Samples(samples)))
+    }
+
+    /// Like [`Self::split`] for a series of 2.0, which may also have metadata. `spelled` gets the labels as 1.0 would send
+    /// them, so those bytes mean the same in every request. None also if no series can have these labels.
+    pub(super) fn spell(
+        &self,
+        series: &'a [u8],
+        spelled: &mut Vec<u8>,
+    ) -> Option<(&'a [u8], Samples<'a>)> {
+        let mut fields = Fields::of(series);
+        let (LABELS, Value::Bytes(packed)) = fields.next()?.ok()? else { return None };
+        let split = (&series[..series.len() - fields.left()], Samples(fields));
+        let unusual = [LABELS, EXEMPLARS, self.version.histograms()];
+        if !fields.all(|field| field.is_ok_and(|(number, _)| !unusual.contains(&number))) {
+            return None;
+        }
+        spelled.clear();
+        let mut symbols = protobuf::varints(packed).map(|reference| self.symbol(reference.ok()?));
+        while let Some(name) = symbols.next() {
+            let (name, value) = (name?, symbols.next()??);
+            // This is no label. Copying its name would be work that no limit counts.
+            if value.is_empty() {
+                continue;
+            }
+            if spelled.len() + name.len() + value.len() > MAX_KEY_LEN {
+                return None;
+            }
+            protobuf::put_pair(spelled, LABELS, name, value);
+        }
+        Some(split)
     }
 
     /// Reads the labels of a series, and finds what else it has.

@@ -9,6 +9,7 @@ use crate::store::{known_series::KnownSeries, series_cache_memory::UNUSED_FOR};
 use crate::{encoding::protobuf::Malformed, write::batching::Batches};
 
 mod messages;
+mod symbols;
 
 use messages::{Pair, Request1, Request2, Sent, Series1, Series2, series, translated};
 
