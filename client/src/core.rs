@@ -42,7 +42,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::{
     backlog::Backlog,
     clock_check::ClockCheck,
-    cluster::{lineage::Lineage, topology::Topology},
+    cluster::{confirmations::Confirmations, lineage::Lineage, topology::Topology},
     connection_check::ClientGreeter,
     field_claims::FieldClaims,
     lockout::Lockout,
@@ -63,6 +63,10 @@ pub(crate) struct Core {
     pub(crate) topology: Arc<Topology>,
     /// The processes of nodes whose updates apply to the map.
     lineage: Lineage,
+    /// The confirmations of the map that calls share.
+    confirmations: Confirmations,
+    /// For calls that borrow this state and start a task.
+    this: Weak<Self>,
     lockout: Lockout,
     /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
@@ -113,7 +117,7 @@ impl Core {
         let greeter = ClientGreeter {
             versions: Arc::clone(&versions),
             topology: Arc::clone(&topology),
-            core,
+            core: core.clone(),
         };
         let dialer = dialer.with_greeter(Arc::new(greeter)).redialling_after_pauses();
         let pool = Pool::new(Arc::new(dialer));
@@ -127,6 +131,8 @@ impl Core {
             pool,
             topology,
             lineage: Lineage::default(),
+            confirmations: Confirmations::default(),
+            this: core,
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),

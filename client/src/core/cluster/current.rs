@@ -19,7 +19,7 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::follow;
+use super::{confirmations::Next, follow};
 use crate::{
     concurrent::concurrently,
     config::FOREVER,
@@ -37,6 +37,7 @@ const LEAST: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a map was not confirmed.
+#[derive(Clone)]
 pub(crate) struct Unconfirmed {
     /// A majority has answered, but it has changes that only a leader can deliver.
     is_pending: bool,
@@ -74,7 +75,7 @@ pub(crate) async fn confirm(
     let begun = Instant::now();
     let mut asked = core.pool.up().len();
     let (mut confirmed, _) =
-        tokio::join!(attempt(core, timeout), core.first_dials(begun + timeout));
+        tokio::join!(shared_attempt(core, timeout), core.first_dials(begun + timeout));
     while let Err(unconfirmed) = confirmed {
         let end = begun + if unconfirmed.is_pending { election } else { timeout };
         let is_late = Instant::now() >= end || core.cancel.is_cancelled();
@@ -92,6 +93,23 @@ pub(crate) async fn confirm(
         confirmed = attempt(core, end.saturating_duration_since(Instant::now())).await;
     }
     Ok(())
+}
+
+/// An [`attempt`] that begins after this call, and may serve other calls too.
+async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
+    let timeout = timeout.min(ATTEMPT);
+    let spawn = move |next: Next| {
+        let Some(owned) = core.this.upgrade() else { return };
+        core.spawn_cold(async move {
+            let shared = owned.confirmations.run(next, attempt(&owned, timeout));
+            owned.cancel.run_until_cancelled(shared).await;
+        });
+    };
+    let shared = core.confirmations.share(timeout, spawn).await;
+    match shared {
+        Ok(outcome) => outcome,
+        Err(_running) => attempt(core, timeout).await,
+    }
 }
 
 /// Asks each node at most once.

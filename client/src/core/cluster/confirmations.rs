@@ -1,0 +1,155 @@
+//! Lets the calls that need a current map at the same time share one confirmation.
+//!
+//! Invariants: a call gets only the result of a confirmation that began after the call did, because an earlier one may have
+//! missed a change. A call without company confirms at once. No call waits for more than [`GATHER`] before its confirmation
+//! begins, or depends on another caller being polled.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::timeout};
+
+use super::current::Unconfirmed;
+
+/// The longest wait for the confirmations under way. On a slow link, waiting for their end would cost a round trip.
+const GATHER: Duration = Duration::from_millis(5);
+
+type Outcome = Result<(), Unconfirmed>;
+/// The time limit of a confirmation that has not begun, and where its result will appear.
+type Waiting = (Duration, watch::Receiver<Option<Outcome>>);
+
+#[derive(Default)]
+pub(crate) struct Confirmations {
+    /// The number of confirmations under way.
+    running: watch::Sender<usize>,
+    next: Mutex<Option<Waiting>>,
+}
+
+/// Counts a confirmation as under way, until it is dropped.
+pub(super) struct Running<'a>(&'a Confirmations);
+
+/// A confirmation that calls wait for. If it is dropped, each of them confirms alone.
+pub(super) struct Next(watch::Sender<Option<Outcome>>);
+
+impl Confirmations {
+    fn waiting(&self) -> MutexGuard<'_, Option<Waiting>> {
+        self.next.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn begin(&self) -> Running<'_> {
+        self.running.send_modify(|running| *running += 1);
+        Running(self)
+    }
+
+    /// Returns the result of the next confirmation with this time limit, or else the turn to confirm alone. The first call
+    /// that waits must `spawn` a task for [`Self::run`].
+    pub(super) async fn share(
+        &self,
+        limit: Duration,
+        spawn: impl FnOnce(Next),
+    ) -> Result<Outcome, Running<'_>> {
+        let (mut result, next) = {
+            let mut waiting = self.waiting();
+            let open = waiting.clone().filter(|(_, result)| result.has_changed().is_ok());
+            let is_running = *self.running.borrow() > 0;
+            match open {
+                Some((theirs, result)) if theirs == limit => (result, None),
+                None if is_running => {
+                    let (next, result) = watch::channel(None);
+                    *waiting = Some((limit, result.clone()));
+                    (result, Some(Next(next)))
+                }
+                _ => return Err(self.begin()),
+            }
+        };
+        if let Some(next) = next {
+            spawn(next);
+        }
+        // The only change is the result, and an error means that there will be none.
+        let _ = result.changed().await;
+        let outcome = result.borrow().clone();
+        outcome.ok_or_else(|| self.begin())
+    }
+
+    /// Runs `confirmation` for the calls that have gathered by then. It must do nothing before it is polled.
+    pub(super) async fn run(&self, next: Next, confirmation: impl Future<Output = Outcome>) {
+        let mut running = self.running.subscribe();
+        let _ = timeout(GATHER, running.wait_for(|running| *running == 0)).await;
+        let _running = self.begin();
+        *self.waiting() = None;
+        next.0.send_replace(Some(confirmation.await));
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.running.send_modify(|running| *running -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::{
+        task::JoinSet,
+        time::{Instant, sleep},
+    };
+
+    use super::*;
+
+    /// Makes a call at each of these times, with confirmations that take `takes`. Returns when each confirmation began, and
+    /// when each call ended. All times are in ms.
+    async fn calls(times: &[u64], takes: u64) -> (Vec<u128>, Vec<u128>) {
+        let (all, start) = (Arc::new(Confirmations::default()), Instant::now());
+        let (begun, mut calls) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
+        for &time in times {
+            let (all, begun) = (Arc::clone(&all), Arc::clone(&begun));
+            let confirm = move || {
+                let begun = Arc::clone(&begun);
+                async move {
+                    begun.lock().unwrap().push(start.elapsed().as_millis());
+                    sleep(Duration::from_millis(takes)).await;
+                    Outcome::Ok(())
+                }
+            };
+            calls.spawn(async move {
+                sleep(Duration::from_millis(time)).await;
+                let (owned, confirmation) = (Arc::clone(&all), confirm());
+                let spawn = move |next: Next| {
+                    tokio::spawn(async move { owned.run(next, confirmation).await });
+                };
+                if let Err(_running) = all.share(Duration::from_secs(2), spawn).await {
+                    let _ = confirm().await;
+                }
+                start.elapsed().as_millis()
+            });
+        }
+        let ended = calls.join_all().await;
+        let begun = begun.lock().unwrap().clone();
+        (begun, ended)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_calls_share_the_next_confirmation_and_never_one_that_has_begun() {
+        assert_eq!(calls(&[0, 1, 2, 5, 20], 4).await, (vec![0, 4, 8, 20], vec![4, 8, 8, 12, 24]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_confirmation_holds_up_later_calls_only_for_a_moment() {
+        assert_eq!(calls(&[0, 1, 2], 1_000).await, (vec![0, 6], vec![1_000, 1_006, 1_006]));
+    }
+
+    #[tokio::test]
+    async fn a_call_confirms_alone_if_the_shared_confirmation_is_dropped() {
+        let (all, limit) = (Confirmations::default(), Duration::from_secs(2));
+        let _first = all.begin();
+        for _ in 0..2 {
+            let mut is_spawned = false;
+            assert!(all.share(limit, |_| is_spawned = true).await.is_err());
+            assert!(is_spawned);
+        }
+    }
+}
