@@ -7,6 +7,7 @@ mod access;
 mod addresses;
 mod certificates;
 mod congestion;
+mod direct;
 mod extreme_settings;
 mod hostile;
 mod hosts;

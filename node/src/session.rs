@@ -22,7 +22,10 @@ use std::{
 
 use quorate_certs::{Credentials, Serial};
 use quorate_protocol::{code::Close, id::NodeId};
-use quorate_transport::connection::{canonical, close_code, peer_chain};
+use quorate_transport::{
+    connection::{canonical, close_code, peer_chain},
+    direct::Acceptor,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout, timeout_at},
@@ -165,6 +168,7 @@ pub(crate) async fn run(
     });
     tracing::debug!("session with {}", session.peer);
     stream::spawn(&session, greeted.writer, greeted.reader);
+    let mut acceptor = greeted.acceptor;
     let stopping = tokio::select! {
         biased;
         () = session.shared.stop.cancelled() => true,
@@ -173,7 +177,7 @@ pub(crate) async fn run(
             session.quic.close(close_code(Close::Done), b"idle (idle_s)");
             false
         }
-        error = accept(&session) => {
+        error = accept(&session, &mut acceptor) => {
             tracing::debug!("session with {} ended: {error}", session.peer);
             false
         }
@@ -247,15 +251,14 @@ fn widen(quic: &quinn::Connection, peer: &Peer, shared: &Shared) -> Option<(Wind
 }
 
 /// Takes streams until the connection is gone.
-async fn accept(session: &Arc<Session>) -> quinn::ConnectionError {
-    use quorate_transport::lane::framed::{FrameReader, FrameWriter};
+async fn accept(session: &Arc<Session>, acceptor: &mut Acceptor) -> quinn::ConnectionError {
     loop {
-        match session.quic.accept_bi().await {
-            Ok((send, recv)) => {
+        match acceptor.accept().await {
+            Ok((writer, reader)) => {
                 if session.is_counted() && session.share.streams.wait().await {
                     limits::busy("peer_streams_per_s");
                 }
-                stream::spawn(session, FrameWriter::new(send), FrameReader::new(recv));
+                stream::spawn(session, writer, reader);
             }
             Err(error) => return error,
         }

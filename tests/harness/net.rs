@@ -29,6 +29,7 @@ use quinn::{
     udp::{EcnCodepoint, RecvMeta, Transmit},
 };
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
+use quorate_transport::direct::Neighbours;
 use tokio::time::{Instant, Sleep};
 
 use self::{faults::Faults, gates::Gates, uplink::Uplinks};
@@ -133,6 +134,8 @@ struct State {
     gates: Gates,
     uplinks: Uplinks,
     names: BTreeMap<String, IpAddr>,
+    /// The hosts whose programs share a process, and so connect directly.
+    processes: BTreeMap<IpAddr, Arc<Neighbours>>,
     counters: Counters,
     trace: u64,
     first: Vec<Sent>,
@@ -172,6 +175,7 @@ impl SimNet {
                 gates: Gates::default(),
                 uplinks: Uplinks::default(),
                 names: BTreeMap::new(),
+                processes: BTreeMap::new(),
                 counters: Counters::default(),
                 trace: 0,
                 first: Vec::new(),
@@ -210,6 +214,13 @@ impl SimNet {
     /// Treats datagrams that are sent from now on like this.
     pub fn set_link(&self, link: Link) {
         self.with(|state| state.link = link);
+    }
+
+    /// Puts the programs of these hosts into one process. Their later connections to each other carry requests in memory.
+    pub fn share_process(&self, hosts: &[Ipv4Addr]) {
+        let neighbours = Arc::new(Neighbours::default());
+        let shared = hosts.iter().map(|host| (IpAddr::from(*host), Arc::clone(&neighbours)));
+        self.with(|state| state.processes.extend(shared));
     }
 
     /// Makes a name known to every host.
@@ -414,6 +425,10 @@ struct SimHost {
 }
 
 impl Sockets for SimHost {
+    fn neighbours(&self) -> Option<Arc<Neighbours>> {
+        self.net.with(|state| state.processes.get(&self.host).cloned())
+    }
+
     fn bind(&self, addr: SocketAddr, _buffer: usize) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         // Hosts have one IPv4 address each.
         if addr.is_ipv6() || !(addr.ip().is_unspecified() || addr.ip() == self.host) {

@@ -19,7 +19,7 @@ use super::{
     hostile::{Raw, bytes, lives},
     world::{
         Node, connect, dialer_with, host, later, node_credentials, on, shard, sim_dialer, simulate,
-        write_to,
+        simulate_both, write_to,
     },
 };
 
@@ -235,7 +235,7 @@ fn requests_beyond_the_room_of_a_certificate_hear_busy_or_wait() {
 
 #[test]
 fn queries_wait_for_their_turn() {
-    simulate(67, async |net| {
+    simulate_both(67, async |net| {
         let limits = LimitsConfig { queries: 4, peer_queries: 2, ..LimitsConfig::default() };
         let node = node(&net, 1, limits);
         let connection = connect(&sim_dialer(&net), &node).await;

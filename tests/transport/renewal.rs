@@ -19,7 +19,7 @@ use tokio::{
 
 use super::world::{
     authorities, connect, dialer_with, host, later, node_credentials, shard, sim_dialer, sim_node,
-    simulate, write_to,
+    simulate, simulate_both, write_to,
 };
 
 /// A certificate that nobody else has.
@@ -36,7 +36,7 @@ fn without(credentials: Credentials, other: &Credentials) -> Credentials {
 
 #[test]
 fn who_is_revoked_is_closed_and_told_why_and_nobody_else_is() {
-    simulate(40, async |net| {
+    simulate_both(40, async |net| {
         let node = sim_node(&net, 1);
         let (good, bad) = (fresh_client(), fresh_client());
         let stays = sim_dialer(&net);
@@ -73,7 +73,7 @@ fn who_is_revoked_is_closed_and_told_why_and_nobody_else_is() {
 
 #[test]
 fn a_node_that_is_revoked_is_left_and_not_dialled_again() {
-    simulate(41, async |net| {
+    simulate_both(41, async |net| {
         let node = sim_node(&net, 1);
         let theirs = node_credentials("n1");
         node.server.set_credentials(theirs.clone()).unwrap();

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 
 use super::world::{
     Node, client_credentials, connect, dialer, dialer_with, host, later, node_credentials, on,
-    shard, sim_dialer, sim_node, simulate, write_to,
+    shard, sim_dialer, sim_node, simulate_both, write_to,
 };
 
 #[test]
 fn answers_come_back_as_they_are_ready() {
-    simulate(1, async |net| {
+    simulate_both(1, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let mut answers = Vec::new();
@@ -77,7 +77,7 @@ async fn many_requests_over_real_sockets() {
 
 #[test]
 fn a_deadline_gives_the_request_up_on_both_sides() {
-    simulate(2, async |net| {
+    simulate_both(2, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let deadline = Instant::now() + Duration::from_millis(200);
@@ -100,7 +100,7 @@ fn a_deadline_gives_the_request_up_on_both_sides() {
 
 #[test]
 fn dropping_the_future_cancels_the_request() {
-    simulate(3, async |net| {
+    simulate_both(3, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let write = write_to(shard::NEVER, 0);
@@ -113,7 +113,7 @@ fn dropping_the_future_cancels_the_request() {
 
 #[test]
 fn without_credit_nothing_is_sent() {
-    simulate(4, async |net| {
+    simulate_both(4, async |net| {
         let config = TransportConfig {
             credit: 1, // raised to one largest frame
             ..TransportConfig::default()
@@ -146,7 +146,7 @@ fn without_credit_nothing_is_sent() {
 
 #[test]
 fn more_requests_than_the_node_takes_are_busy() {
-    simulate(5, async |net| {
+    simulate_both(5, async |net| {
         let config = TransportConfig { max_requests: 3, ..TransportConfig::default() };
         let node = Node::with(&net.env(host(1)), on(1), 1, node_credentials("n1"), config);
         let connection = connect(&sim_dialer(&net), &node).await;
@@ -169,7 +169,7 @@ fn more_requests_than_the_node_takes_are_busy() {
 
 #[test]
 fn a_service_that_forgets_or_panics_still_answers() {
-    simulate(6, async |net| {
+    simulate_both(6, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         for shard in [shard::FORGET, shard::PANIC] {
@@ -183,7 +183,7 @@ fn a_service_that_forgets_or_panics_still_answers() {
 
 #[test]
 fn roles_decide_and_a_refusal_costs_one_answer_only() {
-    simulate(7, async |net| {
+    simulate_both(7, async |net| {
         let node = sim_node(&net, 1);
         let client = connect(&sim_dialer(&net), &node).await;
         let error = client.request(&RaftVote {}, Bytes::new(), later()).await.unwrap_err();
@@ -217,7 +217,7 @@ fn roles_decide_and_a_refusal_costs_one_answer_only() {
 
 #[test]
 fn a_stopping_node_finishes_what_it_has_begun() {
-    simulate(8, async |net| {
+    simulate_both(8, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let permit = connection.reserve(10, later()).await.unwrap();
@@ -249,7 +249,7 @@ fn a_stopping_node_finishes_what_it_has_begun() {
 
 #[test]
 fn a_stopping_node_delivers_an_answer_on_its_own_stream_before_it_ends_the_lanes() {
-    simulate(8, async |net| {
+    simulate_both(8, async |net| {
         net.set_link(Link { latency: Duration::from_millis(20), ..Link::default() });
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
@@ -269,7 +269,7 @@ fn a_stopping_node_delivers_an_answer_on_its_own_stream_before_it_ends_the_lanes
 
 #[test]
 fn a_stopping_node_does_not_wait_for_ever() {
-    simulate(9, async |net| {
+    simulate_both(9, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let write = write_to(shard::NEVER, 0);
@@ -291,7 +291,7 @@ fn a_stopping_node_does_not_wait_for_ever() {
 
 #[test]
 fn credentials_are_replaced_without_losing_connections() {
-    simulate(10, async |net| {
+    simulate_both(10, async |net| {
         let node = sim_node(&net, 1);
         let dialer = sim_dialer(&net);
         let before = connect(&dialer, &node).await;
@@ -306,7 +306,7 @@ fn credentials_are_replaced_without_losing_connections() {
 
 #[test]
 fn a_credited_request_must_use_a_lane() {
-    simulate(11, async |net| {
+    simulate_both(11, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let write = write_to(shard::ECHO, 0);
@@ -317,7 +317,7 @@ fn a_credited_request_must_use_a_lane() {
 
 #[test]
 fn changes_that_are_not_answered_yet_hold_a_bounded_number_of_bytes() {
-    simulate(12, async |net| {
+    simulate_both(12, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let field = NewField {

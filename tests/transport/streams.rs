@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::world::{
     Node, connect, dialer, dialer_with, host, later, node_credentials, sim_dialer, sim_node,
-    simulate,
+    simulate_both,
 };
 
 pub fn scan(frames: i64, bytes: i64) -> Scan {
@@ -49,7 +49,7 @@ async fn a_scan_streams_over_real_sockets() {
 
 #[test]
 fn a_scan_nobody_reads_stops_the_node_and_nobody_else() {
-    simulate(20, async |net| {
+    simulate_both(20, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let mut streams = Vec::new();
@@ -71,7 +71,7 @@ fn a_scan_nobody_reads_stops_the_node_and_nobody_else() {
 
 #[test]
 fn a_watch_is_silent_and_lives_and_an_answer_may_be_large() {
-    simulate(21, async |net| {
+    simulate_both(21, async |net| {
         let node = sim_node(&net, 1);
         let connection = connect(&sim_dialer(&net), &node).await;
         let start = Instant::now();
@@ -95,7 +95,7 @@ fn a_watch_is_silent_and_lives_and_an_answer_may_be_large() {
 
 #[test]
 fn a_snapshot_travels_in_many_frames_between_nodes_only() {
-    simulate(22, async |net| {
+    simulate_both(22, async |net| {
         let node = sim_node(&net, 1);
         let peer =
             dialer_with(&net.env(host(2)), node_credentials("n2"), TransportConfig::default());

@@ -32,6 +32,7 @@ use quorate_protocol::{
     },
 };
 use quorate_tests::harness::net::SimNet;
+use quorate_transport::direct::Neighbours;
 use tokio::time::{Instant, sleep};
 
 /// The cluster's id in all tests.
@@ -84,6 +85,7 @@ pub struct Echo {
     pub calls: AtomicUsize,
     /// The minor version agreed on with whoever came last.
     pub minor: AtomicU16,
+    pub neighbours: Option<Arc<Neighbours>>,
 }
 
 struct Running(Arc<Echo>);
@@ -100,6 +102,10 @@ pub struct EchoService(pub Arc<Echo>);
 impl Service for EchoService {
     fn greeting(&self) -> Greeting {
         self.0.greeting
+    }
+
+    fn neighbours(&self) -> Option<Arc<Neighbours>> {
+        self.0.neighbours.clone()
     }
 
     fn seen(&self, peer: &Peer) {
@@ -249,7 +255,7 @@ impl Node {
         limits: LimitsConfig,
     ) -> Self {
         let (endpoint, _) = endpoint::bind(env, addr, &credentials, &config).unwrap();
-        Self::serving(endpoint, greeting, credentials, config, limits)
+        Self::serving(env, endpoint, greeting, credentials, config, limits)
     }
 
     /// One that can be killed: its endpoint and port, and the key by which its successor is known.
@@ -259,17 +265,23 @@ impl Node {
         let (endpoint, port) = bound.unwrap();
         let greeting = Greeting { cluster: CLUSTER, node: NodeId(1), ..Greeting::default() };
         let limits = LimitsConfig::default();
-        (Self::serving(endpoint.clone(), greeting, credentials, config, limits), endpoint, port)
+        (
+            Self::serving(env, endpoint.clone(), greeting, credentials, config, limits),
+            endpoint,
+            port,
+        )
     }
 
     fn serving(
+        env: &Env,
         endpoint: quinn::Endpoint,
         greeting: Greeting,
         credentials: Credentials,
         config: TransportConfig,
         limits: LimitsConfig,
     ) -> Self {
-        let echo = Arc::new(Echo { greeting, ..Echo::default() });
+        let echo =
+            Arc::new(Echo { greeting, neighbours: env.sockets.neighbours(), ..Echo::default() });
         let service = Arc::new(EchoService(Arc::clone(&echo)));
         Self {
             addr: endpoint.local_addr().unwrap(),
@@ -333,4 +345,14 @@ pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(SimNet) -> T) -> T {
         .build()
         .unwrap();
     runtime.block_on(async { test(SimNet::new(seed)).await })
+}
+
+/// Runs a test twice: with streams in QUIC, and with direct connections between the usual hosts.
+pub fn simulate_both(seed: u64, test: impl AsyncFn(SimNet)) {
+    for hosts in [&[][..], &[1, 2, 200, 201].map(host)[..]] {
+        simulate(seed, async |net| {
+            net.share_process(hosts);
+            test(net).await;
+        });
+    }
 }

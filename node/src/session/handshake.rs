@@ -2,7 +2,7 @@
 //!
 //! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims a node id
 //! without the certificate of that node each get a close code of their own. The stream of `Hello` continues as
-//! the peer's first lane. [`crate::server`] limits the time.
+//! the peer's first lane, unless the connection is direct. [`crate::server`] limits the time.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -18,6 +18,7 @@ use quorate_protocol::{
 };
 use quorate_transport::{
     connection::{alert, alert_text, close_code, peer_chain},
+    direct::Acceptor,
     lane::{
         Class,
         framed::{FrameReader, FrameWriter, StreamError},
@@ -33,6 +34,8 @@ pub(crate) struct Greeted {
     pub(super) share: Arc<Share>,
     pub(super) writer: FrameWriter,
     pub(super) reader: FrameReader,
+    /// The source of its further streams.
+    pub(super) acceptor: Acceptor,
 }
 
 /// Why a peer is not served.
@@ -170,6 +173,7 @@ pub(crate) async fn handshake(
     if introduced {
         answer = answer.with_more(&*shared.service.introduction())?;
     }
+    let acceptor = Acceptor::new(quic.clone(), shared.service.neighbours());
     writer.write(&[answer]).await?;
     if outdated {
         // The peer reads its successor cluster from `Welcome` and leaves. It is served nothing else.
@@ -177,7 +181,7 @@ pub(crate) async fn handshake(
         check(&hello, &ours, &peer)?;
     }
     shared.service.seen(&peer);
-    Ok(Greeted { peer, share, writer, reader })
+    Ok(Greeted { peer, share, writer, reader, acceptor })
 }
 
 fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), Refused> {

@@ -14,7 +14,7 @@ use quorate_protocol::{
     id::{ClusterId, MetaIndex, NodeId, Version},
     message::Vitals,
 };
-use quorate_transport::{config::TransportConfig, env::BoxFuture};
+use quorate_transport::{config::TransportConfig, direct::Neighbours, env::BoxFuture};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -62,6 +62,12 @@ pub trait Service: Send + Sync + 'static {
     /// The introduction that follows `Welcome`.
     fn introduction(&self) -> Arc<Introduction> {
         Arc::default()
+    }
+
+    /// Where the clients in the node's process offer direct connections.
+    #[doc(hidden)]
+    fn neighbours(&self) -> Option<Arc<Neighbours>> {
+        None
     }
 
     /// Called with a peer's `Hello`, before that is checked. An error refuses the peer with this reason. The future may

@@ -21,7 +21,7 @@ use quorate_protocol::{
     id::{ClusterId, MetaIndex, NodeId},
     message::{Failure, Vitals},
 };
-use quorate_transport::{connection::Dialer, env::BoxFuture};
+use quorate_transport::{connection::Dialer, direct::Neighbours, env::BoxFuture};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
@@ -107,6 +107,10 @@ impl Service for StartupService {
 
     fn introduction(&self) -> Arc<Introduction> {
         self.dialer.introduction()
+    }
+
+    fn neighbours(&self) -> Option<Arc<Neighbours>> {
+        self.dialer.env().sockets.neighbours()
     }
 
     fn vitals(&self, asker: NodeId) -> Option<Vitals> {

@@ -50,6 +50,7 @@ pub use stream::ReplyStream;
 
 use self::{dial::Tls, listen::Calls};
 use crate::{
+    direct::{Carried, Opener},
     lane::{
         Abandoned, Class, FEW_BYTES, HeldPermits, LANES, Lane, credited,
         framed::{FrameReader, FrameWriter, StreamError},
@@ -73,6 +74,7 @@ pub struct Permit {
 /// An open connection. Dropping the last handle closes it.
 pub struct Connection {
     quic: quinn::Connection,
+    opener: Opener,
     welcome: Welcome,
     introduction: Option<Introduction>,
     identity: Identity,
@@ -112,6 +114,8 @@ struct ConnectionState {
     request_started: Notify,
     /// Cancelled when the CA of the peer's certificate is no longer trusted.
     outdated: CancellationToken,
+    /// The traffic of a direct connection, which QUIC does not see.
+    carried: Carried,
 }
 
 impl ConnectionState {
@@ -142,7 +146,7 @@ impl ConnectionState {
 impl Connection {
     /// Takes over a connection whose `Welcome` has arrived, with a stream for each lane.
     fn start(
-        quic: quinn::Connection,
+        opener: Opener,
         (welcome, introduction): (Welcome, Option<Introduction>),
         identity: Identity,
         lanes: Vec<(FrameWriter, FrameReader)>,
@@ -166,8 +170,10 @@ impl Connection {
             if calls.is_apart() { config.max_streams() as usize - 1 } else { dedicated / 8 + 1 };
         let slots = (requests, dedicated, endless);
         let query_streams = (slots.1 * 3 / 4).max(1);
+        let state = ConnectionState { carried: opener.carried.clone(), ..Default::default() };
         let connection = Self {
-            quic,
+            quic: opener.quic.clone(),
+            opener,
             welcome,
             introduction,
             identity,
@@ -183,7 +189,7 @@ impl Connection {
             queries: Arc::new(Semaphore::new(query_streams)),
             slow: slow::places(query_streams),
             slots,
-            state: Arc::default(),
+            state: Arc::new(state),
         };
         for ((class, lane), (writer, reader)) in LANES.iter().zip(&connection.lanes).zip(lanes) {
             writer.set_priority(class.priority());
@@ -297,8 +303,8 @@ impl Connection {
         NodeTraffic {
             node: self.node(),
             connection: self.stable_id(),
-            sent_bytes: stats.udp_tx.bytes,
-            received_bytes: stats.udp_rx.bytes,
+            sent_bytes: stats.udp_tx.bytes + self.state.carried.sent(),
+            received_bytes: stats.udp_rx.bytes + self.state.carried.received(),
             lost_packets: stats.path.lost_packets,
             mtu: stats.path.current_mtu,
             rtt: self.rtt(),

@@ -10,7 +10,7 @@ mod time;
 
 use std::{fmt, future::Future, io, net::SocketAddr, pin::Pin, sync::Arc};
 
-use crate::config::TransportConfig;
+use crate::{config::TransportConfig, direct::Neighbours};
 
 /// A boxed future that may be awaited on any thread.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -48,6 +48,12 @@ pub trait Sockets: Send + Sync {
 
     /// The addresses of `HOST:PORT`, in order of preference; never empty.
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
+
+    /// Where a client and a node that share these sockets find each other. Without it, all streams go through QUIC.
+    #[doc(hidden)]
+    fn neighbours(&self) -> Option<Arc<Neighbours>> {
+        None
+    }
 }
 
 /// A clock, a source of randomness and a network. Clones are cheap.
@@ -72,8 +78,8 @@ impl Env {
         }
     }
 
-    /// The same environment, whose sockets hand datagrams to each other in memory. It is for a node and a client that
-    /// share a process and the system's network. Both must use clones of the result.
+    /// The same environment, in which requests and answers travel through memory once the handshake is over. It is for a
+    /// node and a client that share a process. Both must use clones of the result.
     #[must_use]
     pub fn with_local_delivery(self) -> Self {
         Self { sockets: Arc::new(local::LocalSockets::new(self.sockets)), ..self }

@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`connection`] is one connection, a [`lane`] multiplexes requests on one of its streams, and the
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
-//! `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
+//! `direct` keeps the streams within one process in memory, `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
 //! [`certificates`] reloads a certificate directory, and [`config`] has the settings. Above them, [`image`] moves the file of
 //! a shard. [`patience`] fits waits to a slow link, and [`quiet`] spares a metered one. Applications use `quorate-client`, which re-exports the modules that they need.
 
@@ -11,6 +11,8 @@ pub mod certificates;
 pub mod config;
 mod congestion;
 pub mod connection;
+#[doc(hidden)]
+pub mod direct;
 pub mod env;
 pub mod image;
 pub mod lane;

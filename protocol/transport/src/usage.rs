@@ -1,7 +1,8 @@
 //! Snapshots of a connection's resource usage and traffic.
 //!
 //! Invariants: usage is read from the semaphores that enforce the limits, so it cannot drift from them. Traffic is
-//! counted as QUIC counts it: whole datagrams, including acknowledgements, probes and retransmissions.
+//! counted as QUIC counts it: whole datagrams, including acknowledgements, probes and retransmissions. Frames that travel
+//! through memory count too.
 //! [`crate::connection::Connection`] reports both.
 
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! `quorate node --gateway`: a gateway in the process of a node.
 //!
 //! Invariants: the gateway is an ordinary application of the cluster, with its own client and the node's certificate.
-//! Its packets for this node travel through memory. It starts when the node serves, and finishes its requests before the node stops. The node's library does not know the
-//! gateway, so its settings are defined here; they share the node's configuration file.
+//! Its requests to this node travel through memory. It starts when the node serves, and finishes its requests before the
+//! node stops. The node's library does not know the gateway, so its settings are defined here; they share the node's
+//! configuration file.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket},

@@ -227,6 +227,11 @@ impl TransportConfig {
             .min((1 << 62) - 1)
     }
 
+    /// Bytes that one stream may have received and not yet read.
+    pub(crate) fn window_of_stream(&self) -> usize {
+        self.stream_window.max(MIN_STREAM_WINDOW) as usize
+    }
+
     fn mtu(&self) -> u16 {
         self.max_mtu.clamp(1200, 65_000)
     }

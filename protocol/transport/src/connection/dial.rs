@@ -33,6 +33,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{ConnectError, Connection, canonical, close_code};
 use crate::{
     config::TransportConfig,
+    direct::{Offer, Opener},
     env::{BoxFuture, Env},
     lane::{
         LANES,
@@ -384,6 +385,7 @@ impl Dialer {
             let (send, recv) = quic.open_bi().await.map_err(|error| broken(&error))?;
             lanes.push((FrameWriter::new(send), FrameReader::new(recv)));
         }
+        let offer = self.env.sockets.neighbours().and_then(|all| Offer::new(all, &quic));
         let Local { minor, cluster, node } = local;
         let hello = Hello { minor, features: 0, cluster, node, expect };
         let introduction = (minor >= INTRODUCED).then(|| self.introduction());
@@ -420,7 +422,13 @@ impl Dialer {
         let own = own.unwrap_or_else(|| CertificateDer::from(Vec::new()));
         let own = (own, tls.credentials.identity().clone());
         let greeting = (welcome, introduction);
-        let connection = Connection::start(quic, greeting, identity, lanes, watch, own, self);
+        let opener = Opener::new(quic, offer, &self.config);
+        if opener.is_direct() {
+            for lane in &mut lanes {
+                *lane = opener.open().await.map_err(|error| broken(&error))?;
+            }
+        }
+        let connection = Connection::start(opener, greeting, identity, lanes, watch, own, self);
         if let Some(greeter) = &self.greeter {
             greeter.greeted(&connection, stretch(self.config.mute_after, connection.rtt())).await;
         }

@@ -21,9 +21,12 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{Connection, ConnectionState, Lost, NotSent, Reply, RequestError, reply};
-use crate::lane::{
-    Class,
-    framed::{FrameReader, FrameWriter, StreamError},
+use crate::{
+    direct::Opener,
+    lane::{
+        Class,
+        framed::{FrameReader, FrameWriter, StreamError},
+    },
 };
 
 type Outcome = Result<(), RequestError>;
@@ -99,7 +102,7 @@ impl Connection {
             (Guard(calls, table.last_id), std::mem::replace(&mut table.has_stream, true))
         };
         if !had_stream {
-            calls.tasks.spawn(Arc::clone(calls).run(self.quic.clone(), Arc::clone(&self.state)));
+            calls.tasks.spawn(Arc::clone(calls).run(self.opener.clone(), Arc::clone(&self.state)));
         }
         calls.queued.notify_one();
         ended.await.unwrap_or(Err(RequestError::Lost(Lost::Local)))
@@ -160,13 +163,13 @@ impl Calls {
     }
 
     /// Carries the calls until the stream fails, and then ends them all. The next call opens another stream.
-    async fn run(self: Arc<Self>, quic: quinn::Connection, state: Arc<ConnectionState>) {
+    async fn run(self: Arc<Self>, opener: Opener, state: Arc<ConnectionState>) {
         let _slot = if self.is_apart { None } else { self.streams.acquire().await.ok() };
-        let error = match quic.open_bi().await {
-            Ok((send, recv)) => tokio::select! {
+        let error = match opener.open().await {
+            Ok((writer, reader)) => tokio::select! {
                 biased;
-                error = self.write(FrameWriter::new(send)) => error,
-                error = self.read(FrameReader::new(recv)) => error,
+                error = self.write(writer) => error,
+                error = self.read(reader) => error,
             },
             Err(error) => StreamError::Connection(error),
         };

@@ -96,7 +96,7 @@ impl Connection {
         }
         let late = |_| RequestError::NotSent(NotSent::Deadline);
         let opened = timeout_at(deadline, async {
-            // The semaphores are never closed. If the connection is lost, `open_bi` reports it.
+            // The semaphores are never closed. If the connection is lost, the opener reports it.
             let (share, slots) = match (is_query(op), is_endless(op)) {
                 (true, _) => (Some(&self.queries), &self.streams),
                 (_, true) if self.calls.is_apart() => (None, &self.endless),
@@ -108,9 +108,9 @@ impl Connection {
                 None => None,
             };
             let slot = Arc::clone(slots).acquire_owned().await.ok();
-            (slot.map(|slot| (slot, share)), self.quic.open_bi().await)
+            (slot.map(|slot| (slot, share)), self.opener.open().await)
         });
-        let (slot, (send, recv)) = match opened.await.map_err(late)? {
+        let (slot, (writer, reader)) = match opened.await.map_err(late)? {
             (Some(slot), Ok(halves)) => (slot, halves),
             (_, Err(error)) => {
                 let lost = self.state.lost(&error);
@@ -120,14 +120,8 @@ impl Connection {
                 return Err(RequestError::NotSent(NotSent::Disconnected(Lost::Local)));
             }
         };
-        let mut stream = Frames {
-            op,
-            connection: Arc::clone(self),
-            writer: FrameWriter::new(send),
-            reader: FrameReader::new(recv),
-            done: false,
-            _slots: slot,
-        };
+        let mut stream =
+            Frames { op, connection: Arc::clone(self), writer, reader, done: false, _slots: slot };
         stream.writer.set_priority(Class::of(op).priority());
         let owed = Owed::new(&self.state);
         let written = timeout_at(deadline, stream.writer.write(&frames)).await;

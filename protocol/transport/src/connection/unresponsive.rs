@@ -75,14 +75,15 @@ async fn mute(
 ) {
     let owed =
         || state.owed.load(Ordering::Relaxed) > 0 || lanes.iter().any(|lane| lane.open() > 0);
+    let heard = || received(quic) + state.carried.received();
     loop {
         while !owed() {
             state.request_started.notified().await;
         }
-        let (mut last, mut silent) = (received(quic), 0);
+        let (mut last, mut silent) = (heard(), 0);
         while owed() {
             sleep(patience(quic, config) / TICKS).await;
-            let now = received(quic);
+            let now = heard();
             if now != last {
                 (last, silent) = (now, 0);
                 continue;

@@ -1,4 +1,4 @@
-//! Frames over the two halves of a QUIC stream.
+//! Frames over the two halves of a stream.
 //!
 //! Invariants: a stream that ends inside a frame is an error. A writer that is dropped inside a frame resets its
 //! stream, because a dropped `SendStream` otherwise looks like a clean end. Large payloads are handed to QUIC without
@@ -14,6 +14,8 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, timeout_at};
 use tokio_util::codec::Decoder;
+
+use crate::direct::half::{RecvHalf, SendHalf};
 
 /// Maximum number of chunks read from a stream at once.
 const CHUNKS: usize = 32;
@@ -166,7 +168,7 @@ impl Delivered {
 /// The receiving half.
 #[derive(Debug)]
 pub struct FrameReader {
-    stream: RecvStream,
+    stream: RecvHalf,
     codec: FrameCodec,
     buffer: BytesMut,
     /// The bytes that have arrived behind the frame that `buffer` ends with. Appending them would double its allocation.
@@ -178,6 +180,10 @@ impl FrameReader {
     /// Reads frames of up to the protocol's limit.
     #[must_use]
     pub fn new(stream: RecvStream) -> Self {
+        Self::over(RecvHalf::Quic(stream))
+    }
+
+    pub(crate) fn over(stream: RecvHalf) -> Self {
         let (buffer, behind) = (BytesMut::new(), BytesMut::new());
         Self { stream, codec: FrameCodec::default(), buffer, behind, ended: false }
     }
@@ -263,15 +269,14 @@ impl FrameReader {
 
     /// Tells the peer that nothing more will be read.
     pub fn stop(&mut self) {
-        // This fails only if the stream has already ended, which is the goal anyway.
-        let _ = self.stream.stop(cancelled());
+        self.stream.stop();
     }
 }
 
 /// The sending half.
 #[derive(Debug)]
 pub struct FrameWriter {
-    stream: SendStream,
+    stream: SendHalf,
     scratch: BytesMut,
     /// False while a frame may be half-written.
     whole: bool,
@@ -281,12 +286,16 @@ impl FrameWriter {
     /// Writes frames to this stream.
     #[must_use]
     pub fn new(stream: SendStream) -> Self {
+        Self::over(SendHalf::Quic(stream))
+    }
+
+    pub(crate) fn over(stream: SendHalf) -> Self {
         Self { stream, scratch: BytesMut::new(), whole: true }
     }
 
     /// Sets the priority of subsequent frames; see [`super::Class::priority`].
     pub fn set_priority(&self, priority: i32) {
-        let _ = self.stream.set_priority(priority);
+        self.stream.set_priority(priority);
     }
 
     /// Writes the frames. This method is not cancel safe: if its future is dropped early, the stream must be abandoned.
@@ -295,8 +304,12 @@ impl FrameWriter {
     /// If a frame is too large or the stream fails.
     pub async fn write(&mut self, frames: &[Frame]) -> Result<(), StreamError> {
         let mut chunks = self.chunks(frames)?;
+        let mut left = &mut chunks[..];
         self.whole = false;
-        self.stream.write_all_chunks(&mut chunks).await?;
+        while !left.is_empty() {
+            let written = self.stream.write_chunks(left).await?;
+            left = &mut left[written.chunks..];
+        }
         self.whole = true;
         Ok(())
     }
@@ -366,25 +379,22 @@ impl FrameWriter {
 
     /// Ends the stream. Frames already written are still delivered.
     pub fn finish(&mut self) {
-        let _ = self.stream.finish();
+        self.stream.finish();
     }
 
     /// Abandons the stream. Frames already written may be lost.
     pub fn reset(&mut self) {
-        let _ = self.stream.reset(cancelled());
+        self.stream.reset();
     }
 
     /// Waits until the peer has acknowledged all data or stopped the stream. Call `finish` first.
     pub async fn delivered(&mut self) {
-        let _ = self.stream.stopped().await;
+        self.stream.stopped().await;
     }
 
     /// Waits until the peer wants nothing more from this stream, or the connection is gone.
     pub fn unwanted(&self) -> impl Future<Output = ()> + Send + Sync + 'static + use<> {
-        let stopped = self.stream.stopped();
-        async move {
-            let _ = stopped.await;
-        }
+        self.stream.stopped()
     }
 }
 
