@@ -8,7 +8,7 @@ use quorate_certs::{Authority, Config as CertsConfig, Credentials, Role};
 use quorate_client::{Client, ClientConfig, Env, Error};
 use quorate_protocol::id::NodeId;
 
-use super::{Cluster, client_host, now};
+use super::{Cluster, World, client_host, now};
 
 impl Cluster {
     /// A client with every role.
@@ -26,8 +26,11 @@ impl Cluster {
     }
 
     /// The client of a gateway in the process of a simulated node: it has the node's host and certificate, and the node
-    /// reports on it until the node stops.
+    /// reports on it until the node stops. It calls a node with an odd id directly, so that both kinds of connection run.
     pub fn gateway(&mut self, id: NodeId) -> Client {
+        if let (World::Simulated { net, .. }, 1) = (&self.world, id.0 % 2) {
+            net.share_process(&[self.home(id)]);
+        }
         let env = self.env(self.home(id), 0);
         let client = Client::builder().seeds(self.seeds()).config(self.plan.client.clone());
         let client = client.credentials(self.members[&id].credentials.clone()).env(env);
