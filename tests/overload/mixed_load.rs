@@ -125,7 +125,7 @@ async fn run(mib: u64) {
     })
     .await;
     if soak_or(false, true) {
-        // Shards are closed after 90 seconds without use.
+        // Written shards are closed after 90 seconds without use.
         sleep(Duration::from_secs(150)).await;
         let idle = anonymous_mib(cluster.pid(first)).unwrap();
         println!("idle again, the first node takes {idle} MiB");

@@ -4,9 +4,10 @@
 //! Invariant: a gateway leaves descriptors for the rest of its process, because a node without any can store nothing.
 
 use quorate_gateway::GatewayConfig;
+use quorate_node::shard::further_shard_files;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors that are reserved for the process itself: sockets, segments, and the files of shards.
+/// Descriptors that are reserved for the process itself: sockets, segments, and the files of the first 256 shards.
 const OWN: u64 = 1_024;
 
 /// Raises the soft limit to the hard limit.
@@ -43,7 +44,8 @@ fn divide(room: u32, for_http: u32, has_graphite: bool) -> (u32, u32) {
 
 /// The descriptors that all connections may take.
 fn room(limit: Option<u64>) -> u32 {
-    let room = limit.map(|limit| limit.saturating_sub(OWN).max(limit / 2));
+    let own = OWN + further_shard_files(limit);
+    let room = limit.map(|limit| limit.saturating_sub(own).max(limit / 2));
     room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)
 }
 
@@ -63,7 +65,8 @@ mod tests {
         ] {
             assert_eq!(divide(room(limit), wanted, false).0, allowed, "{limit:?}");
         }
-        assert_eq!(divide(room(Some(16_384)), 4_096, true), (4_096, 11_264));
+        assert_eq!(divide(room(Some(16_384)), 4_096, true), (4_096, 9_856));
+        assert_eq!(room(Some(1 << 20)), (1 << 20) - 1_024 - 8_192);
         assert_eq!(divide(room(Some(4_096)), 4_096, true), (1_536, 1_536));
     }
 

@@ -17,12 +17,14 @@ use super::MAX_INGEST_BYTES;
 )]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Shards open at once; default 256. A shard that is only read takes one file descriptor. A shard that is
+    /// Most shards open at once; default 0, which is 256, and as many more as fit into `open_bytes` and into an eighth
+    /// of the file descriptors beyond 5,120, up to 8,192. A shard that is only read takes one descriptor. A shard that is
     /// written takes three; at most 64 of these stay open, or a quarter of this setting if that is more.
     pub max_open_shards: usize,
     /// Memory that open shards keep, in bytes. Default: derived from `memory`. Three quarters are for the shards that
     /// are written, which take 384 KiB each, and up to 2 MiB more if they have many series. With less, the node
-    /// closes and opens them more often. The rest, and at least 1 MiB, caches the versions of runs for reads.
+    /// closes and opens them more often. Shards beyond 256 that are only read take 5 KiB each of what those leave.
+    /// The last quarter, and at least 1 MiB, caches the versions of runs for reads.
     pub open_bytes: u64,
     /// LMDB map size of a new shard, in bytes; default 64 MiB. It takes only address space.
     pub map_bytes: u64,
@@ -171,7 +173,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            max_open_shards: 256,
+            max_open_shards: 0,
             open_bytes: 256 << 20,
             map_bytes: 64 << 20,
             max_map_bytes: 0,

@@ -133,6 +133,7 @@ pub use self::{
         time_range::Progress,
         time_slice::TimeSlice,
     },
+    store::limits::further_shard_files,
     verify::{
         MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport,
         background::{Checkpoint, Pass, ShardCheck},

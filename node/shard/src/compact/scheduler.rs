@@ -144,7 +144,7 @@ pub(crate) fn start(store: &Arc<Inner>) {
         Executor::Thread => store.config.compaction_threads.max(1),
     };
     // Each merge keeps a shard open.
-    let most = store.config.max_open_shards.saturating_sub(1);
+    let most = store.open.limits.most - 1;
     let merges = (threads - 1).min(most).max(1);
     let spare = usize::from(threads > 1 && merges < most);
     let mut plan = Plan::default();

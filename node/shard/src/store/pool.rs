@@ -17,6 +17,7 @@ use quorate_protocol::id::ShardId;
 
 use super::{
     handle::OpenShard,
+    limits::Limits,
     outline::Outline,
     registry::{Registry, Unused, Vacancy},
     versions::VersionCache,
@@ -43,8 +44,7 @@ pub(crate) struct OpenShards {
     /// The directory of the [`markers`].
     marker_directory: PathBuf,
     config: Config,
-    /// The address space for the maps of the open shards. The rest is for their growth, for rewrites and for the heap.
-    address_bytes: usize,
+    pub(crate) limits: Limits,
     caches: Caches,
     versions: Arc<VersionCache>,
     /// How far each shard's file is purged.
@@ -66,18 +66,8 @@ impl OpenShards {
         let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
         let marks = PurgeMarks::default();
         let versions = VersionCache::new(config.version_bytes());
-        let address_bytes = crate::lmdb::address_space() / 2;
-        Self {
-            root,
-            marker_directory,
-            config,
-            address_bytes,
-            caches,
-            versions,
-            marks,
-            registry,
-            released,
-        }
+        let limits = Limits::of(&config);
+        Self { root, marker_directory, config, limits, caches, versions, marks, registry, released }
     }
 
     /// The directory of a shard.
@@ -197,7 +187,6 @@ impl OpenShards {
     }
 
     fn pin_waiting(&self, id: ShardId, may_wait: bool) -> Result<Option<Pin<'_>>, ShardError> {
-        let limit = self.config.max_open_shards.max(1);
         loop {
             let is_held = |it: &Registry| it.is_claimed(id) || it.draining.contains(&id);
             let mut registry = self.wait_while(self.lock(), Duration::MAX, is_held);
@@ -208,13 +197,13 @@ impl OpenShards {
                 self.check(registry, id)?;
                 continue;
             }
-            match registry.room(limit, self.address_bytes) {
+            let vacancy = registry.room(&self.limits);
+            match vacancy {
                 Vacancy::Free => return self.open(registry, id),
                 Vacancy::Close(other) => self.close_unpinned(registry, other),
                 Vacancy::Taken if may_wait => {
                     let is_full = |registry: &Registry| {
-                        registry.get(id).is_none()
-                            && registry.room(limit, self.address_bytes) == Vacancy::Taken
+                        registry.get(id).is_none() && registry.is_taken(&self.limits)
                     };
                     drop(self.wait_while(registry, Duration::MAX, is_full));
                 }
@@ -316,7 +305,9 @@ impl OpenShards {
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         loop {
-            let registry = self.wait_while(self.lock(), Duration::MAX, Registry::is_any_in_use);
+            let mut registry = self.wait_while(self.lock(), Duration::MAX, Registry::is_any_in_use);
+            // The next round then examines only the writable shards.
+            registry.settle();
             let Some(id) = registry.first() else { return };
             self.close_unpinned(registry, id);
         }
@@ -351,11 +342,11 @@ impl OpenShards {
         }
     }
 
-    /// Closes the least recently used of the shards that are open for writing, until the rest fit into their memory.
+    /// Closes shards until the rest fit into their memory; see [`Registry::surplus`].
     pub(crate) fn close_surplus(&self) {
         loop {
-            let registry = self.lock();
-            let Some(id) = registry.surplus(self.config.writer_bytes()) else { return };
+            let mut registry = self.lock();
+            let Some(id) = registry.surplus(&self.limits) else { return };
             self.close_unpinned(registry, id);
         }
     }
@@ -363,7 +354,7 @@ impl OpenShards {
     /// See [`Registry::sweep`]. It also frees the version tables, which are quick to read again.
     pub(super) fn sweep(&self) -> Vec<Unused> {
         self.versions.clear();
-        self.lock().sweep()
+        self.lock().sweep(&self.limits)
     }
 
     /// The number of open shards.

@@ -1,4 +1,4 @@
-//! Shards that are only read, or not used at all: they change no file, are opened only when needed, and close again.
+//! Shards that are only read, or not used at all: they change no file, are opened only when needed, and close under pressure.
 
 use std::{
     collections::BTreeMap,
@@ -6,6 +6,7 @@ use std::{
     ops::Range,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,7 +18,10 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::{Config, DigestFilter, ShardStore};
+use crate::{
+    Config, DigestFilter, ShardStore,
+    store::{idle::close_unused, limits::Limits},
+};
 
 const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
 
@@ -183,7 +187,7 @@ fn a_repeated_read_of_more_shards_than_the_pool_holds_finds_most_of_them_open() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_shards_are_closed_and_used_ones_stay_open() {
+async fn unused_written_shards_are_closed_and_used_ones_stay_open() {
     let dir = scratch();
     let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
     fill(&store, &mut journal, 1..4);
@@ -197,8 +201,51 @@ async fn unused_shards_are_closed_and_used_ones_stay_open() {
         assert_eq!(scan(&store, ShardId(2)).len(), 1);
         pass(60).await;
     }
-    assert_eq!(is_open(), [false, true, false]);
+    assert_eq!(is_open()[1..], [true, false]);
     pass(60).await;
-    assert_eq!(store.stats().open, 0);
+    assert_eq!(is_open()[1..], [false, false]);
     store.close().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_that_are_only_read_stay_open_unless_their_maps_are_large() {
+    let dir = scratch();
+    let journal = closed(dir.path());
+    let file = fs::metadata(dir.path().join("1/data.mdb")).unwrap().len();
+    // Page tables get three sixteenths of the memory, so the second case has room for those of two and a half shards.
+    let for_two = file.next_multiple_of(64 << 10) / 512 * 5 / 2 * 16 / 3;
+    for (open_bytes, kept) in [(2 << 20, 5), (for_two, 2)] {
+        let store = open(Config { open_bytes, ..Config::default() }, dir.path());
+        let sweeps = tokio::spawn(close_unused(Arc::clone(&store.inner)));
+        for shard in (1..6).map(ShardId) {
+            assert_eq!(scan(&store, shard), journal.content(shard));
+        }
+        tokio::time::sleep(Duration::from_secs(65)).await;
+        assert_eq!(store.stats().open, 5);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert_eq!(store.stats().open, kept);
+        store.close().await;
+        sweeps.await.unwrap();
+    }
+}
+
+#[test]
+fn further_read_only_shards_get_the_memory_that_written_ones_leave() {
+    let dir = scratch();
+    let mut journal = closed(dir.path());
+    let mut store = open(Config::default(), dir.path());
+    let pool = &mut Arc::get_mut(&mut store.inner).unwrap().open;
+    // The memory is enough for one written shard and one further shard.
+    pool.limits = Limits { assured: 2, most: 100, bytes: 392 << 10, ..pool.limits };
+    let read_all = || (1..6).for_each(|shard| drop(scan(&store, ShardId(shard))));
+    read_all();
+    assert_eq!(store.stats().open, 5);
+    fill(&store, &mut journal, 7..8);
+    assert_eq!(store.stats().open, 3);
+    read_all();
+    assert_eq!(store.stats().open, 3);
+    assert!(store.inner.open.is_open(SHARD));
+    store.inner.open.close_idle(SHARD);
+    read_all();
+    assert_eq!(store.stats().open, 5);
 }
