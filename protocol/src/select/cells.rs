@@ -64,32 +64,30 @@ impl Cells {
     pub(super) fn locate(
         &mut self,
         (group, grid): (usize, &Grid),
-        (times, mut rows): (&[i64], Range<usize>),
+        (times, rows): (&[i64], Range<usize>),
         (width, most): (usize, usize),
         runs: &mut Vec<Run>,
     ) -> bool {
         runs.clear();
-        let mut next = 0;
-        while let Some([time, later @ ..]) = times.get(rows.clone()) {
-            // The series of a group mostly have the same windows, so the next one is tried first.
-            let cell = match self.ascending[group].get(next) {
-                Some(cell) if cell.start <= *time && *time < cell.end => {
-                    next += 1;
-                    *cell
+        let times = times.get(..rows.end).unwrap_or_default();
+        let (mut run, mut next) = (rows.start..rows.start, 0);
+        loop {
+            // The series of a group mostly have the same windows, so the following ones are tried first.
+            for cell in self.ascending[group].get(next..).unwrap_or_default() {
+                if !times.get(run.end).is_some_and(|time| (cell.start..cell.end).contains(time)) {
+                    break;
                 }
-                _ => {
-                    let cell = self.find(group, grid, *time, &mut next);
-                    if self.bytes(width) > most {
-                        return false;
-                    }
-                    cell
-                }
-            };
-            let end = rows.start + 1 + later.iter().take_while(|time| **time < cell.end).count();
-            runs.push((cell.at, rows.start..end));
-            rows.start = end;
+                run = next_run(times, run, cell.end);
+                runs.push((cell.at, run.clone()));
+            }
+            let Some(time) = times.get(run.end) else { return true };
+            let cell = self.find(group, grid, *time, &mut next);
+            if self.bytes(width) > most {
+                return false;
+            }
+            run = next_run(times, run, cell.end);
+            runs.push((cell.at, run.clone()));
         }
-        true
     }
 
     /// Finds or adds the cell for a time. `next` becomes the position of the group's following window.
@@ -130,5 +128,53 @@ impl Cells {
         let mut groups = Vec::from_iter(groups);
         groups.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         groups
+    }
+}
+
+/// The rows that follow a run and lie before the time `end`. The row after the run must exist, and always belongs to them.
+#[inline]
+fn next_run(times: &[i64], before: Range<usize>, end: i64) -> Range<usize> {
+    // Values that come at a steady pace give each window as many rows as the one before.
+    let start = before.end;
+    let last = start + (start - before.start).saturating_sub(1);
+    if let Some([inside, beyond]) = times.get(last..last + 2)
+        && *inside < end
+        && *beyond >= end
+    {
+        return start..last + 1;
+    }
+    start..start + 1 + times[start + 1..].iter().take_while(|time| **time < end).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_runs_of_steady_and_uneven_times_are_the_windows_of_the_grid(
+            series in vec((-50_i64..50, vec(prop_oneof![8 => Just(2_i64), 1 => 0_i64..30], 1..60)), 1..4),
+            (every, offset) in (0_u64..13, -5_i64..5),
+            (skipped, left) in (0_usize..3, 0_usize..3),
+        ) {
+            let (grid, mut cells, mut runs) = (Grid::new(every, offset), Cells::default(), Vec::new());
+            let (group, mut places) = (cells.group(b""), BTreeMap::new());
+            for (mut time, steps) in series {
+                let times = Vec::from_iter(steps.iter().map(|step| {
+                    time += step;
+                    time
+                }));
+                let end = times.len().saturating_sub(left);
+                let first = skipped.min(end);
+                prop_assert!(cells.locate((group, &grid), (times.as_slice(), first..end), (0, usize::MAX), &mut runs));
+                let expected = Vec::from_iter(grid.split(&times[first..end]).map(|(start, rows)| {
+                    let new = places.len();
+                    (*places.entry(start).or_insert(new), first + rows.start..first + rows.end)
+                }));
+                prop_assert_eq!(&runs, &expected);
+            }
+        }
     }
 }
