@@ -3,6 +3,8 @@
 //! Invariants: sums of integers are exact, and sums of floats carry their rounding error along. The choice of a selector
 //! does not depend on the order of the values. A column that was not asked for stays empty.
 
+use std::array::from_fn;
+
 use super::{Grouping, Selector, cells::Run, table::SELECTORS};
 use crate::{
     aggregate::{Partial, Sum, two_sum},
@@ -13,6 +15,10 @@ use crate::{
 };
 
 const SIGN: u64 = 1 << 63;
+/// So many sums of floats are computed side by side.
+const LANES: usize = 4;
+/// A run of at least so many rows is divided among the lanes.
+const LONG: usize = 4 * LANES;
 
 /// What a selector looks at first, and what it looks at to break a tie. The highest score wins.
 type Score = (u64, u64);
@@ -59,14 +65,14 @@ impl Totals {
     /// Adds the present values of a column.
     pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[Run]) {
         if let (Some(sums), Values::Float(slots)) = (&mut self.floats, &column.values) {
-            for (cell, rows) in runs {
-                let run = if column.present.is_all() {
-                    sum_of(&slots[rows.clone()])
-                } else {
+            if column.present.is_all() {
+                add_floats(sums, slots, runs);
+            } else {
+                for (cell, rows) in runs {
                     let present = rows.clone().filter(|row| column.present.get(*row));
-                    present.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)))
-                };
-                sums[*cell] = plus(sums[*cell], run);
+                    let run = present.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)));
+                    sums[*cell] = plus(sums[*cell], run);
+                }
             }
         }
         if column.present.is_all() {
@@ -200,19 +206,48 @@ impl Totals {
     }
 }
 
+/// Adds each run of floats to the sum of its cell. Short runs of equal length take a lane each, so that the processor adds several at
+/// once. The values of a run keep their order, so every sum has exactly the bits that [`sum_of`] gives it.
+fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
+    let mut add = |cell: usize, run: (f64, f64)| sums[cell] = plus(sums[cell], run);
+    let (groups, rest) = runs.as_chunks::<LANES>();
+    for group in groups {
+        let len = group[0].1.len();
+        if !(1..LONG).contains(&len) || group.iter().any(|(_, rows)| rows.len() != len) {
+            group.iter().for_each(|(cell, rows)| add(*cell, sum_of(&slots[rows.clone()])));
+            continue;
+        }
+        let lanes: [&[f64]; LANES] = from_fn(|lane| &slots[group[lane].1.start..][..len]);
+        let row = |row: usize| -> [f64; LANES] { from_fn(|lane| lanes[lane][row]) };
+        let (mut highs, mut lows) = (row(0), [0.0; LANES]);
+        for values in (1..len).map(row) {
+            add_lanes((&mut highs, &mut lows), &values);
+        }
+        for ((cell, _), run) in group.iter().zip(highs.into_iter().zip(lows)) {
+            add(*cell, run);
+        }
+    }
+    rest.iter().for_each(|(cell, rows)| add(*cell, sum_of(&slots[rows.clone()])));
+}
+
+/// Adds a value to the sum of each lane, and its rounding error to those of that lane.
+#[inline]
+fn add_lanes((highs, lows): (&mut [f64; LANES], &mut [f64; LANES]), values: &[f64; LANES]) {
+    for ((high, low), value) in highs.iter_mut().zip(lows).zip(values) {
+        let (sum, error) = two_sum(*high, *value);
+        (*high, *low) = (sum, *low + error);
+    }
+}
+
 /// The sum of some floats and its rounding error. Long runs are added in lanes, so that no step waits for the one before.
 #[inline]
 fn sum_of(values: &[f64]) -> (f64, f64) {
-    const LANES: usize = 4;
     let (mut sum, mut rest) = ((0.0, 0.0), values);
-    if values.len() >= 4 * LANES {
+    if values.len() >= LONG {
         let (mut highs, mut lows) = ([0.0; LANES], [0.0; LANES]);
         let (chunks, tail) = values.as_chunks::<LANES>();
         for chunk in chunks {
-            for ((high, low), value) in highs.iter_mut().zip(&mut lows).zip(chunk) {
-                let (sum, error) = two_sum(*high, *value);
-                (*high, *low) = (sum, *low + error);
-            }
+            add_lanes((&mut highs, &mut lows), chunk);
         }
         let all = highs.into_iter().zip(lows).fold(sum, plus);
         // Huge values that cancel each other in their order may overflow in a lane.
@@ -246,5 +281,35 @@ const fn score(selector: Selector, time: i64, rank: u64) -> Score {
         Selector::Max => (rank, !lateness),
         Selector::First => (!lateness, rank),
         Selector::Last => (lateness, rank),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn runs_that_are_added_side_by_side_have_the_bits_of_those_added_alone(
+            values in vec(prop_oneof![Just(0.0_f64), Just(-0.0_f64), -100.0_f64..100.0, -1e18_f64..1e18], 1..40),
+            (usual, others) in (1_usize..20, vec(prop::option::weighted(0.1, 1_usize..20), 0..14)),
+        ) {
+            let (mut runs, mut end) = (Vec::<Run>::new(), 0);
+            for (at, other) in others.into_iter().enumerate() {
+                let start = end;
+                end += other.unwrap_or(usual);
+                runs.push((at % 5, start..end));
+            }
+            let slots = Vec::<f64>::from_iter(values.into_iter().cycle().take(end));
+            let (mut sums, mut expected) = ([(0.0, 0.0); 5], [(0.0, 0.0); 5]);
+            add_floats(&mut sums, &slots, &runs);
+            for (cell, rows) in runs {
+                expected[cell] = plus(expected[cell], sum_of(&slots[rows]));
+            }
+            let bits = |(high, low): (f64, f64)| (high.to_bits(), low.to_bits());
+            prop_assert_eq!(sums.map(bits), expected.map(bits));
+        }
     }
 }
