@@ -100,7 +100,10 @@ impl Cells {
                 return *cell;
             }
         }
-        let (start, end) = grid.bounds(time);
+        let (start, end) = match known.last().filter(|_| is_last) {
+            Some(last) => grid.bounds_after(last.end, time),
+            None => grid.bounds(time),
+        };
         let new = Cell { start, end, at: self.len };
         if is_last {
             // Many groups have one window only.

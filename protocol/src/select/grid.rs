@@ -156,6 +156,15 @@ impl Grid {
         (fit(start, i64::MIN), fit(end, i64::MAX))
     }
 
+    /// Like [`Self::bounds`], for a time at or after the end of a known window. The next window needs no division.
+    #[inline]
+    pub(super) fn bounds_after(&self, end: i64, time: i64) -> (i64, i64) {
+        match end.checked_add_unsigned(self.every) {
+            Some(next) if time < next && self.zone.is_empty() => (end, next),
+            _ => self.bounds(time),
+        }
+    }
+
     /// Splits ascending times by window. Returns the start of each window that has times, and their positions.
     pub fn split<'a>(&'a self, times: &'a [i64]) -> impl Iterator<Item = (i64, Range<usize>)> + 'a {
         let mut row = 0;
