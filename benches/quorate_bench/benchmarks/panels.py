@@ -80,10 +80,15 @@ def many_series(trial: Trial) -> Run:
 
     text = f"SELECT mean(usage_user) FROM cpu WHERE {between(END - HOUR, END)} GROUP BY time(1m), region"
     by_region = windows(text, "avg(avg_over_time(cpu_usage_user[1m])) by (region)", END - HOUR, END, 60)
+    # These minutes lie deep within a block, whose values a finished shard must unpack up to there.
+    moment = START + seconds * 7 // 8
+    text = f"SELECT max(usage_user) FROM days WHERE {between(moment - 300, moment)} GROUP BY hostname"
+    short = windows(text, "max(max_over_time(days_usage_user[5m])) by (hostname)", moment - 300, moment, 300)
     questions = {
         "mean by region and minute, of 4,000 hosts over an hour": by_region,
         "one mean of 200 hosts, over six hours by 20 seconds": six_hours(""),
         "the same for each host": six_hours("hostname"),
+        "maximum of five minutes, for each of those hosts": short,
     }
     return {"panels": trial.costs(questions)} | ({} if trial.name.endswith("finished") else {"flood": flood(trial, hosts, later)})
 
