@@ -133,6 +133,7 @@ mod membership {
 mod metadata {
     mod expired_names;
     mod failover;
+    mod grown_groups;
     mod large_groups;
     mod many_fields;
     mod many_measurements;

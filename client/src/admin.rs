@@ -26,6 +26,7 @@ mod deletions;
 mod export;
 mod formats;
 mod grants;
+mod growth;
 mod hints;
 mod image;
 mod local;

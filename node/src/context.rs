@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod author;
 pub(crate) mod formats;
 mod group_end;
+pub(crate) mod growth;
 mod many_names;
 pub(crate) mod peer_health;
 mod propose;
@@ -57,6 +58,7 @@ pub(crate) struct Context {
     pub(crate) links: Arc<Links>,
     pub(crate) disk: DiskWatch,
     pub(crate) peer_health: peer_health::PeerHealth,
+    pub(crate) reported: growth::Reported,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,

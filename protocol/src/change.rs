@@ -15,6 +15,7 @@ use crate::{
     definition::{Cursor, Definition, Edit, LostAccess, Progress, QueryState},
     deletion::{Deletion, DeletionRequest},
     grant::{Access, GrantScope},
+    growth::GrownGroup,
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
     map::{ClusterMap, Field, ForgetStep, NewMove, Wish},
     restore::RestoreStep,
@@ -527,6 +528,38 @@ pub enum Change {
     Forget {
         /// The step.
         step: ForgetStep,
+    },
+    /// Lets the new groups of a policy grow while they stay small. That has an effect only while its group duration is seven
+    /// days, and ends when [`Self::AlterPolicy`] names one.
+    LetGroupsGrow {
+        /// The policy.
+        policy: PolicyId,
+    },
+    /// Makes groups of several weeks in a policy that grows. Any other policy stays as it is.
+    #[doc(hidden)]
+    CreateGrownGroups {
+        /// The policy.
+        policy: PolicyId,
+        /// The groups, at most [`MAX_NEW_GROUPS`] new ones.
+        groups: Vec<GrownGroup>,
+    },
+    /// Like [`Self::CreateDatabase`], but a new policy grows. The leader proposes it in the place of that.
+    #[doc(hidden)]
+    CreateGrowingDatabase {
+        /// Its name.
+        name: String,
+        /// Its first policy.
+        policy: PolicySpec,
+    },
+    /// Like [`Self::CreatePolicy`], but a new policy grows. The leader proposes it in the place of that.
+    #[doc(hidden)]
+    CreateGrowingPolicy {
+        /// The database's name.
+        database: String,
+        /// The policy.
+        policy: PolicySpec,
+        /// Whether it becomes the default one.
+        default: bool,
     },
 }
 

@@ -53,6 +53,16 @@ pub enum Definition {
     Marks(AccessMarks),
     /// The cluster has had only unfinished restores, and has revoked nothing since the first of them.
     StillNew,
+    /// A policy lets its small groups grow, or did so once. Clients before minor 7 do not get this.
+    #[doc(hidden)]
+    Growth {
+        /// The database.
+        database: DatabaseId,
+        /// The policy.
+        policy: PolicyId,
+        /// It is false once somebody has chosen a group duration.
+        is_wanted: bool,
+    },
 }
 
 /// Identifies a definition.
@@ -73,6 +83,9 @@ pub enum DefinitionKey {
     Marks(Holder),
     /// The note that the cluster is still new.
     StillNew,
+    /// The record of this policy's growth.
+    #[doc(hidden)]
+    Growth(PolicyId),
 }
 
 /// What the cluster knows of a certificate, so that an admin can revoke it by name and without the CA.
@@ -194,6 +207,7 @@ impl Definition {
             Self::Recovered(it) => DefinitionKey::Recovered(it.lost),
             Self::Marks(it) => DefinitionKey::Marks(it.holder.clone()),
             Self::StillNew => DefinitionKey::StillNew,
+            Self::Growth { policy, .. } => DefinitionKey::Growth(*policy),
         }
     }
 
@@ -208,7 +222,8 @@ impl Definition {
             | Self::StillNew => None,
             Self::Query(ContinuousQuery { database, .. })
             | Self::Subscription(Subscription { database, .. })
-            | Self::StatedCopies { database, .. } => Some(*database),
+            | Self::StatedCopies { database, .. }
+            | Self::Growth { database, .. } => Some(*database),
         }
     }
 
@@ -216,6 +231,13 @@ impl Definition {
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(self, Self::Recovered(_) | Self::Marks(_) | Self::StillNew)
+    }
+
+    /// Whether this is the record of a policy's growth.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_growth(&self) -> bool {
+        matches!(self, Self::Growth { .. })
     }
 
     /// The user, if this is one.

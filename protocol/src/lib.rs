@@ -26,6 +26,8 @@ pub mod deletion;
 mod find;
 pub mod frame;
 pub mod grant;
+#[doc(hidden)]
+pub mod growth;
 pub mod hash;
 pub mod hello;
 pub mod hlc;

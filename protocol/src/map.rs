@@ -494,7 +494,13 @@ impl Policy {
     /// group duration, clipped to the gap between the live groups.
     #[must_use]
     pub fn new_group_at(&self, time: i64) -> (i64, i64) {
-        let (start, end) = group_bounds(time, self.group_duration);
+        self.clip_to_gap(time, group_bounds(time, self.group_duration))
+    }
+
+    /// Clips bounds around `time`, which is in no live group, to the gap between the live groups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn clip_to_gap(&self, time: i64, (start, end): (i64, i64)) -> (i64, i64) {
         let behind = self.groups.partition_point(|group| group.start <= time);
         let before = behind.checked_sub(1).and_then(|at| self.groups.get(at));
         let start = before.map_or(start, |group| start.max(group.end));

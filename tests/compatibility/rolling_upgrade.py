@@ -33,6 +33,7 @@ NODES = ["n1", "n2", "n3"]
 # The protocol's minor versions that brought InfluxQL with deletions, users with continuous queries, drops in one policy, and
 # format 2 of shards.
 DELETIONS, USERS, POLICY_DROPS, SHARD_FORMAT = 3, 4, 5, 6
+GROWN_GROUPS = 7
 HOSTS, ROWS = 20, 20
 # The points of a shard that is finished before the last node is upgraded, and that nothing changes afterwards.
 ARCHIVE = "\n".join(f"old v={row}i {1_600_000_000 + row}000000000" for row in range(ROWS))
@@ -72,7 +73,9 @@ class Cluster:
     def attempt(self, release: Path, *words: str, text: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command."""
         env, limit = ENV | self.connect, PATIENCE + 30
-        return subprocess.run([release, *words], cwd=self.work, env=env, input=text, capture_output=True, text=True, timeout=limit, check=False)
+        return subprocess.run(
+            [release, *words], cwd=self.work, env=env, input=text, capture_output=True, text=True, timeout=limit, check=False
+        )
 
     def run(self, release: Path, *words: str, text: str = "") -> str:
         """Runs a command that must succeed, and returns its output."""
@@ -379,7 +382,8 @@ class Trial:
             self.check_metadata()
         self.check_replicas()
         self.check_query()
-        if self.minor < SHARD_FORMAT:
+        # The database that the new program has created lets its groups grow.
+        if self.minor < GROWN_GROUPS:
             self.check_no_way_back()
         else:
             self.check_way_back()

@@ -73,7 +73,8 @@ impl Scene {
         let mut scene = Self::empty(plan, seed).await;
         create_database(&scene.client, "metrics", copies).await;
         let long = "CREATE RETENTION POLICY long ON metrics DURATION INF";
-        scene.ql(&format!("{long} REPLICATION {copies}")).await;
+        // A policy that grows would keep a node from going back to an earlier version.
+        scene.ql(&format!("{long} REPLICATION {copies} SHARD DURATION 1w")).await;
         scene.add_gateway(0).await;
         scene
     }

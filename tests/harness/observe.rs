@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_client::{Client, DigestRange, Error, Query};
 use quorate_protocol::{
     change::{Change, PolicySpec},
+    growth::WEEK,
     id::NodeId,
     message::{NodeStatus, QueueStatus, RaftRole},
     point::text::write_line,
@@ -51,10 +52,11 @@ pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
         .await;
 }
 
-/// Makes a database whose default policy keeps everything, on so many nodes.
+/// Makes a database whose default policy keeps everything, on so many nodes. Its groups are weekly and do not grow, so their
+/// bounds are known, and a node can still go back to an earlier version.
 pub async fn create_database(client: &Client, name: &str, replication: u32) {
     let policy =
-        PolicySpec { name: "default".to_owned(), duration: 0, group_duration: 0, replication };
+        PolicySpec { name: "default".to_owned(), duration: 0, group_duration: WEEK, replication };
     let change = Change::CreateDatabase { name: name.to_owned(), policy };
     client.change(change).await.unwrap();
 }

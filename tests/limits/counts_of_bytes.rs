@@ -126,7 +126,8 @@ fn names_definitions_and_lines_have_their_stated_sizes() {
         wait_healthy(&client, &[ONE]).await;
         let after = admin.export_metadata(TIME_LIMIT).await.unwrap();
         assert!(after.databases == before.databases && after.definitions == before.definitions);
-        assert_eq!((after.definitions.len(), after.grants.len(), after.tokens.len()), (5, 1, 1));
+        // Two of the definitions say that the new policies grow.
+        assert_eq!((after.definitions.len(), after.grants.len(), after.tokens.len()), (7, 1, 1));
         assert_eq!(client.map().node(ONE).unwrap().zone, Some(text(64)));
         let stored = export(&client, "metrics", None).await.unwrap();
         assert!(BTreeSet::from_iter(stored.lines().map(str::to_owned)) == lines);

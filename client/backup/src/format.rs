@@ -7,11 +7,12 @@
 
 pub(crate) mod rows;
 
-use std::{fmt, path::Path};
+use std::{fmt, path::Path, sync::Arc};
 
 use quorate_protocol::{
     aggregate::Windows,
     cold::ColdSort,
+    definition::Definition,
     id::ShardId,
     map::{Database, Group, Policy},
     restore::Metadata,
@@ -67,6 +68,11 @@ impl Manifest {
     /// Its file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
+        let (growth, others): (Vec<_>, Vec<_>) = definitions.iter().partition(|it| it.is_growth());
+        if !growth.is_empty() {
+            // Version 0.1.5 cannot read these records, but skips what follows the last list. So it restores all the rest.
+            return seal_as(NEWEST, &(self, &self.lost, schemas, others, query_states, growth));
+        }
         if self.has_later_images || deletions.iter().any(|it| it.retired_bound().is_some()) {
             return seal_as(NEWEST, &(self, &self.lost, schemas, definitions, query_states));
         }
@@ -84,8 +90,11 @@ impl Manifest {
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
         let opened = open(file, path)?;
         if let (WITH_STATES | NEWEST, record) = opened {
-            let (manifest, lost, schemas, definitions, query_states): (Self, _, _, _, _) =
-                decode(record, path)?;
+            let (lists, rest): ((Self, _, _, Vec<Arc<Definition>>, _), _) = take(record, path)?;
+            let (manifest, lost, schemas, mut definitions, query_states) = lists;
+            if !rest.is_empty() {
+                definitions.extend(decode::<Vec<Arc<Definition>>>(rest, path)?);
+            }
             let metadata = Metadata { schemas, definitions, query_states, ..manifest.metadata };
             return Ok(Self { metadata, lost, ..manifest });
         }
@@ -314,6 +323,11 @@ fn open<'f>(file: &'f [u8], path: &Path) -> Result<(u32, &'f [u8]), Error> {
 }
 
 fn decode<T: DeserializeOwned>(record: &[u8], path: &Path) -> Result<T, Error> {
-    postcard::from_bytes(record)
+    take(record, path).map(|(value, _)| value)
+}
+
+/// The first value of a record, and the bytes behind it.
+fn take<'r, T: DeserializeOwned>(record: &'r [u8], path: &Path) -> Result<(T, &'r [u8]), Error> {
+    postcard::take_from_bytes(record)
         .map_err(|error| Error::damaged(path, format!("is malformed: {error}")))
 }

@@ -39,7 +39,8 @@ pub struct PolicyOptions {
     /// does [`Duration::MAX`].
     pub retention: Option<Duration>,
     /// The span of time of one shard group. The default depends on the retention, and is 7 days if points are kept for
-    /// ever. Shorter groups free their space sooner, but each costs files and metadata.
+    /// ever. Shorter groups free their space sooner, but each costs files and metadata. With the default of 7 days, a new
+    /// policy lets its groups grow to 13 weeks while they stay small.
     pub shard_duration: Option<Duration>,
     /// The number of copies of each shard, each on a different node. Default 3. A cluster with fewer nodes keeps fewer
     /// copies.

@@ -179,6 +179,12 @@ impl Admin<'_> {
                 self.change_metadata(Change::RestoreSchema { database, policy, fields }).await?;
             }
         }
+        for old in &source.policies {
+            let grows = metadata.definitions.iter().any(|it| it.growth_of(old) == Some(true));
+            let Some(policy) = same_policy(source, new, old.id).filter(|_| grows) else { continue };
+            // A cluster with nodes of an earlier version takes the grown groups, and makes ordinary ones from then on.
+            self.let_groups_grow(policy).await?;
+        }
         let groups = place(source, new, owners);
         self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
         let deletions = deletions_of(metadata, source, new);

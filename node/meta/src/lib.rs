@@ -114,7 +114,7 @@ pub use self::{
     removal_advice::if_gone_for_good,
     restoring::unfinished_restore,
     stall::Trouble,
-    state::{NearlyFull, Withdrawn, may_forget, with_wish, withdraw},
+    state::{NearlyFull, Withdrawn, may_forget, placed_owners, with_wish, withdraw},
     visibility::{limits, visible},
 };
 pub use self::{

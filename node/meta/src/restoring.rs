@@ -29,9 +29,12 @@ fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
         Change::Delete { request, .. } | Change::DeleteShared { request, .. } => {
             return Some(request.database);
         }
-        Change::CreateGroups { policy, .. } => of_policy(*policy)?,
+        Change::CreateGroups { policy, .. } | Change::CreateGrownGroups { policy, .. } => {
+            of_policy(*policy)?
+        }
         Change::DeleteGroup { group } => of_policy(map.group(*group)?.0.id)?,
         Change::CreatePolicy { database, .. }
+        | Change::CreateGrowingPolicy { database, .. }
         | Change::AlterPolicy { database, .. }
         | Change::DropPolicy { database, .. }
         | Change::SetDefaultPolicy { database, .. }

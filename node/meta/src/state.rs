@@ -13,6 +13,7 @@ mod fill;
 mod forgetting;
 mod grants;
 mod groups;
+mod growth;
 mod leave;
 mod lost_shards;
 mod marks;
@@ -44,6 +45,7 @@ use quorate_protocol::{
 
 pub use self::fill::NearlyFull;
 pub use self::forgetting::may_forget;
+pub use self::groups::placed_owners;
 pub use self::withdraw::{Withdrawn, withdraw};
 use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
 use super::command::Command;
@@ -202,6 +204,16 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::AllowManyMeasurements => {
             map.allows_many_measurements = true;
             Ok(Outcome::Done)
+        }
+        Change::LetGroupsGrow { policy } => growth::record(map, *policy, true),
+        Change::CreateGrownGroups { policy, groups } => {
+            growth::create_groups(map, index, *policy, groups)
+        }
+        Change::CreateGrowingDatabase { name, policy } => {
+            growth::create(map, |map| databases::create(map, name, policy))
+        }
+        Change::CreateGrowingPolicy { database, policy, default } => {
+            growth::create(map, |map| policies::create(map, database, policy, *default))
         }
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.

@@ -9,6 +9,7 @@ use quorate_protocol::{
     definition::{Checkpoint, Cursor, Definition, Edit, LostAccess, Runs, Turn},
     deletion::{Deletion, DeletionRequest, Predicate},
     grant::{Access, ClientGrants, GrantScope},
+    growth::GrownGroup,
     id::{
         ClusterId, DatabaseId, DeletionId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId,
         ShardId, Version,
@@ -289,6 +290,26 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),
         ("change-forget", Change::Forget { step: ForgetStep::Keep { fields: vec![FieldId(7)] } }),
+        ("change-let-groups-grow", Change::LetGroupsGrow { policy: PolicyId(7) }),
+        (
+            "change-create-grown-groups",
+            Change::CreateGrownGroups {
+                policy: PolicyId(1),
+                groups: vec![GrownGroup { time: 300, weeks_before: 0, weeks_after: 12 }],
+            },
+        ),
+        (
+            "change-create-growing-database",
+            Change::CreateGrowingDatabase { name: "d".to_owned(), policy: plain_policy() },
+        ),
+        (
+            "change-create-growing-policy",
+            Change::CreateGrowingPolicy {
+                database: "d".to_owned(),
+                policy: plain_policy(),
+                default: true,
+            },
+        ),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         (
             "change-delete-shared",
@@ -306,6 +327,10 @@ fn changes() -> Vec<(&'static str, Change)> {
             },
         ),
     ]
+}
+
+fn plain_policy() -> PolicySpec {
+    PolicySpec { name: "p".to_owned(), duration: 0, group_duration: 0, replication: 3 }
 }
 
 #[test]

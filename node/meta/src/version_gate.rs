@@ -15,6 +15,7 @@ use std::{
 
 use quorate_protocol::{
     change::Change,
+    growth::is_left_to_grow,
     id::NodeId,
     map::{ClusterMap, Node},
     restore::RestoreStep,
@@ -95,6 +96,21 @@ impl Gate {
             }
             Change::Restore { step: RestoreStep::Deletions { database, deletions } } => {
                 Change::RestoreSharedDeletions { database: *database, deletions: deletions.clone() }
+            }
+            // A repeated creation changes nothing, so it must not keep nodes of earlier versions out.
+            Change::CreateDatabase { name, policy }
+                if is_left_to_grow(policy) && map.database_named(name).is_none() =>
+            {
+                Change::CreateGrowingDatabase { name: name.clone(), policy: policy.clone() }
+            }
+            Change::CreatePolicy { database, policy, default }
+                if is_left_to_grow(policy)
+                    && map
+                        .database_named(database)
+                        .is_some_and(|it| it.policy_named(Some(&policy.name)).is_none()) =>
+            {
+                let (database, policy) = (database.clone(), policy.clone());
+                Change::CreateGrowingPolicy { database, policy, default: *default }
             }
             _ => return change,
         };

@@ -54,6 +54,9 @@ impl Context {
             {
                 self.check_all_answer(group).await?;
             }
+            if self.meta.leads().is_some() {
+                Box::pin(self.grow_before(&change, deadline)).await;
+            }
             let at_ns = self.time_for(&change)?;
             // A known leader may still be unusable: it may be this node, whose disk is full, or this node's log may not
             // have its address yet.

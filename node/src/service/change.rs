@@ -264,11 +264,15 @@ impl Core {
         {
             return Err(self.cx.failure(Code::Invalid, IsAuthority(serial).to_string()));
         }
+        let limit = self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         match change {
+            Change::CreateGrownGroups { groups, .. } => {
+                // The write of such a time is refused, and says why.
+                groups.retain(|group| group.time <= limit);
+                Ok(None)
+            }
             Change::CreateGroups { times, .. } => {
-                let limit =
-                    self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
-                let limit = i64::try_from(limit).unwrap_or(i64::MAX);
                 let Some(first) = take_future(times, limit) else { return Ok(None) };
                 let detail = format!("{first} ns; check the precision of the timestamps");
                 if times.is_empty() {

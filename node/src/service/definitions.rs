@@ -14,6 +14,7 @@ use quorate_protocol::{
     code::Code,
     definition::{Definition, DefinitionKey, Edit, PasswordHash, Runs, User},
     grant::Access,
+    growth,
     map::ClusterMap,
     message::{
         CheckPassword, DefinitionList, Failure, ListDefinitions, Notice, PasswordChecked, RaftRole,
@@ -40,9 +41,10 @@ impl Core {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot follows the index, which progress does not change.
         let map = self.map_with_renewals();
-        let list = Vec::from_iter(
+        let mut list = Vec::from_iter(
             map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)),
         );
+        list.retain(|it| peer.minor >= growth::MINOR || !it.is_growth());
         let mut runs = Runs::clone(&map.runs);
         runs.progress.retain(|it| {
             list.binary_search_by_key(&DefinitionKey::Job(it.id), |it| it.key()).is_ok()
@@ -135,6 +137,12 @@ fn visible(
             return Some(Arc::new(Definition::User(shared_part(map, user, who)?)));
         }
         other if other.is_for_nodes() => false,
+        // A client that may only write needs it to plan the groups of a load.
+        Definition::Growth { database, .. }
+            if who.permits(Role::Write) && allows(map, who, *database, Access::WRITE) =>
+        {
+            true
+        }
         Definition::Subscription(_) => who.permits(Role::Admin),
         other => who.permits(Role::Admin) || other.database().is_some_and(may_read),
     };

@@ -196,7 +196,9 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
         }
         (_, Propose::OP) => {
             let what = match Change::decode(&request.payload).map_err(FrameError::from)? {
-                Change::CreateGroups { policy, .. } => What::Policy(policy),
+                Change::CreateGroups { policy, .. } | Change::CreateGrownGroups { policy, .. } => {
+                    What::Policy(policy)
+                }
                 Change::RegisterFields { database, .. }
                 | Change::RegisterPolicyFields { database, .. } => What::Database(database),
                 _ => What::Everything,

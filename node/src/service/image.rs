@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    growth,
     id::ShardId,
     message::{
         BeginUpload, DescribeImage, Failure, IMAGE_PIECE, ImageDescribed, ImageInstalled,
@@ -218,7 +219,9 @@ impl Core {
         if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
             return Err(self.cx.failure(Code::Invalid, super::schemas::OTHER_TYPES));
         }
-        let metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
+        let mut metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
+        // An earlier client could not read these. Its backup is complete but for that choice.
+        metadata.definitions.retain(|it| minor >= growth::MINOR || !it.is_growth());
         let payload = postcard::to_allocvec(&(
             &metadata,
             &map.not_whole,

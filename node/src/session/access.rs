@@ -164,6 +164,11 @@ pub const CHANGES: &[Rule] = &[
     change(56, "RestoreSharedDeletions", Who::Nodes, Grant::None),
     change(57, "StayNew", ADMIN, Grant::None),
     change(58, "Forget", Who::Nodes, Grant::None),
+    change(59, "LetGroupsGrow", ADMIN, Grant::None),
+    // A load that knows its whole input asks for its groups in advance.
+    change(60, "CreateGrownGroups", WRITE, Grant::Database),
+    change(61, "CreateGrowingDatabase", Who::Nodes, Grant::None),
+    change(62, "CreateGrowingPolicy", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -185,6 +185,7 @@ pub(super) async fn open(
         links,
         disk: data.watch().clone(),
         peer_health: Default::default(),
+        reported: Default::default(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });

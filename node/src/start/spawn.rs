@@ -12,7 +12,7 @@ use crate::{
     },
     repair,
     service::{Core, forgetting, health::notices, moves, schemas, withdrawal},
-    tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
+    tasks::{self, checksums, grown_groups, large_groups, lifecycle, truncate, verify},
 };
 
 /// Starts everything that runs for as long as the node does.
@@ -56,6 +56,8 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(tasks::strays::run(Arc::clone(replicas), Arc::clone(membership)));
     cx.spawn(truncate::reopen(Arc::clone(cx)));
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
+    cx.spawn(grown_groups::collect_sizes(Arc::clone(cx), shards.clone()));
+    cx.spawn(grown_groups::end_outdated(Arc::clone(cx)));
     cx.spawn(moves::lead::run(Arc::clone(core)));
     cx.spawn(moves::inherit_drains::run(Arc::clone(core)));
     cx.spawn(moves::low_space::run(Arc::clone(core)));

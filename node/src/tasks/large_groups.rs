@@ -1,6 +1,8 @@
 //! Ends a shard group early when one of its shards has grown large, so that dense passes, repairs and moves handle
 //! pieces of bounded size. Later points get a new group, which covers the rest of the old group's time range.
 //!
+//! A group that has grown beyond a week ends at a much lower size, but not within its first seven days.
+//!
 //! The owners ask for the end, because they know the sizes. The leader refuses while a member that the group needs is silent.
 //!
 //! Invariant: the wanted end lies so far after the shard's latest point that the senders do not reach it before the
@@ -17,8 +19,9 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use super::grown_groups::first_ends;
 use crate::{
-    context::Context,
+    context::{Context, growth},
     shard::{ShardSize, ShardStore},
 };
 
@@ -60,21 +63,29 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
         timer.tick().await;
         let mut before = std::mem::take(&mut known);
         let is_large = |size: &ShardSize| size.bytes >= limit.max(size.series * BYTES_PER_SERIES);
-        for size in shards.sizes().into_iter().filter(is_large) {
+        let grown = first_ends(&cx.meta.map());
+        for size in shards.sizes() {
+            let has_outgrown =
+                growth::weight(&cx.config, size.bytes, size.series) >= growth::limit(&cx.config);
+            let earliest = match grown.get(&size.shard) {
+                _ if is_large(&size) => i64::MIN,
+                Some(first_end) if has_outgrown => *first_end,
+                _ => continue,
+            };
             let last = shards.progress(size.shard).last;
             let new = Large { last, latest: None, logged: false };
             let large =
                 known.entry(size.shard).or_insert(before.remove(&size.shard).unwrap_or(new));
             if std::mem::replace(&mut large.last, last) != last {
-                large.examine(&cx, &shards, size).await;
+                large.examine(&cx, &shards, size, earliest).await;
             }
         }
     }
 }
 
 impl Large {
-    /// Ends the group of a shard that is being written, if it can end.
-    async fn examine(&mut self, cx: &Context, shards: &ShardStore, size: ShardSize) {
+    /// Ends the group of a shard that is being written, if it can end. The end is not before `earliest`.
+    async fn examine(&mut self, cx: &Context, shards: &ShardStore, size: ShardSize, earliest: i64) {
         let Ok(Some(time)) = shards.latest(size.shard).await else { return };
         if self.latest.is_some_and(|latest| latest.time >= time) {
             return;
@@ -86,7 +97,7 @@ impl Large {
         let margin = margin(earlier, latest, longest_truncation(cx));
         let Some(at) = wanted_end(group, time, margin, cx.clocks.now()) else { return };
         let (shard, bytes) = (size.shard, size.bytes);
-        match end(cx, group, at).await {
+        match end(cx, group, at.max(earliest)).await {
             Ok(Some(end_ns)) => {
                 tracing::info!(group = %group.id, %shard, bytes, end_ns, "a large group ends early");
                 metrics::counter!("quorate_groups_ended_early_total").increment(1);

@@ -3,7 +3,7 @@
 //! Invariant: the answer for a released change never changes.
 
 use super::Change;
-use crate::{definition::LostAccess, deletion::Deletion, restore::RestoreStep};
+use crate::{definition::LostAccess, deletion::Deletion, growth, restore::RestoreStep};
 
 impl Change {
     /// The minor version of the protocol that this change came with. Members of an earlier one cannot
@@ -65,6 +65,10 @@ impl Change {
             Self::AllowManyFields => 5,
             Self::Forget { .. } => 6,
             Self::AllowManyMeasurements => 6,
+            Self::LetGroupsGrow { .. }
+            | Self::CreateGrownGroups { .. }
+            | Self::CreateGrowingDatabase { .. }
+            | Self::CreateGrowingPolicy { .. } => growth::MINOR,
         }
     }
 
@@ -76,6 +80,11 @@ impl Change {
             Self::Delete { request, .. } => request.minor(),
             Self::Restore { step: RestoreStep::Deletions { deletions, .. } } => {
                 deletions.iter().map(Deletion::minor).fold(self.minor(), u16::max)
+            }
+            Self::RestoreDefinitions { definitions }
+                if definitions.iter().any(|it| it.is_growth()) =>
+            {
+                growth::MINOR
             }
             _ => self.minor(),
         }

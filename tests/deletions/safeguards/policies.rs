@@ -38,7 +38,8 @@ async fn stored(client: &Client, database: &str) -> [String; 2] {
 /// Like [`start`], with a field `n` that has the same type, and so the same id, in two policies.
 async fn shared(seed: u64, skew_ms: i64) -> (Cluster, Client, Client) {
     let (cluster, admin, client) = start(seed, RAW, skew_ms).await;
-    ql(&admin, "CREATE RETENTION POLICY year ON db DURATION INF REPLICATION 3").await;
+    ql(&admin, "CREATE RETENTION POLICY year ON db DURATION INF REPLICATION 3 SHARD DURATION 1w")
+        .await;
     put(&admin, "db", "year", "m n=2i,k=2i 2").await;
     (cluster, admin, client)
 }

@@ -225,7 +225,8 @@ fn has_place(map: &ClusterMap, definition: &Definition) -> bool {
     let Some(database) = definition.database() else { return true };
     map.database(database).is_some_and(|database| match definition {
         Definition::Subscription(Subscription { policy, .. })
-        | Definition::StatedCopies { policy, .. } => database.policy(*policy).is_some(),
+        | Definition::StatedCopies { policy, .. }
+        | Definition::Growth { policy, .. } => database.policy(*policy).is_some(),
         _ => true,
     })
 }

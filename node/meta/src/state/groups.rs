@@ -31,9 +31,25 @@ pub(super) fn create(
     policy: PolicyId,
     times: &[i64],
 ) -> Result<Outcome, Refusal> {
-    let unknown = || refuse(Code::PolicyNotFound, "no such retention policy");
     let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
-    let missing = missing(known, times)?;
+    let ordinary = |time: &i64| (*time, placement::group_bounds(*time, known.group_duration));
+    let asked = Vec::from_iter(times.iter().map(ordinary));
+    create_within(map, index, policy, &asked)
+}
+
+fn unknown() -> Refusal {
+    refuse(Code::PolicyNotFound, "no such retention policy")
+}
+
+/// Makes sure that each time has a group. A new one gets the bounds beside its time, clipped to its neighbours.
+pub(super) fn create_within(
+    map: &mut ClusterMap,
+    index: u64,
+    policy: PolicyId,
+    asked: &[(i64, (i64, i64))],
+) -> Result<Outcome, Refusal> {
+    let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
+    let missing = missing(known, asked)?;
     if missing.is_empty() {
         return Ok(Outcome::Done);
     }
@@ -130,15 +146,15 @@ pub(super) fn prune(map: &mut ClusterMap, now_ns: u64, keep_ns: u64) -> Result<O
     Ok(Outcome::Done)
 }
 
-/// Bounds of the groups that are needed so that each time has one, in the order of `times`.
-fn missing(policy: &Policy, times: &[i64]) -> Result<Vec<(i64, i64)>, Refusal> {
+/// Bounds of the groups that are needed so that each time has one, in the order of the times.
+fn missing(policy: &Policy, asked: &[(i64, (i64, i64))]) -> Result<Vec<(i64, i64)>, Refusal> {
     let mut wanted: Vec<(i64, i64)> = Vec::new();
-    for time in times {
+    for (time, bounds) in asked {
         let inside = |(start, end): &(i64, i64)| start <= time && time < end;
         if policy.group_at(*time).is_some() || wanted.iter().any(inside) {
             continue;
         }
-        let bounds = clip(policy, &wanted, *time);
+        let bounds = clip(policy, &wanted, *time, *bounds);
         if !inside(&bounds) {
             return Err(refuse(
                 Code::Invalid,
@@ -156,9 +172,9 @@ fn missing(policy: &Policy, times: &[i64]) -> Result<Vec<(i64, i64)>, Refusal> {
     Ok(wanted)
 }
 
-/// The policy's bounds around `time`, clipped to the gap between existing and wanted groups.
-fn clip(policy: &Policy, wanted: &[(i64, i64)], time: i64) -> (i64, i64) {
-    let bounds = policy.new_group_at(time);
+/// Bounds around `time`, clipped to the gap between existing and wanted groups.
+fn clip(policy: &Policy, wanted: &[(i64, i64)], time: i64, bounds: (i64, i64)) -> (i64, i64) {
+    let bounds = policy.clip_to_gap(time, bounds);
     wanted.iter().fold(bounds, |(start, end), (other_start, other_end)| {
         if *other_start > time {
             (start, end.min(*other_start))
@@ -168,8 +184,10 @@ fn clip(policy: &Policy, wanted: &[(i64, i64)], time: i64) -> (i64, i64) {
     })
 }
 
-/// No node is drained or nearly full before a command of minor 3, so released members reach the same owners.
-fn placed_owners(map: &ClusterMap, replication: u32, index: u64) -> Vec<Vec<NodeId>> {
+/// The owners of each shard of a group that the command at `index` makes. No node is drained or nearly full before a command
+/// of minor 3, so released members reach the same owners.
+#[doc(hidden)]
+pub fn placed_owners(map: &ClusterMap, replication: u32, index: u64) -> Vec<Vec<NodeId>> {
     let takers = map.active_nodes().filter(|node| !map.is_draining(node.id));
     let takers = takers.map(|node| (node.id, node.zone.as_deref()));
     let (full, roomy): (Vec<_>, Vec<_>) = takers.partition(|(node, _)| map.is_nearly_full(*node));

@@ -14,7 +14,7 @@ use quorate_protocol::{
     placement,
 };
 
-use super::{Refusal, check_database_name, refuse, schemas, take_id, wishes};
+use super::{Refusal, check_database_name, growth, refuse, schemas, take_id, wishes};
 
 /// Name of a policy whose spec has none.
 const DEFAULT_POLICY: &str = "default";
@@ -101,6 +101,9 @@ pub(super) fn alter(
     policy.duration = spec.duration;
     policy.group_duration = spec.group_duration;
     policy.replication = spec.replication;
+    if change.group_duration.is_some_and(|chosen| chosen > 0) {
+        return growth::end(map, id);
+    }
     Ok(Outcome::Done)
 }
 

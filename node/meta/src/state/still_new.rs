@@ -28,6 +28,7 @@ pub(super) fn begin(map: &mut ClusterMap) -> Result<Outcome, Refusal> {
 pub(super) fn note(map: &mut ClusterMap, change: &Change) {
     let ends = match change {
         Change::CreateDatabase { .. }
+        | Change::CreateGrowingDatabase { .. }
         | Change::Restore { step: RestoreStep::Finish { .. } }
         | Change::RevokeToken { .. }
         | Change::Revoke { .. }

@@ -36,6 +36,9 @@ pub(crate) fn change(map: &ClusterMap, change: &Change) -> Option<String> {
         Change::AlterPolicy { database, name, change } => {
             format!("alter policy {database}.{name} ({})", settings(change))
         }
+        Change::LetGroupsGrow { policy: id } => {
+            format!("let the shard groups of policy {} grow", policy(map, *id))
+        }
         Change::DropPolicy { database, name } => format!("drop policy {database}.{name}"),
         Change::SetDefaultPolicy { database, name } => {
             format!("make policy {database}.{name} the default")

@@ -86,7 +86,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_groups_ended_early_total",
         Counter,
-        "Shard groups that this node ended early, because they were large or its disk was nearly full.",
+        "Shard groups that this node ended early, because they were large or too long, or its disk was nearly full.",
     ),
     (
         "quorate_hints_accepted_total",

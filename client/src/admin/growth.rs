@@ -1,0 +1,72 @@
+//! Tells which policies let their small groups grow, and makes the groups for a load whose whole history is known.
+//!
+//! Invariant: a load never depends on these groups. Without them its writes make ordinary ones.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_protocol::{
+    boxed,
+    change::{Change, MAX_NEW_GROUPS},
+    code::Code,
+    growth::{History, MINOR},
+    id::PolicyId,
+    map::Policy,
+};
+
+use super::{Admin, definitions::Definitions};
+use crate::error::Error;
+
+/// How long the nodes may take to say which policies grow.
+const ANSWER: Duration = Duration::from_secs(2);
+
+impl Admin<'_> {
+    /// Proposes [`Change::LetGroupsGrow`], and returns whether the cluster has taken it. It does not while a member runs an
+    /// earlier version.
+    ///
+    /// # Errors
+    /// As [`Self::change_metadata`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn let_groups_grow(self, policy: PolicyId) -> Result<bool, Error> {
+        if self.core.pool.up().iter().any(|it| it.welcome().minor < MINOR) {
+            return Ok(false);
+        }
+        match self.change_metadata(Change::LetGroupsGrow { policy }).await {
+            // An earlier node cannot even read the command.
+            Err(error) if matches!(error.code(), Code::Unsupported | Code::Malformed) => Ok(false),
+            taken => taken.map(|_| true),
+        }
+    }
+
+    /// For each policy that has ever let its groups grow, whether it still does. The result is empty if no node answers
+    /// in time, or if the node is of an earlier version.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn growth(self) -> BTreeMap<PolicyId, bool> {
+        let mut known = Definitions::default();
+        if let Err(error) = self.update_definitions(&mut known, ANSWER).await {
+            tracing::debug!(%error, "no node has said which policies grow");
+        }
+        let map = self.core.topology.map();
+        let of = |policy: &Policy| {
+            Some((policy.id, known.list.iter().find_map(|it| it.growth_of(policy))?))
+        };
+        map.policies().filter_map(of).collect()
+    }
+
+    /// Makes the groups for a load into a policy that [grows](Self::growth).
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn create_groups_for(self, policy: PolicyId, history: &History, now: i64) {
+        let map = self.core.topology.map();
+        let known = map.policies().find(|known| known.id == policy);
+        let planned = known.map(|known| history.plan(known, now)).unwrap_or_default();
+        for groups in planned.chunks(MAX_NEW_GROUPS) {
+            let change = Change::CreateGrownGroups { policy, groups: groups.to_vec() };
+            if let Err(error) = self.change_metadata(change).await {
+                tracing::debug!(%error, "the groups of a load could not be made in advance");
+                return;
+            }
+        }
+    }
+}

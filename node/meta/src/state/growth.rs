@@ -1,0 +1,59 @@
+//! Records which policies let their small groups grow, and makes such groups.
+//!
+//! Invariants: a policy gets its record only by a command of minor 7, so old logs have their old results. The record stays
+//! when somebody chooses a duration, because the groups that have grown must still end early.
+
+use quorate_protocol::{
+    change::Outcome,
+    definition::{Definition, DefinitionKey},
+    growth::GrownGroup,
+    id::PolicyId,
+    map::ClusterMap,
+};
+
+use super::{Refusal, groups, policies};
+
+/// Records whether the groups of a policy shall grow.
+pub(super) fn record(
+    map: &mut ClusterMap,
+    policy: PolicyId,
+    is_wanted: bool,
+) -> Result<Outcome, Refusal> {
+    let database = map.databases.iter().find(|it| it.policy(policy).is_some());
+    let database = database.ok_or_else(policies::no_policy)?.id;
+    map.define(Definition::Growth { database, policy, is_wanted });
+    Ok(Outcome::Done)
+}
+
+/// Somebody has chosen the group duration of this policy.
+pub(super) fn end(map: &mut ClusterMap, policy: PolicyId) -> Result<Outcome, Refusal> {
+    match map.definition(&DefinitionKey::Growth(policy)) {
+        Some(_) => record(map, policy, false),
+        None => Ok(Outcome::Done),
+    }
+}
+
+/// Applies a creation, and lets the policy grow if it is new.
+pub(super) fn create(
+    map: &mut ClusterMap,
+    creation: impl FnOnce(&mut ClusterMap) -> Result<Outcome, Refusal>,
+) -> Result<Outcome, Refusal> {
+    let id = map.next.policy;
+    let outcome = creation(map)?;
+    if map.next.policy > id {
+        record(map, PolicyId(id), true)?;
+    }
+    Ok(outcome)
+}
+
+/// Makes the groups by the policy as it is now, which may have changed since they were planned.
+pub(super) fn create_groups(
+    map: &mut ClusterMap,
+    index: u64,
+    policy: PolicyId,
+    wanted: &[GrownGroup],
+) -> Result<Outcome, Refusal> {
+    let Some(known) = map.growing_policy(policy) else { return Ok(Outcome::Done) };
+    let wanted = Vec::from_iter(wanted.iter().map(|it| (it.time, it.bounds(known))));
+    groups::create_within(map, index, policy, &wanted)
+}

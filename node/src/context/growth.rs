@@ -1,0 +1,195 @@
+//! Decides on the leader how many weeks a new group of a growing policy covers.
+//!
+//! The leader proposes the grown groups just before the command that asks for groups, which then makes the ordinary ones.
+//!
+//! Invariants: the decision uses only the sizes that were reported before, so it waits for no owner. A neighbour of unknown
+//! size counts as large. A failure here fails no write.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use quorate_protocol::{
+    change::{Change, MAX_NEW_GROUPS},
+    growth::{GrownGroup, MOST_WEEKS, WEEK, most_weeks},
+    id::{PolicyId, ShardId},
+    map::{Group, Policy},
+};
+use tokio::time::Instant;
+
+use super::Context;
+use crate::config::NodeConfig;
+
+/// The least weight of a series, which stands for its key and its index entries.
+const SERIES_BYTES: u64 = 256;
+
+/// The [`weight`] of each shard.
+pub(crate) type Weights = BTreeMap<ShardId, u64>;
+
+/// The weight at which a grown group ends early, 64 MiB by default. With 0, the leader lets no group grow.
+pub(crate) const fn limit(config: &NodeConfig) -> u64 {
+    config.large_shard_bytes / 64
+}
+
+/// The size of a shard for its growth, in bytes. An eighth of the allowed series weighs as much as the [`limit`], so that
+/// series which come and go do not fill a grown group where they would have fitted into weekly ones.
+pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
+    let share = (8 * limit(config)).checked_div(config.shard.max_series_per_database);
+    bytes.max(series.saturating_mul(share.unwrap_or(0).max(SERIES_BYTES)))
+}
+
+/// What the owners have last reported of the shards of growing policies. Only the leader collects that.
+#[derive(Default)]
+pub(crate) struct Reported(Mutex<Weights>);
+
+impl Reported {
+    pub(crate) fn replace(&self, weights: Weights) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = weights;
+    }
+
+    /// The weight of a group's heaviest shard, if all were reported.
+    fn of(&self, group: &Group) -> Option<u64> {
+        let weights = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        group.shards.iter().try_fold(0_u64, |most, shard| Some(most.max(*weights.get(&shard.id)?)))
+    }
+}
+
+impl Context {
+    /// Proposes the grown groups for the times that a change asks for. This node leads.
+    pub(super) async fn grow_before(&self, change: &Change, deadline: Instant) {
+        let asked: Vec<(PolicyId, Vec<i64>)> = match change {
+            Change::CreateGroups { policy, times } if times.len() <= MAX_NEW_GROUPS => {
+                vec![(*policy, times.clone())]
+            }
+            Change::PrecreateGroups { wanted } => {
+                wanted.iter().map(|(policy, time)| (*policy, vec![*time])).collect()
+            }
+            _ => return,
+        };
+        for (policy, times) in asked {
+            let groups = self.grown_groups(policy, &times);
+            if !groups.is_empty() {
+                let grown = Change::CreateGrownGroups { policy, groups };
+                // The change itself meets the same obstacle, and reports it.
+                if self.meta.propose_at(self.clocks.now(), grown, deadline).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    fn grown_groups(&self, policy: PolicyId, times: &[i64]) -> Vec<GrownGroup> {
+        let map = self.meta.map();
+        let Some(policy) = map.growing_policy(policy) else { return Vec::new() };
+        let now = i64::try_from(self.clocks.now()).unwrap_or(i64::MAX);
+        let limit = limit(&self.config);
+        times.iter().filter_map(|time| grown(policy, *time, now, &self.reported, limit)).collect()
+    }
+}
+
+/// The group for a time that has none, if it is to be longer than a week. It is twice as long as its neighbour, unless the
+/// rate of a group nearby would then fill more than half of the limit.
+fn grown(
+    policy: &Policy,
+    time: i64,
+    now: i64,
+    reported: &Reported,
+    limit: u64,
+) -> Option<GrownGroup> {
+    if policy.group_at(time).is_some() {
+        return None;
+    }
+    let (earlier, later) =
+        policy.groups.split_at(policy.groups.partition_point(|group| group.start <= time));
+    let is_near = |edge: i64| edge.abs_diff(time) < MOST_WEEKS * WEEK;
+    let before = earlier.last().filter(|group| is_near(group.end));
+    let after = later.first().filter(|group| is_near(group.start));
+    let span = |group: &Group| group.end.abs_diff(group.start);
+    let mut weeks = (span(before.or(after)?).saturating_mul(2) / WEEK).min(most_weeks(policy));
+    // A group that has not ended may only look small, so the last one that has ended counts too.
+    let ended = earlier.iter().rposition(|group| group.end <= now).unwrap_or(0);
+    let witnesses = if before.is_some() { &earlier[ended..] } else { &earlier[..0] };
+    for group in witnesses.iter().chain(after) {
+        // A group that has ended early may owe its weight to its last hour, so its mean rate says nothing.
+        let weight = reported.of(group).filter(|weight| *weight < limit / 4 * 3)?;
+        let fitting = u128::from(span(group)) * u128::from(limit / 2) / u128::from(weight.max(1));
+        weeks = weeks.min(u64::try_from(fitting / u128::from(WEEK)).unwrap_or(u64::MAX));
+    }
+    let more = weeks.checked_sub(1).filter(|more| *more > 0)?;
+    // The group grows away from its neighbour, which is the direction of the writes.
+    let (weeks_before, weeks_after) = if before.is_some() { (0, more) } else { (more, 0) };
+    Some(GrownGroup { time, weeks_before, weeks_after })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_protocol::{
+        id::{Epoch, GroupId},
+        map::Shard,
+    };
+
+    use super::*;
+
+    const LIMIT: u64 = 6_400;
+
+    /// The weeks before and after week 100, beside groups with their first week, their weeks and their weight.
+    fn weeks(groups: &[(i64, i64, Option<u64>)], now: i64) -> Option<(u64, u64)> {
+        let week = WEEK.cast_signed();
+        let (mut weights, mut known) = (Weights::new(), Vec::new());
+        for (&(first, weeks, weight), id) in groups.iter().zip(1..) {
+            weights.extend(weight.map(|weight| (ShardId(id), weight)));
+            let shards = vec![Shard { id: ShardId(id), epoch: Epoch(1), owners: Vec::new() }];
+            let (start, end) = (first * week, (first + weeks) * week);
+            known.push(Arc::new(Group { id: GroupId(id), start, end, shards, truncation: None }));
+        }
+        let policy = Policy {
+            id: PolicyId(1),
+            name: "p".to_owned(),
+            duration: 0,
+            group_duration: WEEK,
+            replication: 1,
+            groups: known,
+            deleted: Vec::new(),
+        };
+        let grown = grown(&policy, 100 * week, now * week, &Reported(Mutex::new(weights)), LIMIT);
+        grown.map(|it| (it.weeks_before, it.weeks_after))
+    }
+
+    #[test]
+    fn a_group_doubles_only_beside_groups_that_are_known_to_be_small() {
+        assert_eq!(weeks(&[], 100), None);
+        assert_eq!(weeks(&[(99, 1, None)], 100), None);
+        assert_eq!(weeks(&[(99, 1, Some(1_600))], 100), Some((0, 1)));
+        assert_eq!(weeks(&[(99, 1, Some(1_601))], 100), None);
+        assert_eq!(weeks(&[(92, 8, Some(0))], 100), Some((0, 12)));
+        assert_eq!(weeks(&[(92, 8, Some(3_200))], 100), Some((0, 7)));
+        assert_eq!(weeks(&[(92, 8, Some(4_800))], 100), None);
+        assert_eq!(weeks(&[(80, 7, Some(0))], 100), None, "too far away");
+        assert_eq!(weeks(&[(100, 1, Some(0))], 100), None, "it exists");
+    }
+
+    #[test]
+    fn a_backfill_grows_backwards_and_no_gap_beside_a_large_group_grows() {
+        assert_eq!(weeks(&[(101, 2, Some(0))], 200), Some((3, 0)));
+        assert_eq!(weeks(&[(99, 1, Some(0)), (105, 1, Some(0))], 200), Some((0, 1)));
+        assert_eq!(weeks(&[(99, 1, Some(0)), (105, 1, Some(LIMIT))], 200), None);
+    }
+
+    #[test]
+    fn the_forecasts_of_a_fleet_do_not_look_like_a_small_home() {
+        let groups = [(97, 1, Some(LIMIT)), (98, 1, Some(0)), (99, 1, Some(0))];
+        assert_eq!(weeks(&groups, 98), None);
+        assert_eq!(weeks(&groups, 99), Some((0, 1)));
+    }
+
+    #[test]
+    fn series_weigh_more_under_a_lower_limit() {
+        let mut config = NodeConfig::default();
+        assert_eq!((weight(&config, 9_000, 10), weight(&config, 0, 10)), (9_000, 2_560));
+        config.shard.max_series_per_database = 1_024;
+        assert_eq!(weight(&config, 0, 128), limit(&config));
+    }
+}

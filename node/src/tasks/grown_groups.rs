@@ -1,0 +1,197 @@
+//! The leader's work for growing policies: it collects the sizes of their shards, and ends the grown groups that no longer
+//! suit their policy or the cluster. [`super::large_groups`] ends those that become large.
+//!
+//! Invariants: no other node is asked about a shard of which the leader has a copy. No group is ended within its first seven
+//! days, so a policy never has more groups than it would have without growth.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_protocol::{
+    growth::{MARGIN, WEEK, allowed_end},
+    id::{GroupId, NodeId, ShardId},
+    map::{ClusterMap, Group, Policy},
+    message::{ShardState, Shards},
+    placement::group_bounds,
+    restore::Unfinished,
+};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::large_groups;
+use crate::{
+    context::{
+        Context,
+        growth::{Weights, weight},
+    },
+    meta::placed_owners,
+    shard::ShardStore,
+};
+
+/// Other nodes measure the files of all their shards for a report, so they are asked only in one of so many rounds.
+const REMOTE_ROUNDS: u64 = 12;
+/// How long a node may take for its report.
+const ANSWER: Duration = Duration::from_secs(2);
+
+/// Keeps the sizes current by which the leader lets groups grow.
+pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
+    let mut timer = interval(cx.config.housekeeping());
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut remote, mut round) = (Weights::new(), 0_u64);
+    loop {
+        timer.tick().await;
+        let mut wanted = reporters(&cx);
+        let own = wanted.remove(&cx.node).unwrap_or_default();
+        if wanted.is_empty() {
+            (remote, round) = (Weights::new(), 0);
+        } else {
+            if round.is_multiple_of(REMOTE_ROUNDS) {
+                let reports = wanted.into_iter().map(|(node, ids)| report(&cx, node, ids));
+                remote = join_all(reports).await.into_iter().flatten().flatten().collect();
+            }
+            round += 1;
+        }
+        let mut all = remote.clone();
+        if !own.is_empty() {
+            let sizes = shards.sizes().into_iter();
+            let sizes = sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series));
+            all.extend(weights(&cx, own, sizes));
+        }
+        cx.reported.replace(all);
+    }
+}
+
+/// The shards of growing policies by the owner whose size counts. There are none unless this node leads.
+fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
+    let (map, mut wanted) = (cx.meta.map(), BTreeMap::<NodeId, Vec<ShardId>>::new());
+    if cx.meta.leads().is_none() {
+        return wanted;
+    }
+    let growing = map.policies().filter(|policy| map.growth(policy) == Some(true));
+    for shard in growing.flat_map(|policy| &policy.groups).flat_map(|group| &group.shards) {
+        let owners = map.trusted(shard).filter(|owner| cx.is_up(*owner));
+        if let Some(owner) = owners.min_by_key(|owner| (*owner != cx.node, *owner)) {
+            wanted.entry(owner).or_default().push(shard.id);
+        }
+    }
+    wanted
+}
+
+/// The weights of these shards on another node, if it answers.
+async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weights> {
+    let (deadline, most) = (Instant::now() + ANSWER, cx.config.transport.max_message as usize);
+    let connection = cx.connection(node)?;
+    let (_, states) = connection.exchange(&Shards {}, Bytes::new(), deadline, most).await.ok()?;
+    let states: Vec<ShardState> = postcard::from_bytes(&states).ok()?;
+    let sizes = states.into_iter().map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series));
+    Some(weights(cx, shards, sizes))
+}
+
+/// The weights of these shards, from the bytes and series of all that their owner has. It has no files of an empty shard.
+fn weights(
+    cx: &Context,
+    shards: Vec<ShardId>,
+    sizes: impl Iterator<Item = (ShardId, u64, u64)>,
+) -> Weights {
+    let mut weights = Weights::from_iter(shards.into_iter().map(|shard| (shard, 0)));
+    for (shard, bytes, series) in sizes {
+        weights.entry(shard).and_modify(|known| *known = weight(&cx.config, bytes, series));
+    }
+    weights
+}
+
+/// Ends the grown groups that are too long for their policy by now, or that keep writes from the owners who should get them.
+pub(crate) async fn end_outdated(cx: Arc<Context>) {
+    let mut timer = interval(cx.config.housekeeping());
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged = None;
+    loop {
+        timer.tick().await;
+        if cx.meta.leads().is_none() {
+            continue;
+        }
+        let map = cx.meta.map();
+        for (id, at) in wanted_ends(&map, cx.clocks.now()) {
+            let Some((_, group)) = map.group(id) else { continue };
+            match large_groups::end(&cx, group, at).await {
+                Ok(Some(end_ns)) => {
+                    tracing::info!(group = %id, end_ns, "a grown group ends early, because its policy or the cluster has changed");
+                    metrics::counter!("quorate_groups_ended_early_total").increment(1);
+                }
+                Ok(None) => {}
+                Err(failure) => {
+                    if logged.replace(id) != Some(id) {
+                        tracing::warn!(group = %id, detail = failure.detail, "a grown group cannot end yet");
+                    }
+                    // A silent member holds up the other groups too.
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// The groups to end, each with the end to ask for.
+fn wanted_ends(map: &ClusterMap, now_ns: u64) -> Vec<(GroupId, i64)> {
+    let (now, mut ends) = (i64::try_from(now_ns).unwrap_or(i64::MAX), Vec::new());
+    // The groups of a restore must keep the bounds of the backup.
+    let databases = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
+    for policy in databases.flat_map(|database| &database.policies) {
+        let Some(grows) = map.growth(policy) else { continue };
+        let open = policy.groups.iter().rev().take_while(|group| group.end > now);
+        for group in open.filter(|it| is_grown(policy, it) && large_groups::may_end(it, now_ns)) {
+            let mut at = allowed_end(policy, grows, group, now);
+            // A weekly group would have kept its owners until then too.
+            let next_week = group_bounds(now.saturating_add(MARGIN), WEEK).1.max(first_end(group));
+            if next_week < at && has_outdated_owners(map, policy, group) {
+                at = next_week;
+            }
+            ends.extend((at < group.end).then_some((group.id, at)));
+        }
+    }
+    ends
+}
+
+/// Whether a group of a policy with a record of growth is longer than the ordinary ones.
+fn is_grown(policy: &Policy, group: &Group) -> bool {
+    group.end.abs_diff(group.start) > policy.group_duration.max(WEEK)
+}
+
+/// The earliest end of a grown group.
+const fn first_end(group: &Group) -> i64 {
+    group.start.saturating_add_unsigned(WEEK)
+}
+
+/// The earliest end of the group of each shard that has grown.
+pub(super) fn first_ends(map: &ClusterMap) -> BTreeMap<ShardId, i64> {
+    let mut ends = BTreeMap::new();
+    for policy in map.policies().filter(|policy| map.growth(policy).is_some()) {
+        for group in policy.groups.iter().filter(|group| is_grown(policy, group)) {
+            ends.extend(group.shards.iter().map(|shard| (shard.id, first_end(group))));
+        }
+    }
+    ends
+}
+
+/// Whether any new group would have another number of copies, or would use more nodes or more zones.
+fn has_outdated_owners(map: &ClusterMap, policy: &Policy, group: &Group) -> bool {
+    let shape = |shards: &[Vec<NodeId>]| {
+        // A node without a zone is a failure domain of its own.
+        let zone = |id: &NodeId| map.node(*id).and_then(|node| node.zone.as_deref()).ok_or(*id);
+        let zones = |owners: &Vec<NodeId>| BTreeSet::from_iter(owners.iter().map(zone)).len();
+        let nodes = BTreeSet::from_iter(shards.iter().flatten()).len();
+        (shards.iter().map(Vec::len).min(), nodes, shards.iter().map(zones).min())
+    };
+    let own = Vec::from_iter(group.shards.iter().map(|shard| shard.owners.clone()));
+    let (copies, nodes, zones) = shape(&own);
+    // With zones of unequal sizes, a placement depends on the node at which it begins.
+    (0..map.active_nodes().count() as u64).all(|offset| {
+        let (new_copies, new_nodes, new_zones) =
+            shape(&placed_owners(map, policy.replication, offset));
+        new_copies.is_some() && (new_copies != copies || new_nodes > nodes || new_zones > zones)
+    })
+}

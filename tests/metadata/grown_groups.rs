@@ -1,0 +1,169 @@
+//! Small shard groups grow, and end early when the load, the policy or the cluster changes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, admin::PolicyOptions};
+use quorate_protocol::{
+    definition::{Definition, Runs},
+    growth::{History, MINOR},
+    id::NodeId,
+    map::Policy,
+    message::{ListDefinitions, MetaExport},
+};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    limit::simulated,
+    load::EPOCH,
+    observe::{TIME_LIMIT, export, wait_healthy, wait_until},
+    ql::{put, ql},
+    raw::Raw,
+};
+use tokio::time::{Instant, sleep};
+
+/// Times are in seconds.
+const NS: i64 = 1_000_000_000;
+const DAY: i64 = 86_400;
+/// Days count from the Monday before the simulation begins, which it does late on day 1.
+const MONDAY: i64 = (EPOCH / NS / DAY - 1) * DAY;
+
+fn policy(client: &Client) -> Policy {
+    client.map().database_named("metrics").unwrap().policy_named(None).unwrap().clone()
+}
+
+/// The days on which each group begins and ends.
+fn days(client: &Client) -> Vec<(i64, i64)> {
+    let day = |time: i64| (time / NS - MONDAY).div_euclid(DAY);
+    policy(client).groups.iter().map(|group| (day(group.start), day(group.end))).collect()
+}
+
+/// Writes a point on each of these days, and lets the leader learn the sizes after each.
+async fn write_on(client: &Client, days: &[i64]) {
+    for day in days {
+        put(client, "autogen", &format!("m v=1 {}", MONDAY + day * DAY)).await.unwrap();
+        sleep(Duration::from_secs(6)).await;
+    }
+}
+
+async fn start(plan: Plan, seed: u64) -> (Cluster, Client) {
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let client = cluster.client().await;
+    ql(&client, "CREATE DATABASE metrics").await;
+    (cluster, client)
+}
+
+/// Makes the present group one of four weeks, from day -14 to day 14.
+async fn grow(client: &Client) {
+    write_on(client, &[-35, -28, -14]).await;
+    assert_eq!(days(client), [(-35, -28), (-28, -14), (-14, 14)]);
+}
+
+#[test]
+fn a_backfill_grows_backwards_and_is_clipped_to_its_neighbours() {
+    simulated(async {
+        let (cluster, client) = start(Plan::of(1), 8_901).await;
+        write_on(&client, &[-1, -8, -22, -350, -343, -378, -371, -364]).await;
+        let old = [(-385, -371), (-371, -350), (-350, -343), (-343, -329)];
+        assert_eq!(days(&client), [&old[..], &[(-49, -21), (-21, -7), (-7, 0)]].concat());
+        assert_eq!(export(&client, "metrics", None).await.unwrap().lines().count(), 8);
+
+        let mut history = History::default();
+        history.add((MONDAY - 400 * DAY) * NS, (MONDAY - 200 * DAY) * NS, 1);
+        client.admin().create_groups_for(policy(&client).id, &history, EPOCH).await;
+        let known = days(&client);
+        assert_eq!([known[0], known[5], known[6]], [(-406, -385), (-329, -238), (-238, -196)]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
+    for setting in ["DURATION 60d", "SHARD DURATION 7d"] {
+        simulated(async {
+            let (cluster, client) = start(Plan::of(1), 8_902).await;
+            grow(&client).await;
+            ql(&client, &format!("ALTER RETENTION POLICY autogen ON metrics {setting}")).await;
+            wait_until("the end", async || days(&client)[2] == (-14, 1)).await;
+            write_on(&client, &[2, 7]).await;
+            assert_eq!(days(&client)[3..], [(1, 7), (7, 14)]);
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn a_new_node_gets_writes_next_week_and_reports_its_sizes() {
+    simulated(async {
+        let (mut cluster, client) = start(Plan::of(1), 8_903).await;
+        let one = PolicyOptions::default().replication(1);
+        client.admin().alter_policy("metrics", "autogen", &one).await.unwrap();
+        grow(&client).await;
+        cluster.join().await;
+        wait_until("the end", async || days(&client)[2] == (-14, 7)).await;
+        write_on(&client, &[7]).await;
+        assert_eq!(policy(&client).groups[3].shards.len(), 2);
+        // The leader has only one of those shards.
+        sleep(Duration::from_secs(65)).await;
+        write_on(&client, &[49]).await;
+        assert_eq!(days(&client)[3..], [(7, 49), (49, 133)]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_group_that_nears_the_limit_of_series_ends_after_its_first_week() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| config.shard.max_series_per_database = 80);
+        let (cluster, client) = start(plan, 8_904).await;
+        write_on(&client, &[-7, 0]).await;
+        assert_eq!(days(&client), [(-7, 0), (0, 14)]);
+        for time in MONDAY + 1..MONDAY + 5 {
+            let lines = String::from_iter((0..10).map(|id| format!("m,id={id} v=1 {time}\n")));
+            put(&client, "autogen", &lines).await.unwrap();
+            cluster.node(NodeId(1)).fold().await;
+            sleep(Duration::from_secs(6)).await;
+        }
+        write_on(&client, &[7]).await;
+        assert_eq!(days(&client), [(-7, 0), (0, 7), (7, 14)]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn groups_grow_only_once_all_members_know_how_and_earlier_clients_are_not_told() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 8_905).await;
+        let (client, ids) = (cluster.client().await, cluster.ids());
+        for minor in [MINOR - 1, MINOR] {
+            cluster.stop(ids[2]).await;
+            cluster.set_minor(ids[2], minor);
+            cluster.restart(ids[2]).await;
+            wait_healthy(&client, &ids).await;
+            ql(&client, "CREATE DATABASE metrics").await;
+            write_on(&client, &[-49, -42]).await;
+            assert_eq!(days(&client), [(-49, -42), (-42, -35)]);
+            assert!(client.admin().growth().await.is_empty());
+            let is_taken = client.admin().let_groups_grow(policy(&client).id).await.unwrap();
+            assert_eq!(is_taken, minor == MINOR);
+        }
+        write_on(&client, &[-42, -35]).await;
+        assert_eq!(days(&client)[2], (-35, -21));
+
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let (map, mut exported) = (client.map(), Vec::new());
+        for minor in [MINOR - 1, MINOR] {
+            raw.set_minor(minor);
+            let (node, deadline) = (raw.connect(&map, ids[0]).await, Instant::now() + TIME_LIMIT);
+            let list = ListDefinitions { meta_index: map.index, edition: 0 };
+            let (_, list) = node.exchange(&list, Bytes::new(), deadline, 1 << 20).await.unwrap();
+            let (_, list): (Runs, Vec<Definition>) = postcard::from_bytes(&list).unwrap();
+            assert_eq!(list.iter().any(Definition::is_growth), minor == MINOR);
+            let all = MetaExport { meta_index: map.index };
+            let (_, all) = node.exchange(&all, Bytes::new(), deadline, 1 << 20).await.unwrap();
+            exported.push(all.len());
+        }
+        // The record has its variant, two ids and a flag.
+        assert_eq!(exported[0] + 4, exported[1]);
+        cluster.finish().await;
+    });
+}
