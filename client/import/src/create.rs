@@ -7,6 +7,7 @@ use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
     map::ClusterMap,
+    placement::default_group_duration,
 };
 
 use crate::{
@@ -17,7 +18,11 @@ use crate::{
 pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
-        let (map, policy) = (client.map(), policy.spec.clone());
+        let (map, mut policy) = (client.map(), policy.spec.clone());
+        // InfluxDB does not say whether somebody has chosen its default. Left open, the duration stays the same or grows.
+        if policy.group_duration == default_group_duration(policy.duration) {
+            policy.group_duration = 0;
+        }
         let change = match map.database_named(name) {
             None => Change::CreateDatabase { name: name.clone(), policy },
             Some(known) if known.policy_named(Some(&policy.name)).is_some() => continue,

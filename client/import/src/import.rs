@@ -18,6 +18,7 @@ use crate::{
     create::create,
     dry_run,
     error::Error,
+    groups,
     influx::Influx,
     listeners,
     options::{Event, ImportOptions, Phase},
@@ -219,6 +220,7 @@ impl Import {
         state: &Arc<State>,
     ) -> Result<Vec<Partial>, Error> {
         let (portions, mut partials) = self.count(tables).await?;
+        groups::create(&self.sides, &portions).await;
         partials.extend(self.copy(&portions, state).await?);
         let compared = self.compare(portions, Some(state)).await?;
         partials

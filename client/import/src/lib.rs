@@ -36,6 +36,7 @@ mod copy;
 mod create;
 mod dry_run;
 mod error;
+mod groups;
 mod import;
 mod influx;
 mod listeners;

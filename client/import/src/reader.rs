@@ -120,6 +120,11 @@ impl Part<'_> {
 }
 
 impl Reader {
+    /// The number of series in all shards.
+    pub(crate) const fn series(&self) -> usize {
+        self.series
+    }
+
     /// A reader for the series with these keys. `fields` has the types of each field.
     pub(crate) fn new<'a>(
         (database, source): (&str, String),

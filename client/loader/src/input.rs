@@ -62,6 +62,8 @@ pub(crate) struct Input {
     pub(crate) source: Box<dyn Read + Send>,
     /// The name for messages.
     pub(crate) name: String,
+    /// The path of a regular file, which can be read twice.
+    path: Option<PathBuf>,
     /// The size in raw bytes, if it is known.
     pub(crate) size: Option<u64>,
     /// The raw bytes that have been read.
@@ -91,17 +93,25 @@ impl Input {
         };
         let reading = reading.for_file(path);
         let content = reading.content()?;
-        let (source, name, size) = match source.0 {
-            Origin::Reader(name, reader) => (reader, name, None),
+        let (source, name, size, path) = match source.0 {
+            Origin::Reader(name, reader) => (reader, name, None, None),
             Origin::File(path) => {
                 let (file, size) = open_file(&path).map_err(|error| Error::read(&path, error))?;
-                (Box::new(file) as Box<dyn Read + Send>, path.display().to_string(), size)
+                // On some systems, a second handle of `/dev/stdin` would share the position of the first.
+                let again = size.filter(|_| !path.starts_with("/dev")).map(|_| path.clone());
+                (Box::new(file) as Box<dyn Read + Send>, path.display().to_string(), size, again)
             }
         };
         let (source, raw_bytes) = Decompressor::new(source);
         let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
         let (checkpoint, hash) = (Checkpoint::start(), Xxh3::new());
-        Ok(Self { source, name, size, raw_bytes, checkpoint, hash, reading, content })
+        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, content })
+    }
+
+    /// The same input once more, if it is a regular file whose load begins at its start.
+    pub(crate) fn reopen(&self) -> Option<Self> {
+        let path = self.path.as_ref().filter(|_| self.checkpoint.offset == 0)?;
+        Self::open(Source::file(path), &self.reading).ok()
     }
 
     /// Reads and verifies the text before a checkpoint, and finds out whether more text follows.

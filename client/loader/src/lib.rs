@@ -38,6 +38,7 @@ mod create;
 mod dry_run;
 mod error;
 mod event;
+mod history;
 mod input;
 mod loader;
 mod options;

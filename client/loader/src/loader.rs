@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use crate::{
     create::Creation,
     error::Error,
+    history,
     input::{Input, Source},
     options::LoadOptions,
     parse::contexts::Destination,
@@ -137,9 +138,25 @@ impl Loader {
                 measurements: fields.measurements.to_vec(),
                 ..Database::clone(&database)
             };
-            input.content.set_database(Some(&typed.into()));
-            input.content.set_destination(destination(&options, &database));
+            let typed = Arc::new(typed);
+            let aim = |input: &mut Input| {
+                input.content.set_database(Some(&typed));
+                input.content.set_destination(destination(&options, &database));
+            };
+            aim(&mut input);
             sender.start(Some(client));
+            let again = input.reopen();
+            if let Some(mut again) = again {
+                aim(&mut again);
+                let groups =
+                    history::create_groups(client, (&*database, policy), again, sender.parsing);
+                tokio::select! {
+                    () = groups => {}
+                    () = interrupter.0.notified() => {
+                        return Err(Error::Interrupted { line: sender.next_line() });
+                    }
+                }
+            }
             run(&mut sender, input, &interrupter.0).await
         };
         let ended = ended.await.and(sender.rejects.finish());

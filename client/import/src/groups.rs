@@ -1,0 +1,41 @@
+//! Gives a small history long shard groups before it is copied, in the policies that let them grow.
+//!
+//! Invariant: the counts of all measurements of a policy decide together, because they share its groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{
+    growth::{History, MOST_SERIES},
+    id::PolicyId,
+};
+
+use crate::{plan::Place, portions::Portion, tasks::Sides};
+
+/// What an import has for one policy.
+#[derive(Default)]
+struct Counted<'a> {
+    history: History,
+    measurements: BTreeSet<&'a str>,
+    series: usize,
+}
+
+/// Makes the groups for these portions.
+pub(crate) async fn create(sides: &Sides, portions: &[Portion]) {
+    let growth = sides.client.admin().growth().await;
+    let (map, mut policies) = (sides.client.map(), BTreeMap::<PolicyId, Counted<'_>>::new());
+    for Portion { table, span, values, .. } in portions {
+        let Place { database, policy, measurement } = &table.target;
+        let known = map.database_named(database).and_then(|it| it.policy_named(Some(policy)));
+        let Some(policy) = known.filter(|it| growth.get(&it.id) == Some(&true)) else { continue };
+        let counted = policies.entry(policy.id).or_default();
+        counted.history.add(span.first, span.last, *values);
+        if counted.measurements.insert(measurement) {
+            counted.series += table.reader.series();
+        }
+    }
+    policies.retain(|_, counted| counted.series <= MOST_SERIES);
+    let now = sides.options.now();
+    for (policy, counted) in &policies {
+        sides.client.admin().create_groups_for(*policy, &counted.history, now).await;
+    }
+}
