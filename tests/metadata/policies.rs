@@ -291,6 +291,21 @@ fn rp_makes_alters_and_drops_policies() {
         run(&["rp", "create", "m", "raw", "--retention", "3d"], 1, "alter it").await;
         run(&["rp", "create", "none", "raw"], 1, "db create").await;
         run(&["rp", "ls", "m"], 0, "raw").await;
+        for (duration, grows) in [("auto", true), ("7d", false), ("auto", true)] {
+            let says = format!(r#""groups_grow":{grows}"#);
+            run(&["rp", "alter", "m", "autogen", "--shard-duration", duration], 0, "").await;
+            run(&["db", "create", "m"], 0, "").await;
+            let listed = cluster.quorate(&["rp", "ls", "m", "--json"]).await.stdout;
+            assert!(listed.lines().next().unwrap().contains(&says), "{listed}");
+        }
+        run(&["rp", "ls", "m"], 0, " auto ").await;
+        // Three weeks of 2020 get one group, which the file's loader knows in advance.
+        let lines = "m v=1 1578268800\nm v=2 1579478400\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), lines).unwrap();
+        run(&["write", "m", file.path().to_str().unwrap(), "--precision", "s"], 0, "").await;
+        let longer = ["rp", "alter", "m", "autogen", "--retention", "100y"];
+        run(&longer, 0, "stay up to 21 days longer").await;
         run(&["rp", "alter", "m", "raw"], 2, "nothing to alter").await;
         run(&["rp", "alter", "m", "raw", "--retention", "30d", "--default"], 0, "altered").await;
         run(&["rp", "ls", "m", "--json"], 0, "2592000000000000").await;

@@ -2,12 +2,14 @@
 //!
 //! Invariant: after `create` has returned, writes to the database work through any node.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
 use quorate_client::Env;
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
+    id::PolicyId,
     map::Database,
-    placement::default_group_duration,
     restore::Unfinished,
 };
 use serde_json::json;
@@ -19,7 +21,7 @@ use super::{
     output::Output,
     rp,
     table::{Table, WIDTH},
-    time::{format_duration, format_retention, parse_positive, parse_retention},
+    time::{format_retention, parse_retention},
 };
 
 /// Name of the policy that `db create` makes.
@@ -59,8 +61,9 @@ pub(crate) struct Create {
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, value_name = "D", default_value = "0", value_parser = parse_retention)]
     retention: u64,
-    /// Time range of one shard [default: depends on the retention; 7d if points are kept forever]
-    #[arg(long, value_name = "D", value_parser = parse_positive)]
+    /// Time range of one shard [default: auto, which depends on the retention; 7d if points are kept forever,
+    /// and up to 13 weeks while shards stay small]
+    #[arg(long, value_name = "D", value_parser = rp::parse_shard_duration)]
     shard_duration: Option<u64>,
     #[command(flatten)]
     connect: Connect,
@@ -89,7 +92,7 @@ async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
     let policy = PolicySpec {
         name: FIRST_POLICY.to_owned(),
         duration: args.retention,
-        group_duration: args.shard_duration.unwrap_or(default_group_duration(args.retention)),
+        group_duration: args.shard_duration.unwrap_or(0),
         replication: args.replication,
     };
     let change = Change::CreateDatabase { name: args.name.clone(), policy };
@@ -131,6 +134,7 @@ async fn drop_database(args: Drop, env: Env) -> Result<(), Fail> {
 
 async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
+    let growth = client.admin().growth().await;
     let map = client.map();
     client.close().await;
     let mut out = Output::new();
@@ -141,7 +145,7 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
         Table::new(&header).with_max_width(if is_restoring { usize::MAX } else { WIDTH });
     for database in &map.databases {
         if connect.json {
-            out.json(&describe(database))?;
+            out.json(&describe(database, &growth))?;
             continue;
         }
         for policy in &database.policies {
@@ -151,7 +155,7 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
                 database.name.clone(),
                 format!("{}{default}", policy.name),
                 format_retention(policy.duration),
-                format_duration(policy.group_duration),
+                rp::shard_duration(policy, &growth),
                 policy.replication.to_string(),
                 shards.to_string(),
             ]);
@@ -163,8 +167,8 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-fn describe(database: &Database) -> serde_json::Value {
+fn describe(database: &Database, growth: &BTreeMap<PolicyId, bool>) -> serde_json::Value {
     let policies: Vec<_> =
-        database.policies.iter().map(|policy| rp::describe(database, policy)).collect();
+        database.policies.iter().map(|policy| rp::describe(database, policy, growth)).collect();
     json!({"id": database.id, "name": database.name, "policies": policies})
 }

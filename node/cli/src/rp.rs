@@ -8,10 +8,13 @@ mod groups;
 mod ls;
 mod truncate;
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::Change,
+    id::PolicyId,
     map::{ClusterMap, Database, Policy},
     name::shell_word,
 };
@@ -22,12 +25,14 @@ use super::{
     connect::{self, Connect, map_with},
     fail::Fail,
     output::Output,
+    time::{format_duration, parse_positive},
 };
 
 const EXAMPLES: &str = "\
 Examples:
   quorate rp create metrics raw --retention 2d --replication 2
   quorate rp alter metrics raw --retention 30d --shard-duration 7d
+  quorate rp alter home autogen --shard-duration auto          let small shard groups grow
   quorate rp alter metrics raw --default       make it the policy of writes that name none
   quorate rp alter metrics raw --replication 3 --existing      also copy the existing data
   quorate rp truncate metrics --rp raw         apply new settings a minute from now
@@ -65,14 +70,36 @@ pub(crate) async fn run(command: Rp, env: Env) -> Result<(), Fail> {
     }
 }
 
+/// The shard duration that leaves the choice to the cluster.
+const AUTO: &str = "auto";
+
+/// A shard duration in ns, or 0 for [`AUTO`].
+pub(crate) fn parse_shard_duration(text: &str) -> Result<u64, String> {
+    if text == AUTO { Ok(0) } else { parse_positive(text) }
+}
+
+fn grows(policy: &Policy, growth: &BTreeMap<PolicyId, bool>) -> bool {
+    growth.get(&policy.id) == Some(&true)
+}
+
+/// The shard duration of a policy as tables show it.
+pub(crate) fn shard_duration(policy: &Policy, growth: &BTreeMap<PolicyId, bool>) -> String {
+    if grows(policy, growth) { AUTO.to_owned() } else { format_duration(policy.group_duration) }
+}
+
 /// A policy as `--json` shows it; durations in ns, 0 for ever.
-pub(crate) fn describe(database: &Database, policy: &Policy) -> Value {
+pub(crate) fn describe(
+    database: &Database,
+    policy: &Policy,
+    growth: &BTreeMap<PolicyId, bool>,
+) -> Value {
     json!({
         "id": policy.id,
         "name": policy.name,
         "default": policy.id == database.default_policy,
         "retention_ns": policy.duration,
         "shard_duration_ns": policy.group_duration,
+        "groups_grow": grows(policy, growth),
         "replication": policy.replication,
         "shards": policy.groups.iter().map(|group| group.shards.len()).sum::<usize>(),
     })

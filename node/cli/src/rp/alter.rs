@@ -2,20 +2,25 @@
 //!
 //! Invariant: a shorter retention is always reported together with the data that it deletes.
 
+use std::sync::Arc;
+
 use clap::Args;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::{Change, PolicyChange},
+    growth::{WEEK, allowed_end},
     map::{Policy, Wish},
+    name::shell_word,
+    placement::default_group_duration,
 };
 
-use super::{make, policy, report};
+use super::{make, parse_shard_duration, policy, report};
 use crate::{
     connect::{Connect, map_with},
     deletion::{Sizes, delete},
     fail::Fail,
     node_ctl,
-    time::{format_duration, parse_positive, parse_retention},
+    time::{format_duration, format_time, parse_retention},
 };
 
 /// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
@@ -38,9 +43,9 @@ pub(crate) struct Alter {
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, alias = "duration", value_name = "D", value_parser = parse_retention)]
     retention: Option<u64>,
-    /// Time range of one shard, for new groups [default: unchanged, or shorter if the new retention is
-    /// shorter than that]
-    #[arg(long, value_name = "D", value_parser = parse_positive)]
+    /// Time range of one shard, for new groups; auto takes the default, and lets groups of 7d grow while they
+    /// stay small [default: unchanged, or shorter if the new retention is shorter than that]
+    #[arg(long, value_name = "D", value_parser = parse_shard_duration)]
     shard_duration: Option<u64>,
     /// Make it the default policy, for writes and queries that name none
     #[arg(long)]
@@ -97,12 +102,56 @@ async fn apply(
 ) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let old = policy(&map, &args.database, Some(&args.name))?;
-    let work = make(client, &args.database, changes);
+    let is_auto = args.shard_duration == Some(0);
+    let work = async {
+        // This comes first, so that its refusal leaves the policy as it was.
+        if is_auto && !client.admin().let_groups_grow(old.id).await? {
+            return Err(Fail::failed(
+                "groups can grow only when every node runs 0.1.6 or later; 'quorate status' shows the versions",
+            ));
+        }
+        make(client, &args.database, changes).await
+    };
     // A retention of 0 keeps points forever.
     let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
     let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
-    let new = Policy { duration, ..old.clone() };
-    delete(&effect(&new, &Sizes::ask(client).await, now_ns), args.yes, work).await
+    let group_duration = match args.shard_duration {
+        Some(0) => default_group_duration(duration),
+        chosen => chosen.unwrap_or(old.group_duration),
+    };
+    let mut new = Policy { duration, group_duration, ..old.clone() };
+    let grew = client.admin().growth().await.get(&old.id).copied();
+    let mut sooner = String::new();
+    if grew.is_some() || is_auto {
+        let grows = is_auto || grew == Some(true) && args.shard_duration.is_none();
+        sooner = end_grown_groups(&mut new, grows, &args.database, now_ns);
+    }
+    delete(&(effect(&new, &Sizes::ask(client).await, now_ns) + &sooner), args.yes, work).await
+}
+
+/// Gives the groups of a policy the ends that the leader will give them. If a grown group keeps points for longer than a weekly one
+/// would, the result says until when, and how to remove them sooner.
+fn end_grown_groups(policy: &mut Policy, grows: bool, database: &str, now_ns: u64) -> String {
+    let now = i64::try_from(now_ns).unwrap_or(i64::MAX);
+    let settings = policy.without_groups();
+    for group in &mut policy.groups {
+        let end = allowed_end(&settings, grows, group, now);
+        Arc::make_mut(group).end = end;
+    }
+    let horizon = now.saturating_sub_unsigned(policy.duration);
+    let lasting = || policy.groups.iter().filter(|group| group.end > horizon);
+    let longest = lasting().map(|group| group.end.abs_diff(group.start)).max().unwrap_or(0);
+    let Some(oldest) = lasting().next().filter(|_| longest > WEEK) else { return String::new() };
+    let days = longest.div_ceil(WEEK / 7);
+    let until = format_time(oldest.end.saturating_add_unsigned(policy.duration));
+    // Whole seconds keep the command short.
+    let to = format_time(horizon.saturating_sub(horizon.rem_euclid(1_000_000_000)));
+    format!(
+        "; grown groups expire whole, so points stay up to {days} days longer, and the oldest until {until}; \
+         'quorate delete {} --rp {} --to {to}' removes those beyond the retention now",
+        shell_word(database),
+        shell_word(&policy.name)
+    )
 }
 
 /// Describes the data that the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.

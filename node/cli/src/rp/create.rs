@@ -4,12 +4,8 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
-use super::change;
-use crate::{
-    connect::Connect,
-    fail::Fail,
-    time::{parse_positive, parse_retention},
-};
+use super::{change, parse_shard_duration};
+use crate::{connect::Connect, fail::Fail, time::parse_retention};
 
 /// Create a policy; succeeds if it exists with the same settings
 #[derive(Args, Debug)]
@@ -26,8 +22,9 @@ pub(crate) struct Create {
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, alias = "duration", value_name = "D", default_value = "0", value_parser = parse_retention)]
     retention: u64,
-    /// Time range of one shard [default: depends on the retention; 7d if points are kept forever]
-    #[arg(long, value_name = "D", value_parser = parse_positive)]
+    /// Time range of one shard [default: auto, which depends on the retention; 7d if points are kept forever,
+    /// and up to 13 weeks while shards stay small]
+    #[arg(long, value_name = "D", value_parser = parse_shard_duration)]
     shard_duration: Option<u64>,
     /// Make it the default policy, for writes and queries that name none
     #[arg(long)]

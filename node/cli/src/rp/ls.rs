@@ -3,13 +3,13 @@
 use clap::Args;
 use quorate_client::Env;
 
-use super::describe;
+use super::{describe, shard_duration};
 use crate::{
     connect::{Connect, database, map_with},
     fail::Fail,
     output::Output,
     table::Table,
-    time::{format_duration, format_retention},
+    time::format_retention,
 };
 
 /// List a database's policies
@@ -23,15 +23,17 @@ pub(crate) struct Ls {
 }
 
 pub(super) async fn run(args: Ls, env: Env) -> Result<(), Fail> {
-    let map =
-        args.connect.with(&env, async |client| map_with(client, &args.database).await).await?;
+    let read = args.connect.with(&env, async |client| {
+        Ok((map_with(client, &args.database).await?, client.admin().growth().await))
+    });
+    let (map, growth) = read.await?;
     let database = database(&map, &args.database)?;
     let mut out = Output::new();
     let header = ["name", "default", "retention", "shard duration", ">replication"];
     let mut table = Table::new(&header);
     for policy in &database.policies {
         if args.connect.json {
-            out.json(&describe(database, policy))?;
+            out.json(&describe(database, policy, &growth))?;
             continue;
         }
         let default = if policy.id == database.default_policy { "yes" } else { "no" };
@@ -39,7 +41,7 @@ pub(super) async fn run(args: Ls, env: Env) -> Result<(), Fail> {
             policy.name.clone(),
             default.to_owned(),
             format_retention(policy.duration),
-            format_duration(policy.group_duration),
+            shard_duration(policy, &growth),
             policy.replication.to_string(),
         ]);
     }
