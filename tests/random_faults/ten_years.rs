@@ -1,7 +1,8 @@
 //! A cluster ages by ten years, while all its clocks jump both ways, names come and go, jobs delete, and backups are made.
 //!
 //! The clocks move in confirmed steps. In each step they are also wrong for a while, which nobody confirms. The database
-//! `metrics` keeps its points for 30 days, and `home` keeps them for ever.
+//! `metrics` keeps its points for 30 days, and `home` keeps them for ever. In a second life, the load of `home` grows
+//! a thousandfold and shrinks again, and its shard groups follow.
 //!
 //! Invariant: after every event, each database holds exactly the values of the model.
 
@@ -57,7 +58,11 @@ struct Life {
 
 impl Life {
     async fn begin(nodes: u64, seed: u64) -> Self {
-        let plan = Plan::of(nodes).configured(|_, config| config.retention_check_s = 5);
+        let plan = Plan::of(nodes).configured(|_, config| {
+            config.retention_check_s = 5;
+            // A grown group then ends at 64 KiB, which 256 series weigh.
+            config.large_shard_bytes = 4 << 20;
+        });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         ql(&client, "CREATE DATABASE metrics WITH DURATION 30d; CREATE DATABASE home").await;
@@ -172,6 +177,48 @@ impl Life {
         }
     }
 
+    /// The start and the end of each group of `home`.
+    fn groups(&self) -> Vec<(i64, i64)> {
+        let map = self.client.map();
+        let policy = map.database_named("home").unwrap().policy_named(None).unwrap();
+        policy.groups.iter().map(|group| (group.start / NS, group.end / NS)).collect()
+    }
+
+    fn present_group(&self) -> (i64, i64) {
+        self.groups().into_iter().find(|(_, end)| self.today() < *end).unwrap()
+    }
+
+    /// Goes to a time, at which so many sensors report. Returns the start and the end of their group after that.
+    async fn report(&mut self, time: i64, sensors: usize) -> (i64, i64) {
+        self.age = time - EPOCH / NS;
+        self.set_clocks(0).await;
+        self.cluster.confirm_time().await;
+        let names = Vec::from_iter((0..sensors).map(|id| format!("meter,id={id}")));
+        let fields = Vec::from_iter(names.iter().map(|name| (name.as_str(), "v")));
+        self.put("home", time, &fields).await;
+        // An owner ends a group only after it has seen the latest time advance.
+        for second in (1..=3).filter(|_| sensors > 1) {
+            for node in self.cluster.ids() {
+                self.cluster.node(node).fold().await;
+            }
+            sleep(Duration::from_secs(6)).await;
+            self.put("home", time + second, &fields[..1]).await;
+        }
+        sleep(Duration::from_secs(6)).await;
+        self.present_group()
+    }
+
+    /// Reports into each of the next groups, until one ends after a time. Returns the whole weeks of each.
+    async fn report_until(&mut self, until: i64, sensors: usize) -> Vec<i64> {
+        let (mut end, mut weeks) = (self.present_group().1, Vec::new());
+        while end <= until {
+            let start;
+            (start, end) = self.report(end + HOUR, sensors).await;
+            weeks.push((end - start) / (7 * DAY));
+        }
+        weeks
+    }
+
     async fn back_up(&self) {
         backup(&self.client, self.backups.path(), &BackupOptions::default()).await.unwrap();
     }
@@ -233,6 +280,41 @@ async fn age(nodes: u64, seed: u64) {
     wait_healthy(&life.client, &life.cluster.ids()).await;
     wait_for("equal replicas", TIME_LIMIT, async || equal(&life.client).await).await;
     life.cluster.finish().await;
+}
+
+/// A home becomes a fleet in its fifth year, and a home again three weeks later.
+async fn swell(nodes: u64, seed: u64) {
+    let mut life = Life::begin(nodes, seed).await;
+    let born = life.today();
+    let doubled = |weeks: &[i64], first: &[i64]| {
+        weeks.starts_with(first) && weeks[first.len()..].iter().all(|weeks| *weeks == 13)
+    };
+    life.report(born + TO_NOON, 1).await;
+    let weeks = life.report_until(born + 4 * YEAR, 1).await;
+    assert!(doubled(&weeks, &[2, 4, 8, 13]), "{weeks:?}");
+
+    let thursday = life.present_group().0 + 17 * DAY;
+    let (_, end) = life.report(thursday, 1_000).await;
+    assert!(end < thursday + 2 * HOUR, "the group ends {} s later", end - thursday);
+    assert_eq!(life.report_until(thursday + 14 * DAY, 1_000).await, [0, 1, 1]);
+    life.check().await;
+
+    let weeks = life.report_until(born + 6 * YEAR, 1).await;
+    assert!(doubled(&weeks, &[1, 2, 4, 8, 13]), "{weeks:?}");
+    let groups = life.groups();
+    life.back_up().await;
+    life.restore().await;
+    assert_eq!(life.groups(), groups);
+    let weeks = life.report_until(born + 10 * YEAR, 1).await;
+    assert!(doubled(&weeks, &[13]), "{weeks:?}");
+    life.check().await;
+    life.cluster.finish().await;
+}
+
+#[test]
+fn groups_follow_a_load_that_grows_a_thousandfold_and_shrinks_again() {
+    simulated(swell(1, 8));
+    (0..soak_or(0, 2)).for_each(|seed| simulated(swell(3, seed)));
 }
 
 #[test]
