@@ -27,6 +27,7 @@ from .benchmarks import (
     small_machine,
     subscriptions,
     writes,
+    years,
 )
 from .harness.process import FailedError
 from .harness.setup import FLAGS, Setup
@@ -51,6 +52,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "queries": queries,
     "panels": panels,
     "shapes": shapes,
+    "years": years,
     "backups": backups,
     "moves": moves,
     "sick-node": sick_node,

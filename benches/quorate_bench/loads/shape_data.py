@@ -13,8 +13,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 WEEK = 7 * 86_400
-# A Monday whose shard group is over, in seconds.
-START = (int(time.time()) - 4 * 86_400) // WEEK * WEEK + 4 * 86_400 - 2 * WEEK
+# A Monday whose shard group is over, even if it has grown to 13 weeks. Times are in seconds.
+START = (int(time.time()) - 4 * 86_400) // WEEK * WEEK + 4 * 86_400 - 15 * WEEK
 
 
 @dataclass(frozen=True)

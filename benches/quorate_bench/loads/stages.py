@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 
 from ..harness.gateway import REMOTE_WRITE, Connection
-from ..harness.launcher import Cluster, System
+from ..harness.launcher import Cluster, Settings, System
 from ..harness.meter import disk_bytes, processor_seconds
 from ..harness.peers import InfluxDb, Peer
 from ..harness.process import wait_until
@@ -17,6 +17,7 @@ from .shape_data import Shape
 
 # With normal priorities, a busy machine does not starve compaction.
 PRIORITIES = {"shard.fold_nice": 0, "shard.merge_nice": 0}
+OPEN_INFLUX = {InfluxDb.SNAPSHOT: "8s", InfluxDb.COMPACTION: "24h"}
 
 
 @dataclass(frozen=True)
@@ -51,10 +52,27 @@ def settle(setup: Setup, system: System) -> int:
     return size(system)
 
 
+def open_settings(setup: Setup) -> Settings:
+    """The settings of a node that folds soon, and runs no dense pass."""
+    return {**setup.compaction(NEVER_MS, 1_500), **PRIORITIES}
+
+
+def finish(setup: Setup, system: System) -> Cost:
+    """Restarts an open server for its last compaction, and waits for that."""
+    if isinstance(system, Cluster):
+        system.restart(setup.compaction(500, 500))
+    elif isinstance(system, Peer):
+        system.restart(OPEN_INFLUX | {InfluxDb.COMPACTION: "3s"})
+    begun = processor_seconds(system.pids)
+    system.compact()
+    if isinstance(system, Cluster):
+        system.wait_finished()
+    return Cost(settle(setup, system), processor_seconds(system.pids) - begun)
+
+
 def load_and_finish(setup: Setup, name: str, shape: Shape) -> list[Cost]:
     """The costs of a new server until it is open, and from then until it is finished."""
-    influx = {InfluxDb.SNAPSHOT: "8s", InfluxDb.COMPACTION: "24h"}
-    with setup.system(name, {**setup.compaction(NEVER_MS, 1_500), **PRIORITIES}, influx) as system:
+    with setup.system(name, open_settings(setup), OPEN_INFLUX) as system:
         begun = processor_seconds(system.pids)
         for request in shape.requests:
             # Each request has a connection of its own, as those of separate senders have.
@@ -64,12 +82,4 @@ def load_and_finish(setup: Setup, name: str, shape: Shape) -> list[Cost]:
                 Connection(system.gateway).deliver(request, system.remote_write, REMOTE_WRITE)
         system.flush()
         opened = Cost(settle(setup, system), processor_seconds(system.pids) - begun)
-        if isinstance(system, Cluster):
-            system.restart(setup.compaction(500, 500))
-        elif isinstance(system, Peer):
-            system.restart(influx | {InfluxDb.COMPACTION: "3s"})
-        begun = processor_seconds(system.pids)
-        system.compact()
-        if isinstance(system, Cluster):
-            system.wait_finished()
-        return [opened, Cost(settle(setup, system), processor_seconds(system.pids) - begun)]
+        return [opened, finish(setup, system)]
