@@ -53,7 +53,7 @@ proptest! {
         prop_assert!((start..end).contains(&time));
         prop_assert_eq!([grid.bounds(start), grid.bounds(end - 1)], [(start, end); 2]);
         prop_assert_eq!((grid.bounds(start - 1).1, grid.bounds(end).0), (start, end));
-        for grid in [grid, Grid::new((minutes * MINUTE).cast_unsigned(), offset * MINUTE)] {
+        for grid in [grid.clone(), Grid::new((minutes * MINUTE).cast_unsigned(), offset * MINUTE)] {
             let end = grid.bounds(time).1;
             for later in [0, minutes * MINUTE - 1, minutes * MINUTE, distance.abs()].map(|it| end + it) {
                 prop_assert_eq!(grid.bounds_after(end, later), grid.bounds(later));
