@@ -139,6 +139,7 @@ fn the_tables_of_fields_are_what_the_types_say() {
     for (columns, known) in [
         (["structure", "fields"], types.structures()),
         (["variant", "fields"], types.variants("Change")),
+        (["definition", "fields"], types.variants("Definition")),
         (["edit", "fields"], types.variants("Edit")),
         (["change", "fields"], types.variants("MapChange")),
     ] {

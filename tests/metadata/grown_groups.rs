@@ -77,6 +77,20 @@ fn a_backfill_grows_backwards_and_is_clipped_to_its_neighbours() {
 }
 
 #[test]
+fn no_group_grows_where_none_could_end_early() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| config.large_shard_bytes = 0);
+        let (cluster, client) = start(plan, 8_906).await;
+        let mut history = History::default();
+        history.add((MONDAY - 100 * DAY) * NS, MONDAY * NS, 1);
+        client.admin().create_groups_for(policy(&client).id, &history, EPOCH).await;
+        write_on(&client, &[-14, -7]).await;
+        assert_eq!(days(&client), [(-14, -7), (-7, 0)]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
     for setting in ["DURATION 60d", "SHARD DURATION 7d"] {
         simulated(async {

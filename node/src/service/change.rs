@@ -270,6 +270,10 @@ impl Core {
             Change::CreateGrownGroups { groups, .. } => {
                 // The write of such a time is refused, and says why.
                 groups.retain(|group| group.time <= limit);
+                // Nothing would end such a group when it becomes large.
+                if self.cx.config.large_shard_bytes == 0 {
+                    groups.clear();
+                }
                 Ok(None)
             }
             Change::CreateGroups { times, .. } => {

@@ -17,10 +17,10 @@ use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
 
 mod exact;
-mod months;
-mod seeds;
 mod explained;
 mod forecasts;
+mod months;
+mod seeds;
 mod shared_chunks;
 
 const SECOND: i64 = 1_000_000_000;

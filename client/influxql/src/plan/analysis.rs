@@ -88,7 +88,12 @@ impl Plan {
             steps.push(match (*transform, self.windows) {
                 (Transform::Forecast(forecast), Some(windows)) => {
                     let count = forecast.count;
-                    self.budget.limits().check(Limit::Windows, count as u64)?;
+                    if self.budget.limits().check(Limit::Windows, count as u64).is_err() {
+                        refuse!(
+                            "holt_winters cannot forecast {count} windows, which exceeds {}",
+                            Limit::Windows.setting()
+                        );
+                    }
                     allowance.spend(count / WINDOWS_BY_COST)?;
                     allowance.spend(windows.cost(&times, count))?;
                     times = windows.widened(&times, count, true);

@@ -86,7 +86,9 @@ impl Windows {
         let every = match arguments.first() {
             Some(Expr::Duration(0)) => return Ok(inherited),
             Some(Expr::Duration(every @ 1..)) => *every,
-            _ => refuse!("time dimension must have a positive duration argument, as in time(1m)"),
+            _ => refuse!(
+                "time dimension must have a positive duration argument, as in time(1m) for minutes or time(1mo) for months"
+            ),
         };
         let offset = match arguments.get(1) {
             None => 0,
@@ -128,7 +130,7 @@ impl Windows {
     }
 
     /// Moves the start of a range back by so many windows, which a change of the clock makes longer or shorter. As in
-    /// InfluxDB, the start keeps its distance from the beginning of its window.
+    /// InfluxDB, the start keeps its distance from the beginning of its window. Months are read whole, because not all have that day.
     pub(super) fn earlier(self, start: i64, count: usize) -> i64 {
         let roughly = start.saturating_sub(self.every.saturating_mul(count as i64));
         if roughly == i64::MIN {
@@ -138,7 +140,7 @@ impl Windows {
         let own = grid.bounds(start);
         let (from, to) = (0..count).fold(own, |(from, _), _| grid.bounds(from.saturating_sub(1)));
         let inside = from.saturating_add_unsigned(start.abs_diff(own.0));
-        if inside < to { inside } else { from }
+        if inside < to && self.months.is_none() { inside } else { from }
     }
 
     /// Like [`Self::earlier`], but moves the end of a range forward.
@@ -151,7 +153,7 @@ impl Windows {
         let own = grid.bounds(end.saturating_sub(1));
         let (from, to) = (0..count).fold(own, |(_, to), _| grid.bounds(to));
         let inside = to.saturating_sub_unsigned(own.1.abs_diff(end));
-        if inside > from { inside } else { to }
+        if inside > from && self.months.is_none() { inside } else { to }
     }
 
     /// Refuses a range with too many windows. One without a start begins where the data can begin.

@@ -24,11 +24,15 @@ const UNITS: [(&str, u64); 9] = [
 pub(crate) enum DurationError {
     #[error("invalid duration")]
     Invalid,
+    #[error(
+        "invalid duration: months are written 1mo and years 1y, without smaller units, as in GROUP BY time(1mo) or time(1y, 3mo)"
+    )]
+    LikeCalendar,
     #[error("overflowed duration: choose a smaller duration or INF")]
     TooLong,
     #[error(
-        "invalid duration: months and years have no fixed length, so only GROUP BY time(1mo) and time(1y) take them; \
-         write days such as 30d or 365d, or compare time with a date such as '2024-01-01' (1m is a minute)"
+        "invalid duration: months and years have no fixed length, so they can only be the length of windows, as in GROUP BY time(1mo), \
+         or the offset of such windows; write days such as 30d or 365d, or compare time with a date such as '2024-01-01' (1m is a minute)"
     )]
     Calendar,
 }
@@ -54,6 +58,9 @@ pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
     }
     if months(text).is_some() {
         return Err(DurationError::Calendar);
+    }
+    if text.contains(['M', 'y', 'Y']) || text.contains("mo") {
+        return Err(DurationError::LikeCalendar);
     }
     let mut rest = text;
     let mut total = 0;

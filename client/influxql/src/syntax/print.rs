@@ -84,7 +84,7 @@ impl Display for Select {
 impl Display for Calendar {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self.months {
-            months if months.is_multiple_of(12) => write!(f, "time({}y", months / 12),
+            months @ 12.. if months.is_multiple_of(12) => write!(f, "time({}y", months / 12),
             months => write!(f, "time({months}mo"),
         }?;
         match self.offset {

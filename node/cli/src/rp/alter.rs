@@ -2,7 +2,7 @@
 //!
 //! Invariant: a shorter retention is always reported together with the data that it deletes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use quorate_client::{Client, Env};
@@ -22,6 +22,9 @@ use crate::{
     node_ctl,
     time::{format_duration, format_time, parse_retention},
 };
+
+/// How long the nodes may take to tell the time.
+const ANSWER: Duration = Duration::from_secs(5);
 
 /// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
 #[derive(Args, Debug)]
@@ -80,8 +83,7 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
             "nothing to alter: give --retention, --shard-duration, --replication or --default",
         ));
     }
-    let now_ns = env.clock.wall_ns();
-    args.connect.with(&env, async |client| apply(client, &args, changes, now_ns).await).await?;
+    args.connect.with(&env, async |client| apply(client, &args, changes).await).await?;
     report(&args.connect, &args.database, ("altered", &args.name))
 }
 
@@ -94,12 +96,7 @@ async fn recopy(client: &Client, args: &Alter, copies: u32) -> Result<(), Fail> 
     node_ctl::ask(client, wish, args.dry_run, args.connect.json, &done).await
 }
 
-async fn apply(
-    client: &Client,
-    args: &Alter,
-    changes: Vec<Change>,
-    now_ns: u64,
-) -> Result<(), Fail> {
+async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let old = policy(&map, &args.database, Some(&args.name))?;
     let is_auto = args.shard_duration == Some(0);
@@ -115,6 +112,9 @@ async fn apply(
     // A retention of 0 keeps points forever.
     let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
     let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
+    // This machine's clock may be wrong, and the deletion that the message names cannot be undone.
+    let trusted_ns = client.admin().trusted_time(ANSWER).await;
+    let now_ns = trusted_ns.unwrap_or_else(|| client.env().clock.wall_ns());
     let group_duration = match args.shard_duration {
         Some(0) => default_group_duration(duration),
         chosen => chosen.unwrap_or(old.group_duration),
@@ -122,7 +122,7 @@ async fn apply(
     let mut new = Policy { duration, group_duration, ..old.clone() };
     let grew = client.admin().growth().await.get(&old.id).copied();
     let mut sooner = String::new();
-    if grew.is_some() || is_auto {
+    if trusted_ns.is_some() && (grew.is_some() || is_auto) {
         let grows = is_auto || grew == Some(true) && args.shard_duration.is_none();
         sooner = end_grown_groups(&mut new, grows, &args.database, now_ns);
     }

@@ -40,6 +40,14 @@ async fn functions_use_the_real_length_of_each_month() {
         let (found, _) = values(&source, &format!("SELECT {select} {rest}")).await;
         assert_eq!(found, months(expected), "{select}");
     }
+    // The first change is that between whole months, on whichever day the range begins.
+    for day in ["01", "15", "28", "31"] {
+        let text = format!(
+            "SELECT difference(sum(v)) FROM m {}",
+            rest.replace("01-01", &format!("03-{day}"))
+        );
+        assert_eq!(values(&source, &text).await.0, [(YEAR + 60, 2.0)], "{day}");
+    }
     let (mut found, calls) =
         values(&source, &format!("SELECT sum(v) FROM m {rest} ORDER BY time DESC")).await;
     found.reverse();

@@ -163,6 +163,11 @@ impl Parser<'_, '_> {
                 };
                 return Ok((Fill::Previous, Some(Duration::from_nanos(ns.unsigned_abs()))));
             }
+            Some([_, Expr::Duration(_)]) => {
+                return Err(
+                    self.refuse("only fill(previous) takes a duration, as in fill(previous, 30d)")
+                );
+            }
             Some(_) => {
                 let text = "fill requires an argument, e.g.: 0, null, none, previous, linear";
                 return Err(self.refuse(text));
