@@ -211,7 +211,8 @@ fn a_start_before_the_release_makes_retention_wait_for_nothing() {
     // The simulated clocks begin before the release, so the right time of this test lies years ahead of them.
     const RIGHT: i64 = 3 * YEARS;
     simulated(async {
-        let mut scene = Scene::start(Plan::of(1), 7306).await;
+        let plan = Plan::of(1).configured(|_, it| it.future_limit_s = 365 * 86_400);
+        let mut scene = Scene::start(plan, 7306).await;
         scene.cluster.set_all_clocks(RIGHT);
         sleep(A_WHILE).await;
         scene.cluster.confirm_time().await;
@@ -223,9 +224,11 @@ fn a_start_before_the_release_makes_retention_wait_for_nothing() {
         scene.start_at(0).await;
         sleep(2 * A_WHILE).await;
         assert!(notices(&scene.client, "clock").await.contains("no data expires"));
+        // A sender with a right clock is not in the future, also if its point needs a new group.
+        scene.put(21).await;
         scene.cluster.set_all_clocks(RIGHT);
         sleep(A_WHILE).await;
-        assert_eq!((scene.notice().await, scene.points().await), (String::new(), 2));
+        assert_eq!((scene.notice().await, scene.points().await), (String::new(), 3));
         ql(&scene.client, "ALTER RETENTION POLICY raw ON metrics DURATION 7d").await;
         sleep(A_WHILE).await;
         assert_eq!(scene.points().await, 1);

@@ -99,6 +99,12 @@ impl Clocks {
         self.trust().as_ref().is_some_and(|(trust, _)| trust.is_unset(median_ns))
     }
 
+    /// Like [`Self::latest`], but clocks that have lost their setting give way to the time that was trusted before.
+    pub(crate) fn latest_known(&self) -> u64 {
+        let latest = self.latest();
+        self.trusted_up_to(u64::MAX).filter(|_| self.is_unset(latest)).unwrap_or(latest)
+    }
+
     /// For how long this node has run, in ns.
     pub(super) fn uptime_ns(&self) -> u64 {
         self.own.steady_ns().saturating_sub(self.trusted.started.1)

@@ -145,7 +145,7 @@ impl Replicas {
 
     /// The latest time that a point of a live write may have now.
     pub(super) fn future_limit(&self) -> i64 {
-        let limit = self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
+        let limit = self.cx.clocks.latest_known().saturating_add(self.cx.config.future_limit_ns());
         i64::try_from(limit).unwrap_or(i64::MAX)
     }
 

@@ -264,7 +264,7 @@ impl Core {
         {
             return Err(self.cx.failure(Code::Invalid, IsAuthority(serial).to_string()));
         }
-        let limit = self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
+        let limit = self.cx.clocks.latest_known().saturating_add(self.cx.config.future_limit_ns());
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         match change {
             Change::CreateGrownGroups { groups, .. } => {
