@@ -131,16 +131,14 @@ impl Splice {
         if from.iter().all(|column| column.is_some_and(|column| column.present.is_all())) {
             return Presence::all(self.len);
         }
-        let (mut words, mut to) = (vec![0; self.len.div_ceil(64)], 0);
+        let mut present = Presence::all(0);
         for (at, rows) in self.parts() {
-            let len = rows.len();
-            if let Some(column) = from[at] {
-                copy_bits(column.present.words(), rows, &mut words, to);
+            match from[at] {
+                Some(column) => present.extend(&column.present, rows),
+                None => rows.for_each(|_| present.push(false)),
             }
-            to += len;
         }
-        // The parts have exactly `len` rows, so the words always fit.
-        Presence::from_words(self.len, words).unwrap_or_default()
+        present
     }
 
     /// Concatenates the values of a column of this type. `from` is as for [`Self::presence`].
@@ -200,18 +198,6 @@ impl Splice {
     }
 }
 
-/// Copies a range of bits to the position `to` of words that are still clear there. Without `from`, all bits are set.
-#[inline]
-fn copy_bits(from: Option<&[u64]>, mut rows: Range<usize>, words: &mut [u64], mut to: usize) {
-    while rows.start < rows.end {
-        let (word, bit) = (rows.start / 64, rows.start % 64);
-        let count = (rows.end - rows.start).min(64 - bit.max(to % 64));
-        let bits = from.map_or(u64::MAX, |from| from[word] >> bit) & (u64::MAX >> (64 - count));
-        words[to / 64] |= bits << (to % 64);
-        (rows.start, to) = (rows.start + count, to + count);
-    }
-}
-
 /// The range from the first to the last wanted row of each source. Returns `None` if these ranges have more than twice
 /// the wanted rows.
 fn windows(
@@ -237,33 +223,5 @@ fn push_all<T: Clone>(to: &mut Vec<T>, from: &[T], range: Range<usize>) {
     match &from[range] {
         [only] => to.push(only.clone()),
         many => to.extend_from_slice(many),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn spliced_presence_has_the_bit_of_each_row(
-            bits in prop::collection::vec(any::<bool>(), 200),
-            parts in prop::collection::vec((0_u32..3, 0_usize..200, prop_oneof![0_usize..3, 0_usize..200]), 0..12),
-        ) {
-            let mut some = Presence::all(0);
-            bits.iter().for_each(|bit| some.push(*bit));
-            let column = |present| Column { present, ..Column::new(FieldId(1), Bytes::new(), FieldType::Float) };
-            let (some, all) = (column(some), column(Presence::all(200)));
-            let from = [Some(&some), Some(&all), None];
-            let parts = Vec::from_iter(parts.into_iter().map(|(at, start, len)| (at, start..(start + len).min(200))));
-            let splice = Splice::new(parts, from.len());
-            let mut expected = Presence::all(0);
-            for (at, rows) in splice.parts() {
-                rows.for_each(|row| expected.push(from[at].is_some_and(|it| it.present.get(row))));
-            }
-            prop_assert_eq!(splice.presence(&from), expected);
-        }
     }
 }

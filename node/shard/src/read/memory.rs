@@ -13,7 +13,7 @@ use quorate_memory::{Counter, Purpose, Share, can_allocate};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
 use super::{admission::Seats, selections::Selections};
-use crate::{Config, Inner, ShardStore, format::block::LastTimes};
+use crate::{Config, Inner, ShardStore};
 
 /// The memory of a store that is used without a node.
 const DEFAULT_BYTES: usize = 1 << 30;
@@ -53,12 +53,6 @@ impl ReadMemory {
     /// A lease that is still empty.
     pub(super) fn lease(&self) -> Lease {
         Lease { share: self.spare.share(), is_overdrawn: false }
-    }
-
-    /// A cache of decoded times that leases spare memory as it grows.
-    pub(super) fn last_times(&self) -> LastTimes {
-        let mut lease = self.lease();
-        LastTimes::with_room(move |bytes| lease.cover(bytes))
     }
 
     /// The memory that a read with pages of this size cannot do without, apart from its condition and its answers.

@@ -53,7 +53,7 @@ pub(super) struct Decoded {
 impl Decoded {
     pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, scope: &Scope) -> Self {
         let (cache, kept) = (Cache::new(cache_bytes, memory.lease()), BTreeMap::new());
-        let (rows, times) = ((!scope.needs_versions).then(|| scope.rows()), memory.last_times());
+        let (rows, times) = ((!scope.needs_versions).then(|| scope.rows()), LastTimes::default());
         Self { cache, kept, rows, times, windows: memory.lease(), largest: 0 }
     }
 

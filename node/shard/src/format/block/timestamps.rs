@@ -39,46 +39,17 @@ pub(super) fn encode(
     }
 }
 
-/// The most lists of times that a reader keeps beside the last one.
-const EARLIER: usize = 7;
-
-/// Says whether the earlier lists may grow to so many bytes.
-type Room = dyn FnMut(usize) -> bool + Send + Sync;
-
-/// The decoded times of a block.
+/// The times of the block that a reader has decoded last. Series that are sampled together have the same times, so the
+/// next block of the run often has the same section.
 #[derive(Default)]
-struct List {
+pub(crate) struct LastTimes {
     section: Vec<u8>,
     /// The row at which each series ends.
     ends: Vec<u32>,
     decoded: (Vec<i64>, bool),
 }
 
-impl List {
-    fn bytes(&self) -> usize {
-        self.section.len() + size_of_val(self.decoded.0.as_slice())
-    }
-}
-
-/// The times of the blocks that a reader has decoded last. Series that are sampled together have the same times, so the
-/// next block of the run often has the same section. If each series has several blocks, their sections come in turn.
-#[derive(Default)]
-pub(crate) struct LastTimes {
-    last: List,
-    /// Lists of blocks of one series, with the least recently used one first.
-    earlier: Vec<List>,
-    /// Without this, only the last list is kept.
-    room: Option<Box<Room>>,
-    /// The most bytes that `room` has allowed.
-    allowed: usize,
-}
-
 impl LastTimes {
-    /// Keeps earlier lists too, as far as `room` allows their bytes.
-    pub(crate) fn with_room(room: impl FnMut(usize) -> bool + Send + Sync + 'static) -> Self {
-        Self { room: Some(Box::new(room)), ..Self::default() }
-    }
-
     /// Like [`decode`].
     pub(super) fn decode(
         &mut self,
@@ -86,41 +57,17 @@ impl LastTimes {
         spans: &[Span],
         rows: usize,
     ) -> Result<(&[i64], bool), BlockError> {
-        let ends = || spans.iter().map(|span| span.rows.end);
-        let fits = |list: &List| list.section == section && ends().eq(list.ends.iter().copied());
-        if !fits(&self.last) {
-            let list = match self.earlier.iter().position(fits) {
-                Some(at) => self.earlier.remove(at),
-                None => {
-                    let decoded = decode(section, spans, rows)?;
-                    List { section: section.to_vec(), ends: ends().collect(), decoded }
-                }
-            };
-            let before = std::mem::replace(&mut self.last, list);
-            self.keep(before);
+        let ends = spans.iter().map(|span| span.rows.end);
+        if self.section != section || !ends.clone().eq(self.ends.iter().copied()) {
+            let decoded = decode(section, spans, rows)?;
+            *self = Self { section: section.to_vec(), ends: ends.collect(), decoded };
         }
-        Ok((&self.last.decoded.0, self.last.decoded.1))
+        Ok((&self.decoded.0, self.decoded.1))
     }
 
-    /// Adds a list to the earlier ones, in place of the oldest if there is no room.
-    fn keep(&mut self, list: List) {
-        let Some(room) = self.room.as_mut().filter(|_| list.ends.len() == 1) else { return };
-        if self.earlier.len() == EARLIER {
-            self.earlier.remove(0);
-        }
-        self.earlier.push(list);
-        let mut bytes: usize = self.earlier.iter().map(List::bytes).sum();
-        if bytes > self.allowed && room(bytes) {
-            self.allowed = bytes;
-        }
-        while bytes > self.allowed {
-            bytes -= self.earlier.remove(0).bytes();
-        }
-    }
-
-    /// The time of the last block's first row.
+    /// The time of the block's first row.
     pub(crate) fn first(&self) -> Option<i64> {
-        self.last.decoded.0.first().copied()
+        self.decoded.0.first().copied()
     }
 }
 
@@ -155,26 +102,6 @@ pub(super) fn decode(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn lists_that_come_in_turn_are_decoded_once_if_they_have_room() {
-        let spans = [Span { series: 1, rows: 0..100 }];
-        let blocks = [0, 1, 2].map(|block: i64| {
-            let times = Vec::from_iter((0..100).map(|row| 1_000 * block + 10 * row));
-            let mut section = Vec::new();
-            encode(&mut section, &times, &spans, (Density::Cheap, 1), &mut Vec::new());
-            (section, times)
-        });
-        for (room, kept) in [(0, 0), (1_200, 1), (1 << 20, 2)] {
-            let mut last = LastTimes::with_room(move |bytes| bytes <= room);
-            for (section, times) in blocks.iter().cycle().take(7) {
-                assert_eq!(last.decode(section, &spans, 100).unwrap().0, times.as_slice());
-                assert_eq!(last.first(), Some(times[0]));
-            }
-            // A list that was decoded again would be there twice.
-            assert_eq!(last.earlier.len(), kept, "{room}");
-        }
-    }
 
     #[test]
     fn regular_times_of_an_open_shard_are_compressed_only_beside_few_values() {
