@@ -2,7 +2,7 @@
 //! how many they are.
 //!
 //! Invariant: a node refuses all points that came together because of one, so what is stored here beside a bad point was
-//! sent again without it. Requests whose points share batches and those with batches of their own are both sent.
+//! sent again without it. Small requests and large ones are both sent, because they take different paths.
 
 use std::{collections::BTreeSet, net::SocketAddr, slice, time::SystemTime};
 
@@ -91,7 +91,7 @@ fn a_series_beyond_the_limit_costs_no_known_one_its_points() {
         let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
         let mut stored = fill(gateway.addr()).await;
         let known = stored.len();
-        // Few points share batches with others, many do not.
+        // Few points take the path of small requests, many do not.
         for (first, count) in [(10_000, 6), (20_000, 1_000)] {
             let good = (first..first + count).map(|n| point(n % known, n));
             let mut lines: Vec<String> = good.collect();
