@@ -95,6 +95,27 @@ fn another_cluster_and_another_node_are_told_apart() {
 }
 
 #[test]
+fn a_client_follows_a_recovery_within_one_dial_and_a_node_does_not() {
+    simulate(33, async |net| {
+        let lost = ClusterId(0x0123_4567_89ab_cdef << 64);
+        let recovered = lost.successor(1_800_000_000, 7);
+        let addr = on(1).to_string();
+        let _node = Node::of_cluster(&net.env(host(1)), on(1), recovered);
+
+        let client = sim_dialer(&net);
+        client.set_local(Local { cluster: lost, node: NodeId(0), ..Local::default() });
+        let connection = client.dial(&addr, NodeId(1)).await.unwrap();
+        assert_eq!(connection.welcome().cluster, recovered);
+
+        let peer =
+            dialer_with(&net.env(host(3)), node_credentials("n3"), TransportConfig::default());
+        peer.set_local(Local { cluster: lost, node: NodeId(3), ..Local::default() });
+        let error = peer.dial(&addr, NodeId(1)).await.unwrap_err();
+        assert!(error.to_string().contains("was recovered as that one"), "{error}");
+    });
+}
+
+#[test]
 fn nobody_there_is_said_in_time() {
     simulate(32, async |net| {
         let dialer = sim_dialer(&net);

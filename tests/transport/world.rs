@@ -246,6 +246,13 @@ impl Node {
         Self::greeting(env, addr, greeting, node_credentials("n1"), config, limits)
     }
 
+    /// A node of another cluster than [`CLUSTER`].
+    pub fn of_cluster(env: &Env, addr: SocketAddr, cluster: ClusterId) -> Self {
+        let greeting = Greeting { cluster, node: NodeId(1), ..Greeting::default() };
+        let (config, limits) = (TransportConfig::default(), LimitsConfig::default());
+        Self::greeting(env, addr, greeting, node_credentials("n1"), config, limits)
+    }
+
     fn greeting(
         env: &Env,
         addr: SocketAddr,

@@ -319,7 +319,14 @@ impl Dialer {
                 detail: "this side is shutting down".into(),
             });
         }
-        self.try_addresses(addr, (expect, name)).await
+        loop {
+            let cluster = self.local().cluster;
+            match self.try_addresses(addr, (expect, name)).await {
+                // This side has followed a recovery since its `Hello`, so the refusal is out of date.
+                Err(ConnectError::WrongCluster { .. }) if self.local().cluster != cluster => {}
+                ended => return ended,
+            }
+        }
     }
 
     /// The shortest time in which any node has answered a dial, or zero before the first answer.
