@@ -19,6 +19,8 @@ use mimalloc::MiMalloc;
 
 /// The largest block that comes from mimalloc.
 const SMALL_BYTES: usize = 1 << 10;
+/// Every block of mimalloc has this alignment. Asking for it takes a slower path, which often takes a larger block.
+const ALWAYS_ALIGNED: usize = size_of::<usize>();
 /// How long a thread for blocking work waits for more. Tokio gives jobs to these threads in turn, so with a longer wait the
 /// few jobs of an idle node would keep all threads of the last burst, and their memory.
 pub(crate) const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(500);
@@ -42,7 +44,15 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe { if is_small(layout) { MiMalloc.alloc(layout) } else { System.alloc(layout) } }
+        unsafe {
+            if !is_small(layout) {
+                System.alloc(layout)
+            } else if layout.align() <= ALWAYS_ALIGNED {
+                libmimalloc_sys::mi_malloc(layout.size()).cast()
+            } else {
+                MiMalloc.alloc(layout)
+            }
+        }
     }
 
     #[inline]
@@ -191,6 +201,24 @@ mod glibc {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[allow(unsafe_code)]
+    fn blocks_of_every_small_size_are_aligned() {
+        for align in [1, 2, 4, 8, 16, 32, 128] {
+            let layouts =
+                (1..=SMALL_BYTES).map(|size| Layout::from_size_align(size, align).unwrap());
+            // SAFETY: no size is zero, and each block is freed once, with its layout.
+            unsafe {
+                let blocks =
+                    Vec::from_iter(layouts.map(|layout| (Allocator.alloc(layout), layout)));
+                for (block, layout) in blocks {
+                    assert_eq!((block.is_null(), block.addr() % align), (false, 0), "{layout:?}");
+                    Allocator.dealloc(block, layout);
+                }
+            }
+        }
+    }
 
     #[test]
     #[allow(unsafe_code)]
