@@ -43,12 +43,17 @@ pub(crate) async fn write(
         memory_budget,
         to,
         in_flight: FuturesOrdered::new(),
+        lone: None,
         window: FIRST_WINDOW,
         first_deadline: Some(deadline),
         failure: None,
     };
     let read = pipeline.feed(request, deadline + shared.config.body_timeout()).await;
     let intake = request.intake();
+    if let Some(lone) = pipeline.lone.take() {
+        let ended = lone.await;
+        pipeline.settle(ended, intake);
+    }
     while let Some(ended) = pipeline.in_flight.next().await {
         pipeline.settle(ended, intake);
     }
@@ -71,6 +76,9 @@ struct Pipeline<'a> {
     memory_budget: &'a MemoryBudget,
     to: &'a Destination,
     in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
+    /// The last batch, if no other is in flight. `in_flight` would wake its own task whenever that batch has to wait, and the
+    /// runtime would then wake another thread.
+    lone: Option<BoxFuture<'a, BatchResult>>,
     /// Maximum number of batches in flight.
     window: usize,
     /// The deadline of the first batches; none after the first answer.
@@ -79,7 +87,7 @@ struct Pipeline<'a> {
     failure: Option<Refusal>,
 }
 
-impl Pipeline<'_> {
+impl<'a> Pipeline<'a> {
     /// Begins one batch after the other, until the request is read or has failed.
     async fn feed(&mut self, request: &mut impl Batches, end: Instant) -> Result<(), Malformed> {
         while let Some(batch) = request.next_batch()? {
@@ -121,7 +129,7 @@ impl Pipeline<'_> {
         let encoded = (bytes + ROW_BYTES * batch.rows()).min(all) / 2;
         let share = self.memory_budget.take_for_work(bytes + encoded + kept_bytes)?;
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
-        self.in_flight.push_back(Box::pin(async move {
+        let writing: BoxFuture<'a, BatchResult> = Box::pin(async move {
             let mut written = Written::default();
             // A shared writer gives points their version only when it sends them. So only the last batch may use it.
             let result = if is_last && version.is_none() {
@@ -135,7 +143,12 @@ impl Pipeline<'_> {
             }
             drop(share);
             (written, result, begun.elapsed())
-        }));
+        });
+        if is_last && self.in_flight.is_empty() {
+            self.lone = Some(writing);
+        } else {
+            self.in_flight.push_back(writing);
+        }
         Ok(())
     }
 
