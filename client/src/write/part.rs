@@ -184,7 +184,8 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         share,
     };
     let span = task.span.clone();
-    core.tasks.spawn(task.run().instrument(span));
+    // The states of these tasks are large, and spawning would copy them several times.
+    core.tasks.spawn(Box::pin(task.run()).instrument(span));
 }
 
 /// Holders an `any` needs: the configured number, or all live nodes if there are fewer.
@@ -320,7 +321,7 @@ impl Collector {
             let span = tracing::debug_span!("copy", %owner, outcome = Empty);
             let task = self.copy(index, sender.clone(), span.clone());
             let waits = std::mem::take(&mut waits[index]);
-            self.core.tasks.spawn(task.run(pass, carry, waits).instrument(span));
+            self.core.tasks.spawn(Box::pin(task.run(pass, carry, waits)).instrument(span));
         }
         for (node, carry) in carried.into_iter().filter(|(_, carry)| !carry.is_empty()) {
             let (core, part) = (Arc::clone(&self.core), Arc::clone(&self.part));

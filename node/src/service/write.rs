@@ -9,6 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
@@ -78,7 +79,9 @@ impl Core {
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
         let write = async move { core.write(sender, request, is_ahead, payload, &gone).await };
-        finish(self, self.cx.tasks.spawn(write)).await.map(|(answer, _)| answer)
+        // The state of a write is large, and spawning would copy it several times.
+        let task = self.cx.tasks.spawn(write.boxed());
+        finish(self, task).await.map(|(answer, _)| answer)
     }
 
     async fn write(
