@@ -183,7 +183,10 @@ pub fn main() -> ExitCode {
         }
     };
     let default = match cli.command {
-        Command::Node(_) | Command::Gateway(_) => "info,openraft=off",
+        // The log would format the span of every write, although a write logs nothing at this level.
+        Command::Node(_) | Command::Gateway(_) => {
+            "info,openraft=off,quorate_client::write::report=warn"
+        }
         Command::Dev(_) => "warn,quorate::audit=info",
         _ => "error",
     };
