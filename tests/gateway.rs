@@ -32,6 +32,7 @@ mod logins;
 mod losses;
 mod mappings;
 mod message_pack;
+mod otlp;
 mod own_results;
 mod owners;
 pub(crate) mod process;

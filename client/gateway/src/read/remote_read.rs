@@ -5,8 +5,9 @@
 //! request are ignored, so the answer always has raw samples.
 //!
 //! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
-//! them. `select` reads one selector from the cluster, and `order` sorts its series. `samples` makes a whole answer of
-//! them, `chunks` encodes them for streaming, and `resume` streams them. `buffer` counts encoded bytes.
+//! them. `select` reads one selector from the cluster, `values` makes samples of its rows, and `order` sorts its series.
+//! `samples` makes a whole answer of them, `chunks` encodes them for streaming, and `resume` streams them.
+//! `buffer` counts encoded bytes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,6 +47,7 @@ mod samples;
 mod select;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use self::{
     matcher::Matcher,

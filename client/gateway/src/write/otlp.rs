@@ -5,7 +5,8 @@
 //! request.
 //!
 //! Reading order: `json` turns JSON into protobuf, by the tables of `schema`; `walk` finds the data points, `attributes`
-//! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows. `response` answers.
+//! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows, some of them with
+//! `marks`. `response` answers.
 
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 
@@ -20,6 +21,7 @@ mod attributes;
 pub(crate) mod fuzzing;
 mod json;
 mod mapping;
+pub(crate) mod marks;
 mod number;
 mod point;
 mod response;

@@ -18,7 +18,7 @@ use quorate_protocol::{
     point::key::SeriesName,
 };
 
-use super::message::Label;
+use super::{message::Label, values::Meaning};
 use crate::{
     encoding::escape,
     write::prometheus::{BITS_FIELD, FIELD, NAME, NAMELESS},
@@ -67,8 +67,7 @@ impl Origin {
 pub(super) struct Metric {
     pub(super) origin: Origin,
     pub(super) field: Bytes,
-    /// Whether the integers of the field are the bits of floats.
-    pub(super) is_bits: bool,
+    pub(super) meaning: Meaning,
     /// The name, which is empty for samples that were written without one.
     pub(super) name: String,
     /// The name that replaces an [ambiguous](ambiguous_names) one, if `name` has lost characters other than separators.
@@ -161,7 +160,8 @@ fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Read
     } else {
         (classic(&text(&name), ":"), spelled(&name))
     };
-    Metric { origin, field: field.name.clone(), is_bits, name, spelled, part }
+    let meaning = Meaning::of(measurement, field, is_bits);
+    Metric { origin, field: field.name.clone(), meaning, name, spelled, part }
 }
 
 /// The labels that the metrics of a series share. The values of tags that get the same name are joined by semicolons.

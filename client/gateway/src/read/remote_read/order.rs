@@ -5,23 +5,26 @@
 //!
 //! Invariants: a series is handed out as soon as it and all series before it are complete, so only series that arrive
 //! early wait in memory. Stored series that have the same labels become one series, with one sample for each millisecond.
+//! Deltas are added up only when their series is complete, so totals depend on neither shards nor pages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
-use quorate_client::read::{Column, Rows, ValueRef};
+use quorate_client::read::Rows;
 use quorate_influxql::{Budget, Error, Held};
 
 use super::{
     message::{Label, Sample, Series},
     naming::Metric,
+    values::{self, Found, Meaning},
 };
-use crate::write::prometheus::NS_PER_MS;
 
 /// What a series takes beside its labels: its entry in a tree, and its slot in a vector that grows by doubling.
 const SERIES_BYTES: usize = 64 + 2 * size_of::<Slot>();
 /// What a field of a series takes beside its key.
 const FEED_BYTES: usize = 16 + 2 * size_of::<Feed>();
+/// What the deltas of a series take beside their samples.
+const DELTAS_BYTES: usize = 96;
 /// What a scan takes beside its name and the labels of its first series.
 const SCAN_BYTES: usize = 1 << 10;
 
@@ -59,7 +62,9 @@ const fn allocated(bytes: usize) -> usize {
 struct Feed {
     key: Box<[u8]>,
     field: Bytes,
-    is_bits: bool,
+    meaning: Meaning,
+    /// Whether the field has had a value since the read began or its series last ended.
+    is_live: bool,
     slot: usize,
 }
 
@@ -93,7 +98,8 @@ pub(super) struct Listing {
 impl Listing {
     pub(super) fn new(budget: Budget) -> Self {
         let (series, slots, scans) = (BTreeMap::new(), Vec::new(), VecDeque::new());
-        let sorter = Sorter { series, slots, scans, held: budget.hold(), lent: 0, budget };
+        let deltas = BTreeMap::new();
+        let sorter = Sorter { series, slots, deltas, scans, held: budget.hold(), lent: 0, budget };
         Self { sorter, positions: HashMap::new() }
     }
 
@@ -134,8 +140,9 @@ impl Listing {
         }
         slots[slot].open += 1;
         scan.fields.insert(metric.field.clone());
-        let (field, is_bits) = (metric.field.clone(), metric.is_bits);
-        scan.feeds.push_back(Feed { key: key.into(), field, is_bits, slot });
+        let (field, meaning) = (metric.field.clone(), metric.meaning);
+        scan.fields.extend(meaning.marks());
+        scan.feeds.push_back(Feed { key: key.into(), field, meaning, is_live: false, slot });
         Ok(())
     }
 
@@ -152,6 +159,8 @@ pub(super) struct Sorter {
     /// The slot of each series that has not been handed out.
     series: BTreeMap<SortKey, usize>,
     slots: Vec<Slot>,
+    /// The deltas of those slots that have any.
+    deltas: BTreeMap<usize, Vec<Sample>>,
     /// The present scan, and those that follow.
     scans: VecDeque<Scan>,
     budget: Budget,
@@ -169,27 +178,40 @@ impl Sorter {
 
     /// Takes rows of the present scan. It ignores series that were not listed: they do not match, or are newer than the read.
     pub(super) async fn push(&mut self, key: &[u8], rows: &Rows) -> Result<(), Error> {
-        let Self { scans, slots, budget, held, .. } = self;
+        let Self { scans, slots, deltas, budget, held, .. } = self;
         let Some(Scan { feeds, .. }) = scans.front_mut() else { return Ok(()) };
         let passed = feeds.partition_point(|feed| feed.key[..] < *key);
         feeds.drain(..passed).for_each(|feed| slots[feed.slot].open -= 1);
         let own = feeds.partition_point(|feed| feed.key[..] == *key);
         // Of two samples at one time the later one counts, so a number replaces a staleness marker.
         for is_bits in [true, false] {
-            for feed in feeds.range(..own) {
-                let column = rows.column_named(&feed.field).filter(|_| feed.is_bits == is_bits);
-                let Some(column) = column else { continue };
-                let samples = &mut slots[feed.slot].samples;
-                let (before, old) = (samples.len(), samples.capacity());
-                let added = read(&rows.times, column, is_bits).count();
-                budget.count(0, added)?;
-                if before + added > old {
-                    let capacity = (before + added).max(old + old / 4);
-                    held.reserve(held.bytes() + capacity * size_of::<Sample>()).await?;
-                    samples.reserve_exact(capacity - before);
-                    held.set(held.bytes() - old * size_of::<Sample>())?;
+            for feed in feeds.range_mut(..own) {
+                if feed.meaning.is_bits != is_bits {
+                    continue;
                 }
-                samples.extend(read(&rows.times, column, is_bits));
+                let (mut absolute_count, mut delta_count) = (0, 0);
+                feed.meaning.read(rows, &feed.field, feed.is_live, |found| match found {
+                    Found::Absolute(_) => absolute_count += 1,
+                    Found::Delta(_) => delta_count += 1,
+                });
+                budget.count(0, absolute_count + delta_count)?;
+                let samples = &mut slots[feed.slot].samples;
+                grow(samples, absolute_count, held).await?;
+                let mut increases = None;
+                if delta_count > 0 {
+                    if !deltas.contains_key(&feed.slot) {
+                        held.reserve(held.bytes() + DELTAS_BYTES).await?;
+                    }
+                    let list = deltas.entry(feed.slot).or_default();
+                    grow(list, delta_count, held).await?;
+                    increases = Some(list);
+                }
+                let store = |found: Found| match (found, &mut increases) {
+                    (Found::Absolute(sample), _) => samples.push(sample),
+                    (Found::Delta(sample), Some(list)) => list.push(sample),
+                    (Found::Delta(_), None) => {}
+                };
+                feed.is_live = feed.meaning.read(rows, &feed.field, feed.is_live, store);
             }
         }
         Ok(())
@@ -210,12 +232,20 @@ impl Sorter {
         {
             let (key, slot) = next.remove_entry();
             let mut samples = std::mem::take(&mut self.slots[slot].samples);
+            put_in_order(&mut samples, &self.budget).await?;
+            if let Some(mut totals) = self.deltas.remove(&slot) {
+                let sorting = self.budget.reserve(size_of_val(&totals[..])).await?;
+                values::add_up(&mut totals, &samples);
+                drop(sorting);
+                // The totals come last, so that they replace a staleness marker of the same millisecond.
+                grow(&mut samples, totals.len(), &mut self.held).await?;
+                let freed = DELTAS_BYTES + totals.capacity() * size_of::<Sample>();
+                samples.extend(totals);
+                self.held.set(self.held.bytes() - freed)?;
+                put_in_order(&mut samples, &self.budget).await?;
+            }
             if !samples.is_empty() {
                 self.lent = samples.capacity() * size_of::<Sample>();
-                if !samples.is_sorted_by(|one, next| one.time < next.time) {
-                    let _sorting = self.budget.reserve(size_of_val(&samples[..])).await?;
-                    keep_last_of_each_time(&mut samples);
-                }
                 let labels = key.labels();
                 return Ok(Some((key, Series { labels, samples })));
             }
@@ -225,15 +255,25 @@ impl Sorter {
     }
 }
 
-fn read(times: &[i64], column: &Column, is_bits: bool) -> impl Iterator<Item = Sample> {
-    times.iter().enumerate().filter_map(move |(row, time)| {
-        let bits = match column.get(row)? {
-            ValueRef::Integer(bits) if is_bits => bits.cast_unsigned(),
-            ValueRef::Boolean(value) => f64::from(u8::from(value)).to_bits(),
-            number => number.as_f64()?.to_bits(),
-        };
-        Some(Sample { bits, time: time.div_euclid(NS_PER_MS) })
-    })
+/// Makes room for `more` samples, which `held` counts first.
+async fn grow(samples: &mut Vec<Sample>, more: usize, held: &mut Held) -> Result<(), Error> {
+    let (before, old) = (samples.len(), samples.capacity());
+    if before + more > old {
+        let capacity = (before + more).max(old + old / 4);
+        held.reserve(held.bytes() + capacity * size_of::<Sample>()).await?;
+        samples.reserve_exact(capacity - before);
+        held.set(held.bytes() - old * size_of::<Sample>())?;
+    }
+    Ok(())
+}
+
+/// Makes the times of the samples ascend strictly.
+async fn put_in_order(samples: &mut Vec<Sample>, budget: &Budget) -> Result<(), Error> {
+    if !samples.is_sorted_by(|one, next| one.time < next.time) {
+        let _sorting = budget.reserve(size_of_val(&samples[..])).await?;
+        keep_last_of_each_time(samples);
+    }
+    Ok(())
 }
 
 fn keep_last_of_each_time(samples: &mut Vec<Sample>) {

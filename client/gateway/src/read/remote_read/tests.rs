@@ -20,6 +20,7 @@ use crate::encoding::escape;
 
 mod decode;
 mod encoding;
+mod marks;
 mod streams;
 
 const STALE: u64 = 0x7ff0_0000_0000_0002;

@@ -2,6 +2,7 @@
 //! `telegraf-prometheus-v1`: a measurement for each metric, and a field for each value of a data point.
 //!
 //! Invariant: every data point of a request is in a batch, left out because it has no value, or refused with a reason.
+//! A point with the flag for no recorded value becomes a row that has only the mark [`STALE`].
 //! Exemplars are not stored: each would be a series of its own.
 
 use quorate_client::{Batch, Value};
@@ -13,6 +14,7 @@ use quorate_protocol::{
 
 use super::{
     attributes::{self, Tag},
+    marks::{DELTA, Mark, STALE},
     number::{Inexact, fit},
     point::{DataPoint, MOST},
     walk::{Kind, Metric, Step, Walk},
@@ -92,7 +94,7 @@ impl<'a> Mapping<'a> {
 
     fn add(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         self.intake.count(1);
-        let Metric { name, kind } = self.walk.metric;
+        let Metric { name, kind, .. } = self.walk.metric;
         if kind != Kind::Exponential {
             self.own.clear();
             let number = if kind == Kind::Histogram { 9 } else { 7 };
@@ -117,7 +119,10 @@ impl<'a> Mapping<'a> {
             return Err(Fault::Exponential);
         }
         let point = &self.point;
-        if point.empty || !has_value(point) {
+        if point.empty {
+            return self.end_series(metric);
+        }
+        if !has_value(point) {
             return Ok(false);
         }
         check(point)?;
@@ -128,13 +133,48 @@ impl<'a> Mapping<'a> {
         self.intake.spend(CELL * point.at.len() + FIELD * self.names.learn(&point.at));
 
         let measurement = self.intake.batch.measurement(metric)?;
-        let series = escape::series(measurement, &tags)?;
-        check_key_len(measurement.series_key(series).len(), self.names.longest.max(START.len()))?;
-        // Beyond the range of an `i64` it is beyond the range of points.
-        let row = measurement.row(series, i64::try_from(point.time).unwrap_or(i64::MAX))?;
+        let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
         fill(measurement, row, point, (name, number), &self.names.all)?;
+        if self.walk.metric.is_delta {
+            set_mark(measurement, row, DELTA)?;
+        }
         Ok(true)
     }
+
+    /// Adds the row that ends the series of the data point. False if the point has no time.
+    fn end_series(&mut self, metric: &[u8]) -> Result<bool, Fault> {
+        if self.point.time == 0 {
+            return Ok(false);
+        }
+        let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
+        let measurement = self.intake.batch.measurement(metric)?;
+        let row = begin_row(measurement, &tags, self.point.time, 0)?;
+        set_mark(measurement, row, STALE)?;
+        Ok(true)
+    }
+}
+
+/// Adds a row without values. `longest` is the length of the longest name of a bucket; no other name is longer than [`START`].
+fn begin_row(
+    measurement: &mut MeasurementBuilder,
+    tags: &[(&[u8], &[u8])],
+    time: u64,
+    longest: usize,
+) -> Result<RowRef, PointError> {
+    let series = escape::series(measurement, tags)?;
+    check_key_len(measurement.series_key(series).len(), longest.max(START.len()))?;
+    // Beyond the range of an `i64` it is beyond the range of points.
+    measurement.row(series, i64::try_from(time).unwrap_or(i64::MAX))
+}
+
+fn set_mark(
+    measurement: &mut MeasurementBuilder,
+    row: RowRef,
+    mark: Mark,
+) -> Result<(), PointError> {
+    let value = Value::from(mark.text);
+    let column = measurement.column(mark.field.as_bytes(), value.field_type())?;
+    measurement.set(row, column, value)
 }
 
 impl Batches for Mapping<'_> {

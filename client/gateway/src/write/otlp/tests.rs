@@ -68,14 +68,17 @@ fn numbers_become_a_gauge_or_a_counter() {
         let sum = Numbers { data_points: vec![point], aggregation_temporality, is_monotonic };
         Metric { name: name.to_owned(), sum: Some(sum), ..Default::default() }
     };
-    let metrics =
+    let mut metrics =
         vec![gauge("a", number(1.5)), sum("b", 2, true), sum("c", 1, true), sum("d", 2, false)];
+    metrics.extend([sum("e", 1, false), sum("f", 0, true)]);
     let expected = [
         "a gauge=1.5 5",
         "b counter=7,start_time_unix_nano=3i 5",
         // One that begins again each time does not only rise.
-        "c gauge=7,start_time_unix_nano=3i 5",
+        r#"c gauge=7,otel_temporality="delta",start_time_unix_nano=3i 5"#,
         "d gauge=7,start_time_unix_nano=3i 5",
+        "e gauge=7,start_time_unix_nano=3i 5",
+        "f gauge=7,start_time_unix_nano=3i 5",
     ];
     assert_eq!(outcome(metrics).lines, expected);
 }
@@ -228,18 +231,27 @@ fn a_data_point_that_cannot_be_stored_is_named_and_costs_no_other() {
 #[test]
 fn a_data_point_without_a_value_is_left_out() {
     let nothing = NumberPoint { as_double: None, ..number(0.0) };
-    let flagged = NumberPoint { flags: 1, ..number(0.0) };
-    let ended = HistogramPoint { time: 5, flags: 1, ..Default::default() };
+    let timeless = NumberPoint { flags: 1, time: 0, ..number(0.0) };
     let metrics = vec![
         gauge("a", nothing),
-        gauge("a", flagged),
+        gauge("a", timeless),
         gauge("a", number(f64::NAN)),
         gauge("a", number(f64::INFINITY)),
-        histogram("a", ended),
         Metric { name: "a".to_owned(), ..Default::default() },
     ];
     let outcome = outcome(metrics);
-    assert_eq!((outcome.left_out, outcome.refused, outcome.lines.len()), (5, 0, 0));
+    assert_eq!((outcome.left_out, outcome.refused, outcome.lines.len()), (4, 0, 0));
+}
+
+#[test]
+fn the_flag_for_no_recorded_value_is_stored_without_any_value() {
+    let flagged = NumberPoint { flags: 1, start: 3, ..number(7.0) };
+    let ended =
+        HistogramPoint { time: 5, flags: 1, bucket_counts: vec![0; 3], ..Default::default() };
+    let outcome = outcome(vec![gauge("a", flagged), histogram("b", ended)]);
+    let expected = ["a", "b"].map(|name| format!(r#"{name} otel_flags="no_recorded_value" 5"#));
+    assert_eq!(outcome.lines, expected);
+    assert_eq!((outcome.left_out, outcome.refused), (0, 0));
 }
 
 #[test]

@@ -15,6 +15,10 @@ const DATA_POINTS: u32 = 1;
 const SCOPES: u32 = 2;
 const METRICS: u32 = 2;
 
+/// The values of `aggregation_temporality`.
+const DELTA: u64 = 1;
+const CUMULATIVE: u64 = 2;
+
 /// Memory and work for a tag that is copied, in bytes.
 const TAG: usize = 64;
 
@@ -38,6 +42,8 @@ pub(super) enum Kind {
 pub(super) struct Metric<'a> {
     pub(super) name: &'a [u8],
     pub(super) kind: Kind,
+    /// Whether it is a monotonic sum or a histogram whose points count only since the previous export.
+    pub(super) is_delta: bool,
 }
 
 /// Where the walk has come to.
@@ -132,33 +138,38 @@ impl<'a> Walk<'a> {
     fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         (self.metric, self.points) = (Metric::default(), Fields::default());
         for field in Fields::of(message) {
-            let (kind, data) = match field? {
+            let (kind, is_delta, data) = match field? {
                 (1, Value::Bytes(name)) => {
                     self.metric.name = name;
                     continue;
                 }
-                (5, Value::Bytes(data)) => (Kind::Gauge, data),
-                (7, Value::Bytes(data)) => (sum(data)?, data),
-                (9, Value::Bytes(data)) => (Kind::Histogram, data),
-                (10, Value::Bytes(data)) => (Kind::Exponential, data),
-                (11, Value::Bytes(data)) => (Kind::Summary, data),
+                (5, Value::Bytes(data)) => (Kind::Gauge, false, data),
+                (7, Value::Bytes(data)) => match aggregation(data)? {
+                    (CUMULATIVE, true) => (Kind::Counter, false, data),
+                    (DELTA, true) => (Kind::Gauge, true, data),
+                    _ => (Kind::Gauge, false, data),
+                },
+                (9, Value::Bytes(data)) => (Kind::Histogram, aggregation(data)?.0 == DELTA, data),
+                (10, Value::Bytes(data)) => (Kind::Exponential, false, data),
+                (11, Value::Bytes(data)) => (Kind::Summary, false, data),
                 _ => continue,
             };
-            (self.metric.kind, self.points) = (kind, Fields::of(data));
+            (self.metric.kind, self.metric.is_delta) = (kind, is_delta);
+            self.points = Fields::of(data);
         }
         Ok(())
     }
 }
 
-/// Whether a sum is a counter: it is cumulative and only rises.
-fn sum(message: &[u8]) -> Result<Kind, Malformed> {
-    let (mut cumulative, mut monotonic) = (false, false);
+/// The temporality of a sum or a histogram, and whether a sum is monotonic.
+fn aggregation(message: &[u8]) -> Result<(u64, bool), Malformed> {
+    let (mut temporality, mut monotonic) = (0, false);
     for field in Fields::of(message) {
         match field? {
-            (2, Value::Varint(temporality)) => cumulative = temporality == 2,
+            (2, Value::Varint(value)) => temporality = value,
             (3, Value::Varint(value)) => monotonic = value != 0,
             _ => {}
         }
     }
-    Ok(if cumulative && monotonic { Kind::Counter } else { Kind::Gauge })
+    Ok((temporality, monotonic))
 }

@@ -46,7 +46,7 @@ fn json_is_read_as_the_specification_says() {
         format!(r#"g,i=12,l=[0.5\,null],m={{"k":"AQI\="}},{tags} gauge=3 2"#),
         format!("g,{tags} gauge=-9007199254740994 1544712660300000000"),
         format!("g,{tags} gauge=5 1544712660300000001"),
-        format!("h,{tags} +Inf=3,2=1,count=3,max=2.5,min=1,sum=4.5 5"),
+        format!(r#"h,{tags} +Inf=3,2=1,count=3,max=2.5,min=1,otel_temporality="delta",sum=4.5 5"#),
         format!("q,{tags} 0.5=1,count=2,sum=3 6"),
         format!("s,{tags} counter=1 4"),
     ];

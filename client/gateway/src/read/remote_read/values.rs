@@ -1,0 +1,125 @@
+//! Turns the stored values of one field into samples, and OTLP's deltas into running totals.
+//!
+//! Invariants: a value without a mark is returned as it was stored. A staleness marker of OTLP follows only a value of
+//! the same field, so it never makes up a bucket that its series does not have.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use quorate_client::{
+    FieldType,
+    read::{Column, Rows, ValueRef},
+};
+use quorate_protocol::map::{Field, Measurement};
+
+use super::message::Sample;
+use crate::write::{
+    otlp::marks::{self, DELTA, Mark, STALE},
+    prometheus::NS_PER_MS,
+};
+
+/// The NaN with which Prometheus ends a series.
+const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
+
+/// What the values of a field can mean.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Meaning {
+    /// Whether the integers of the field are the bits of floats.
+    pub(super) is_bits: bool,
+    may_be_delta: bool,
+    may_end: bool,
+}
+
+/// What a row says about one field.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Found {
+    /// A sample of the answer.
+    Absolute(Sample),
+    /// An increase, which [`add_up`] turns into a sample.
+    Delta(Sample),
+}
+
+impl Meaning {
+    pub(super) fn of(measurement: &Measurement, field: &Field, is_bits: bool) -> Self {
+        let has = |mark: Mark| {
+            measurement.field(mark.field.as_bytes()).is_some_and(|it| it.kind == FieldType::String)
+        };
+        let may_be_delta = has(DELTA) && str::from_utf8(&field.name).is_ok_and(marks::is_additive);
+        Self { is_bits, may_be_delta, may_end: has(STALE) }
+    }
+
+    /// The fields of the marks that must be read together with the values.
+    pub(super) fn marks(self) -> impl Iterator<Item = Bytes> {
+        let needed = [self.may_be_delta.then_some(DELTA), self.may_end.then_some(STALE)];
+        needed.into_iter().flatten().map(|mark| Bytes::from_static(mark.field.as_bytes()))
+    }
+
+    /// Calls `each` for the samples of a field in these rows. `is_live` says whether the field has had a value since the
+    /// read began or its series last ended. Returns the same for the rows that follow.
+    pub(super) fn read(
+        self,
+        rows: &Rows,
+        field: &[u8],
+        mut is_live: bool,
+        mut each: impl FnMut(Found),
+    ) -> bool {
+        let values = rows.column_named(field);
+        let deltas = rows.column_named(DELTA.field).filter(|_| self.may_be_delta);
+        let ends = rows.column_named(STALE.field).filter(|_| self.may_end);
+        if values.is_none() && ends.is_none() {
+            return is_live;
+        }
+        // A point that was written twice can have a row for each version, with its value in one and its mark in another.
+        let mut end = 0;
+        for times in rows.times.chunk_by(|one, next| one == next) {
+            let point = end..end + times.len();
+            end = point.end;
+            let time = times[0].div_euclid(NS_PER_MS);
+            let bits = values.and_then(|it| point.clone().rev().find_map(|row| self.bits(it, row)));
+            if let Some(bits) = bits {
+                is_live = true;
+                if is_marked(deltas, point, DELTA) {
+                    each(Found::Delta(Sample { bits, time }));
+                } else {
+                    each(Found::Absolute(Sample { bits, time }));
+                }
+            } else if is_live && is_marked(ends, point, STALE) {
+                is_live = false;
+                each(Found::Absolute(Sample { bits: STALE_BITS, time }));
+            }
+        }
+        is_live
+    }
+
+    fn bits(self, column: &Column, row: usize) -> Option<u64> {
+        Some(match column.get(row)? {
+            ValueRef::Integer(bits) if self.is_bits => bits.cast_unsigned(),
+            ValueRef::Boolean(value) => f64::from(u8::from(value)).to_bits(),
+            number => number.as_f64()?.to_bits(),
+        })
+    }
+}
+
+fn is_marked(column: Option<&Column>, mut rows: Range<usize>, mark: Mark) -> bool {
+    let Some(column) = column else { return false };
+    rows.any(|row| matches!(column.get(row), Some(ValueRef::String(text)) if text == mark.text.as_bytes()))
+}
+
+/// Replaces the deltas of a series by its running totals. `absolute` are its other samples, in order of time.
+///
+/// A total continues from the last absolute value. PromQL then sees exactly the delta as the next increase, also where a
+/// sender has changed its temporality, or an earlier version has stored deltas without their mark.
+pub(super) fn add_up(deltas: &mut [Sample], absolute: &[Sample]) {
+    deltas.sort_by_key(|sample| sample.time);
+    let (mut total, mut absolute) = (0.0, absolute.iter().peekable());
+    for delta in deltas {
+        while let Some(earlier) = absolute.next_if(|it| it.time <= delta.time) {
+            let value = f64::from_bits(earlier.bits);
+            if value.is_finite() {
+                total = value;
+            }
+        }
+        total += f64::from_bits(delta.bits);
+        delta.bits = f64::to_bits(total);
+    }
+}
