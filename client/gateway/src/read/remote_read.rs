@@ -1,8 +1,8 @@
 //! `/api/v1/read` and `/api/v1/prom/read`: Prometheus remote read, as samples and as streamed chunks.
 //!
 //! Invariants: an answer has exactly the samples that match, because Prometheus does not filter them again. A request
-//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The hints of a
-//! request are ignored, so the answer always has raw samples.
+//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The only hint
+//! that counts is `func="series"`, whose answer has the labels that the index knows, and no samples.
 //!
 //! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
 //! them. `select` reads one selector from the cluster, `values` makes samples of its rows, and `order` sorts its series.

@@ -12,7 +12,7 @@ use quorate_influxql::{Budget, Error};
 
 use super::{
     buffer::{Buffer, first_field, varint},
-    message::{Chunk, ChunkedReadResponse, ChunkedSeries, Sample, Series, XOR},
+    message::{Chunk, ChunkedReadResponse, ChunkedSeries, Sample, Series, XOR, pieces},
 };
 
 /// The samples of a full chunk, as in Prometheus's own storage.
@@ -30,7 +30,7 @@ pub(super) async fn frames(query: usize, series: Series, budget: &Budget) -> Res
     let (mut out, mut body) = (Buffer::new(budget), Buffer::new(budget));
     let labels = ChunkedSeries { labels: series.labels, chunks: Vec::new() };
     let tail = ChunkedReadResponse { series: None, query: query as u64 }.encode_to_vec();
-    for samples in series.samples.chunks(FRAME_SAMPLES) {
+    for samples in pieces(&series.samples, FRAME_SAMPLES) {
         body.clear();
         body.encode(&labels).await?;
         for (step, samples) in samples.chunks(STEP_SAMPLES).enumerate() {

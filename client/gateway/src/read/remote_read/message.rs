@@ -29,6 +29,15 @@ pub(super) struct ReadQuery {
     pub(super) end: i64,
     #[prost(message, repeated, tag = "3")]
     pub(super) matchers: Vec<LabelMatcher>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) hints: Option<ReadHints>,
+}
+
+#[derive(Message)]
+pub(super) struct ReadHints {
+    /// The function of PromQL around the selector, or `series` if the reader uses only the labels.
+    #[prost(bytes = "vec", tag = "2")]
+    pub(super) function: Vec<u8>,
 }
 
 #[derive(Message)]
@@ -50,6 +59,11 @@ pub(super) struct Series {
     /// The samples, with strictly ascending times.
     #[prost(message, repeated, tag = "2")]
     pub(super) samples: Vec<Sample>,
+}
+
+/// Divides samples into pieces of at most `size`. A series without samples has one empty piece, which carries its labels.
+pub(super) fn pieces(samples: &[Sample], size: usize) -> impl Iterator<Item = &[Sample]> {
+    samples.chunks(size).chain(samples.is_empty().then_some(samples))
 }
 
 /// A label. Lists of labels compare in the order in which Prometheus sorts series.

@@ -96,10 +96,19 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn new(budget: Budget) -> Self {
+    pub(super) fn new(budget: Budget, only_labels: bool) -> Self {
         let (series, slots, scans) = (BTreeMap::new(), Vec::new(), VecDeque::new());
         let deltas = BTreeMap::new();
-        let sorter = Sorter { series, slots, deltas, scans, held: budget.hold(), lent: 0, budget };
+        let sorter = Sorter {
+            series,
+            slots,
+            deltas,
+            scans,
+            held: budget.hold(),
+            lent: 0,
+            only_labels,
+            budget,
+        };
         Self { sorter, positions: HashMap::new() }
     }
 
@@ -112,7 +121,12 @@ impl Listing {
         key: &[u8],
         metric: &Metric,
     ) -> Result<(), Error> {
-        let Sorter { series, slots, scans, budget, held, .. } = &mut self.sorter;
+        if self.sorter.only_labels {
+            let held = &mut self.sorter.held;
+            held.reserve(held.bytes() + SERIES_BYTES + allocated(labels.0.len())).await?;
+            return self.sorter.slot(labels).map(drop);
+        }
+        let Sorter { scans, held, .. } = &mut self.sorter;
         let positions = self.positions.entry(measurement.clone()).or_default();
         let position = positions.get(&metric.name).copied();
         let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.0.len(), |_| 0);
@@ -133,12 +147,9 @@ impl Listing {
         if labels < scan.first {
             scan.first = labels.clone();
         }
-        let slot = *series.entry(labels).or_insert(slots.len());
-        if slot == slots.len() {
-            budget.count(1, 0)?;
-            slots.push(Slot::default());
-        }
-        slots[slot].open += 1;
+        let slot = self.sorter.slot(labels)?;
+        self.sorter.slots[slot].open += 1;
+        let scan = &mut self.sorter.scans[position];
         scan.fields.insert(metric.field.clone());
         let (field, meaning) = (metric.field.clone(), metric.meaning);
         scan.fields.extend(meaning.marks());
@@ -167,9 +178,21 @@ pub(super) struct Sorter {
     held: Held,
     /// The bytes of the last series that was handed out. They count until the next one is asked for.
     lent: usize,
+    /// Whether the series are handed out without samples. There are no scans then.
+    only_labels: bool,
 }
 
 impl Sorter {
+    /// Finds or adds the slot of the series with these labels.
+    fn slot(&mut self, labels: SortKey) -> Result<usize, Error> {
+        let slot = *self.series.entry(labels).or_insert(self.slots.len());
+        if slot == self.slots.len() {
+            self.budget.count(1, 0)?;
+            self.slots.push(Slot::default());
+        }
+        Ok(slot)
+    }
+
     /// The measurement and the fields of the present scan, or `None` after the last scan.
     pub(super) fn scan(&self) -> Option<(Bytes, Vec<Bytes>)> {
         let scan = self.scans.front()?;
@@ -224,7 +247,7 @@ impl Sorter {
         }
     }
 
-    /// The next series that has samples, if it is complete.
+    /// The next series, if it is complete. A read of samples skips series that have none.
     pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
         self.held.set(self.held.bytes() - std::mem::take(&mut self.lent))?;
         while let Some(next) =
@@ -244,7 +267,7 @@ impl Sorter {
                 self.held.set(self.held.bytes() - freed)?;
                 put_in_order(&mut samples, &self.budget).await?;
             }
-            if !samples.is_empty() {
+            if self.only_labels || !samples.is_empty() {
                 self.lent = samples.capacity() * size_of::<Sample>();
                 let labels = key.labels();
                 return Ok(Some((key, Series { labels, samples })));

@@ -13,7 +13,7 @@ use quorate_influxql::{Budget, Error, source::Source};
 
 use super::{
     buffer::{Buffer, first_field, varint},
-    message::Series,
+    message::{Series, pieces},
     select::Selector,
 };
 
@@ -68,7 +68,7 @@ impl Packer {
         let head = first_field(length);
         self.plain.push(&head).await?;
         let mut part = Series { labels: series.labels, samples: Vec::new() };
-        for samples in series.samples.chunks(STEP_SAMPLES) {
+        for samples in pieces(&series.samples, STEP_SAMPLES) {
             part.samples.extend_from_slice(samples);
             self.plain.encode(&part).await?;
             part.clear();

@@ -1,7 +1,7 @@
 //! Finds and reads the series of one selector.
 //!
 //! The cluster map says which fields have a matching name, the index of the nodes says which series have matching labels,
-//! and then each metric that has such series is read.
+//! and then each metric that has such series is read, unless the reader wants only labels.
 //!
 //! Invariant: a stream that ends without an error has every matching sample that was stored at the consistency level
 //! before the read began, with the series in order of their labels.
@@ -60,6 +60,8 @@ pub(super) struct Selector {
     query: Query,
     matchers: Vec<Matcher>,
     reader: Reader,
+    /// Whether the reader wants no samples, so that the index is enough.
+    only_labels: bool,
 }
 
 impl Selector {
@@ -74,7 +76,8 @@ impl Selector {
         query.level = from.level;
         query.from = asked.start.saturating_mul(NS_PER_MS);
         query.to = asked.end.saturating_add(1).saturating_mul(NS_PER_MS);
-        Self { query, matchers, reader }
+        let only_labels = asked.hints.as_ref().is_some_and(|hints| hints.function == b"series");
+        Self { query, matchers, reader, only_labels }
     }
 
     /// Lists the matching series, or those that sort `after` one.
@@ -95,7 +98,7 @@ impl Selector {
         let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
-        let mut listing = Listing::new(budget.clone());
+        let mut listing = Listing::new(budget.clone(), self.only_labels);
         let (mut queries, mut known) = (HashMap::new(), HashMap::<Tags, Narrowed>::new());
         for scope in scopes {
             let whole = Query { measurement: scope.clone(), ..query.clone() };
@@ -302,7 +305,7 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// The next series that has samples. Those count as memory of the query until the next call.
+    /// The next series of the answer. Its samples count as memory of the query until the next call.
     pub(super) async fn next(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
         loop {
             self.budget.pause().await;

@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use self::decode::Decoded;
 use super::{
-    message::{Label, LabelMatcher, ReadQuery},
+    message::{Label, LabelMatcher, ReadHints, ReadQuery},
     *,
 };
 use crate::encoding::escape;
@@ -50,7 +50,7 @@ fn label_matcher((name, operator, value): Asked<'_>) -> LabelMatcher {
 
 fn query(matchers: &[Asked<'_>]) -> ReadQuery {
     let matchers = matchers.iter().copied().map(label_matcher).collect();
-    ReadQuery { start: i64::MIN, end: i64::MAX, matchers }
+    ReadQuery { start: i64::MIN, end: i64::MAX, matchers, hints: None }
 }
 
 fn ask(
@@ -237,7 +237,7 @@ fn samples_keep_their_bits_within_a_range_that_includes_both_ends() {
         infinity.cast_signed()
     ));
     let ranges = [(-1, 4), (6, 9), (4, 1), (5, 5)];
-    let queries = ranges.map(|(start, end)| ReadQuery { start, end, matchers: Vec::new() });
+    let queries = ranges.map(|(start, end)| ReadQuery { start, end, ..query(&[]) });
     let results = read_all(&memory, queries.into(), Reader::Current);
     let [zero, four, six] = [-0.0, 4.0, 6.0].map(f64::to_bits);
     assert_eq!(results[0][0].1, [(-1, zero), (1, STALE), (2, infinity), (3, four), (4, six)]);
@@ -311,6 +311,27 @@ fn a_read_beyond_a_limit_names_it_and_a_stream_needs_memory_for_few_series() {
     ] {
         let text = outcome(accepted, limits).unwrap_err();
         assert!(text.contains(setting), "{text}");
+    }
+}
+
+#[test]
+fn the_hint_series_lists_labels_without_reading_rows() {
+    let text: Vec<_> = (0..90).map(|n| format!("m,s={} a=1,b=2 {n}000000", n % 3)).collect();
+    let (memory, matchers) = (lines(text.join("\n")), [("s", "!=", "1")]);
+    let hinted = |function: &str| ReadQuery {
+        hints: Some(ReadHints { function: function.into() }),
+        ..query(&matchers)
+    };
+    let results = read_all(&memory, vec![hinted("rate"), hinted("series")], Reader::Current);
+    assert_eq!(Vec::from_iter(results[0].iter().map(|series| series.1.len())), [30; 4]);
+    let labels: Vec<Decoded> = results[0].iter().map(|it| (it.0.clone(), Vec::new())).collect();
+    assert_eq!(results[1], labels);
+    for accepted in [SAMPLES, STREAMED_XOR_CHUNKS] {
+        let request = ReadRequest { queries: vec![hinted("series")], accepted: vec![accepted] };
+        for (max_series, is_answered) in [(3, false), (4, true)] {
+            let limits = Limits { max_rows: 1, max_series, ..Limits::default() };
+            assert_eq!(ask(&memory, &request, Reader::Current, limits).is_ok(), is_answered);
+        }
     }
 }
 
