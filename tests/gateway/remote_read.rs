@@ -129,6 +129,10 @@ async fn check_roles(cluster: &Processes) {
         format!("Bearer {}", made.stdout.trim())
     };
     let (reader, writer) = (token("read").await, token("write").await);
+    cluster.quorate(&["db", "create", "second"]).await;
+    let words = ["token", "create", "two", "--database", "metrics", "--database", "second"];
+    let two = cluster.quorate(&[&words[..], &["--role", "write"]].concat()).await;
+    let two = format!("Bearer {}", two.stdout.trim());
     let gateway = GatewayProcess::start(cluster, &[]).await;
     let from = |database: &str| read(&format!("/api/v1/read?db={database}"), "a", CHUNKS);
     let allowed = from("metrics").header("Authorization", &reader);
@@ -139,5 +143,25 @@ async fn check_roles(cluster: &Processes) {
         (from("other").header("Authorization", &reader), 403),
     ] {
         check_refused(gateway.addr(), request, status, "").await;
+    }
+
+    // Without `?db=`, a token for one database names it. A header names one too, but grants nothing.
+    let unnamed = read("/api/v1/read", "a", CHUNKS).header("Authorization", &reader);
+    assert_eq!(digits(&ask(gateway.addr(), &unnamed).await.unwrap()), RECORDED);
+    for (token, database, status) in [
+        (&writer, None, 200),
+        (&reader, None, 400),
+        (&two, None, 400),
+        (&two, Some("second"), 200),
+        (&writer, Some("second"), 403),
+    ] {
+        let mut export = Request::new("POST /v1/metrics")
+            .header("Content-Type", "application/json")
+            .header("Authorization", token);
+        if let Some(database) = database {
+            export = export.header("X-Quorate-Database", database);
+        }
+        let answer = ask(gateway.addr(), &export.body("{}")).await.unwrap();
+        assert_eq!(answer.status, status, "{database:?}: {}", answer.text());
     }
 }

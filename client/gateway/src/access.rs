@@ -276,6 +276,15 @@ impl Caller {
         }
     }
 
+    /// The database in which their token or user has these rights, if there is exactly one.
+    pub(crate) fn only_database(&self, needed: Rights) -> Option<String> {
+        let Self::Holder { token, map, .. } = self else { return None };
+        let allows = |rights: Rights| rights.covers(needed);
+        let mut granted = token.databases.iter().filter(|grant| allows(grant.access));
+        let only = granted.next().filter(|_| !allows(token.all) && granted.next().is_none())?;
+        map.borrow().database(only.database).map(|database| database.name.clone())
+    }
+
     /// The user, if they are one and no admin. Their continuous queries have only their rights.
     pub(crate) fn owner(&self) -> Option<Owner> {
         match self {

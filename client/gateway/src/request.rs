@@ -7,11 +7,17 @@ pub(crate) mod destination;
 use std::net::SocketAddr;
 
 use hyper::{HeaderMap, Method};
+use quorate_client::Access;
 use tokio::time::Instant;
 
 use crate::{
     access::{Caller, audit::Author},
-    http::{body::Body, memory_budget::MemoryBudget, parameters::Parameters, timeouts::Pace},
+    config::GatewayConfig,
+    http::{
+        body::Body, memory_budget::MemoryBudget, parameters::Parameters, refusal::Refusal,
+        timeouts::Pace,
+    },
+    store::Destination,
 };
 
 /// A request whose caller has been admitted and whose body has been read.
@@ -30,6 +36,15 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    /// The database, the policy and the level of a Prometheus or OTLP request that needs this right.
+    pub(crate) fn metrics_destination(
+        &self,
+        config: &GatewayConfig,
+        needed: Access,
+    ) -> Result<Destination, Refusal> {
+        destination::of_metrics(config, (&self.parameters, &self.headers), &self.caller, needed)
+    }
+
     /// The sender, for the log of changes.
     pub(crate) fn author(&self) -> Author {
         Author { caller: self.caller.clone(), address: self.peer }

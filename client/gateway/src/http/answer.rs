@@ -157,8 +157,7 @@ pub(crate) fn avoid_dialog(answer: &mut Answer) {
 /// Lets the page that has sent a request read the answer, whatever its origin is.
 pub(crate) fn share(answer: &mut Answer, request: &HeaderMap) {
     let Some(origin) = request.get(ORIGIN) else { return };
-    let allow =
-        "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type";
+    let allow = "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type, X-Quorate-Database";
     let expose = "Date, X-InfluxDB-Version, X-InfluxDB-Build";
     let methods = "GET, HEAD, OPTIONS, POST";
     let headers = answer.headers_mut();

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use hyper::header::{CONTENT_ENCODING, HeaderValue, USER_AGENT};
 use prost::Message;
+use quorate_client::Access;
 use quorate_influxql::{
     Error, Governor, Held, Limit,
     source::{Items, Source},
@@ -130,8 +131,7 @@ fn encoded(mut answer: Answer, encoding: &'static str) -> Answer {
 /// Checks and decodes a request, and gives its memory back to the writes.
 async fn receive(shared: &Shared, request: Request) -> Result<Asked, Refusal> {
     let level = destination::of_reading(&request.parameters)?;
-    let from =
-        Destination { level, ..destination::of_metrics(&shared.config, &request.parameters)? };
+    let from = Destination { level, ..request.metrics_destination(&shared.config, Access::READ)? };
     request.caller.may_read(&from.database)?;
     let agent = request.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
     let reader =

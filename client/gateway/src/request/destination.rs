@@ -1,15 +1,21 @@
 //! Where the points of a request go, as its parameters say.
 //!
 //! Invariant: nothing is guessed. Lines name their database in the URL. Prometheus and OTLP requests may leave it to the
-//! setting `database`, because their senders often know no databases.
+//! setting `database`, a header, or a token for a single database, in this order, because some SDKs drop a URL's parameters.
 
-use quorate_client::Level;
+use std::borrow::Cow;
+
+use hyper::HeaderMap;
+use quorate_client::{Access, Level};
 
 use crate::{
+    access::Caller,
     config::GatewayConfig,
     http::{answer::Dialect, endpoint::Endpoint, parameters::Parameters, refusal::Refusal},
     store::Destination,
 };
+
+const DATABASE_HEADER: &str = "x-quorate-database";
 
 /// The destination of lines.
 pub(crate) fn of_lines(
@@ -42,32 +48,53 @@ pub(crate) fn of_lines(
     Ok(Destination { database: database.to_owned(), policy: policy.map(str::to_owned), level })
 }
 
-/// The destination of a Prometheus or OTLP request.
+/// The destination of a Prometheus or OTLP request. `needed` is the right that the request needs there.
 pub(crate) fn of_metrics(
     config: &GatewayConfig,
-    parameters: &Parameters,
+    (parameters, headers): (&Parameters, &HeaderMap),
+    caller: &Caller,
+    needed: Access,
 ) -> Result<Destination, Refusal> {
     let level = level(config.consistency, parameters)?;
-    let database = parameters.get("db").or(config.database.as_deref()).ok_or_else(|| {
-        Refusal::invalid(
-            "no database: add ?db=NAME to the URL, or set `database` in the settings of the gateway",
-        )
+    let database = database_of_metrics(config, (parameters, headers), Some(caller), needed);
+    let database = database.ok_or_else(|| {
+        Refusal::invalid(format!(
+            "no database: add ?db=NAME to the URL, which some SDKs drop, or send the header X-Quorate-Database, or use a \
+             token that may {} only one database, or set `database` in the settings of the gateway",
+            if needed.write { "write to" } else { "read" }
+        ))
     })?;
     let policy = parameters.get("rp").map(str::to_owned);
-    Ok(Destination { database: database.to_owned(), policy, level })
+    Ok(Destination { database: database.into_owned(), policy, level })
+}
+
+fn database_of_metrics<'a>(
+    config: &'a GatewayConfig,
+    (parameters, headers): (&'a Parameters, &'a HeaderMap),
+    caller: Option<&Caller>,
+    needed: Access,
+) -> Option<Cow<'a, str>> {
+    if let Some(name) = parameters.get("db").or(config.database.as_deref()) {
+        return Some(Cow::Borrowed(name));
+    }
+    match headers.get(DATABASE_HEADER).filter(|name| !name.is_empty()) {
+        Some(name) => Some(String::from_utf8_lossy(name.as_bytes())),
+        None => caller?.only_database(needed).map(Cow::Owned),
+    }
 }
 
 /// The database or bucket that a write names, also if its other parameters are wrong. None if the endpoint takes no points.
 pub(crate) fn named<'a>(
     config: &'a GatewayConfig,
-    parameters: &'a Parameters,
+    (parameters, headers): (&'a Parameters, &'a HeaderMap),
+    caller: Option<&Caller>,
     endpoint: Endpoint,
-) -> Option<&'a str> {
+) -> Option<Cow<'a, str>> {
     let name = match endpoint {
-        Endpoint::Lines(Dialect::V2) => parameters.get("bucket"),
-        Endpoint::Lines(_) => parameters.get("db"),
+        Endpoint::Lines(Dialect::V2) => parameters.get("bucket").map(Cow::Borrowed),
+        Endpoint::Lines(_) => parameters.get("db").map(Cow::Borrowed),
         Endpoint::Prometheus | Endpoint::Otlp => {
-            parameters.get("db").or(config.database.as_deref())
+            database_of_metrics(config, (parameters, headers), caller, Access::WRITE)
         }
         _ => return None,
     };
@@ -94,8 +121,13 @@ mod tests {
     fn metrics_go_where_the_url_says_and_else_where_the_setting_says() {
         let set = GatewayConfig { database: Some("set".to_owned()), ..Default::default() };
         let find = |config: &GatewayConfig, query: &str| {
-            of_metrics(config, &Parameters::read(query))
-                .map(|to| (to.database, to.policy, to.level))
+            of_metrics(
+                config,
+                (&Parameters::read(query), &HeaderMap::new()),
+                &Caller::Anybody,
+                Access::WRITE,
+            )
+            .map(|to| (to.database, to.policy, to.level))
         };
         let quorum = Level::Quorum;
         assert_eq!(find(&set, ""), Ok(("set".to_owned(), None, quorum)));
@@ -107,5 +139,23 @@ mod tests {
         assert!(without.text.contains("?db=") && without.text.contains("`database`"), "{without}");
         assert_eq!(without.status.as_u16(), 400);
         assert!(find(&set, "consistency=most").is_err());
+        assert!(without.text.contains("X-Quorate-Database") && without.text.contains("token"));
+    }
+
+    #[test]
+    fn the_header_counts_if_neither_the_url_nor_the_setting_names_a_database() {
+        let mut headers = HeaderMap::new();
+        headers.insert(DATABASE_HEADER, "header".parse().unwrap());
+        for (setting, query, expected) in
+            [(None, "", "header"), (None, "db=url", "url"), (Some("set"), "", "set")]
+        {
+            let config =
+                GatewayConfig { database: setting.map(str::to_owned), ..Default::default() };
+            let parameters = Parameters::read(query);
+            let to = of_metrics(&config, (&parameters, &headers), &Caller::Anybody, Access::WRITE);
+            assert_eq!(to.unwrap().database, expected);
+            let reported = named(&config, (&parameters, &headers), None, Endpoint::Otlp);
+            assert_eq!(reported.as_deref(), Some(expected));
+        }
     }
 }

@@ -92,9 +92,9 @@ async fn at_endpoint(
             .ok_or_else(|| Refusal::missing("path not found")),
         _ => {
             let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
-            origin = destination::named(&shared.config, &parameters, endpoint).map(|database| {
-                Origin::new((endpoint, database), (peer.ip(), headers), admitted.as_ref().ok())
-            });
+            let caller = admitted.as_ref().ok();
+            origin = destination::named(&shared.config, (&parameters, headers), caller, endpoint)
+                .map(|database| Origin::new((endpoint, &*database), (peer.ip(), headers), caller));
             let asked = (head.method.clone(), headers.clone(), parameters);
             serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
         }

@@ -9,11 +9,12 @@
 //! `marks`. `response` answers.
 
 use hyper::{HeaderMap, header::CONTENT_TYPE};
+use quorate_client::Access;
 
 use super::{batching::Intake, pipeline};
 use crate::{
     http::{answer::Answer, body, refusal::Refusal},
-    request::{Request, destination},
+    request::Request,
     shared::Shared,
 };
 
@@ -46,7 +47,7 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 }
 
 async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<Intake, Refusal> {
-    let to = destination::of_metrics(&shared.config, &request.parameters)?;
+    let to = request.metrics_destination(&shared.config, Access::WRITE)?;
     request.caller.may_write(&to.database)?;
     let (author, mut body) = (request.author(), request.body);
     if encoding == Encoding::Json {

@@ -14,6 +14,7 @@ use hyper::{
     HeaderMap,
     header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue},
 };
+use quorate_client::Access;
 use tokio::time::Instant;
 
 use super::{batching::BatchLimits, pipeline};
@@ -26,7 +27,7 @@ use crate::{
         memory_budget::MemoryBudget,
         refusal::Refusal,
     },
-    request::{Request, destination},
+    request::Request,
     shared::Shared,
     store::{Destination, known_series::CachedBatch},
 };
@@ -69,7 +70,7 @@ struct Attempt {
 pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
     let version = version(&request.headers)?;
-    let to = destination::of_metrics(&shared.config, &request.parameters)?;
+    let to = request.metrics_destination(&shared.config, Access::WRITE)?;
     request.caller.may_write(&to.database)?;
     let (memory_budget, caller, author) =
         (&request.memory_budget, &request.caller, request.author());
