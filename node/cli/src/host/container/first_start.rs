@@ -12,10 +12,13 @@ use std::{
 };
 
 use quorate_certs::Credentials;
-use quorate_client::{Access, Client, Code, Env, admin::PolicyOptions};
+use quorate_client::{Access, Client, Code, Env};
 use quorate_gateway::GatewayConfig;
 use quorate_node::{Node, NodeConfig, NodeEnv, StartMode};
-use quorate_protocol::definition::Edit;
+use quorate_protocol::{
+    change::{Change, PolicySpec},
+    definition::Edit,
+};
 
 use super::variables::{User, Variables};
 use crate::{
@@ -77,8 +80,9 @@ pub(super) async fn run(
         }
         // The scripts come first, because they may create these with other settings.
         if !record.is_finished {
-            for (database, policy) in variables.listeners.places(gateway) {
-                create_place(&client, database, policy).await?;
+            for (section, database, policy) in variables.listeners.places(gateway) {
+                // In InfluxDB, only Graphite's listener makes its policy the default one.
+                create_place(&client, database, policy, section == "graphite").await?;
             }
         }
         for note in &generated {
@@ -93,11 +97,39 @@ pub(super) async fn run(
     ended
 }
 
-/// Creates the database and the policy of a listener, unless they exist. `autogen` stands for the default policy.
-async fn create_place(client: &Client, database: &str, policy: Option<&str>) -> Result<(), Fail> {
-    client.admin().create_database(database).await?;
-    if let Some(policy) = policy.filter(|name| !["", "autogen"].contains(name)) {
-        client.admin().create_policy(database, policy, &PolicyOptions::default()).await?;
+/// Creates the database and the policy of a listener, unless they exist. `autogen` stands for the default policy. With
+/// `default`, a policy that this creates becomes the default one.
+async fn create_place(
+    client: &Client,
+    database: &str,
+    policy: Option<&str>,
+    default: bool,
+) -> Result<(), Fail> {
+    let admin = client.admin();
+    let Some(name) = policy.filter(|name| !["", "autogen"].contains(name)) else {
+        return Ok(admin.create_database(database).await?);
+    };
+    let policy =
+        PolicySpec { name: name.to_owned(), duration: 0, group_duration: 0, replication: 0 };
+    // Listing the databases also brings the client's map up to date with the scripts.
+    let is_new = !admin.databases().await?.iter().any(|known| known == database);
+    if is_new && default {
+        admin.change_metadata(Change::CreateDatabase { name: database.to_owned(), policy }).await?;
+        return Ok(());
+    }
+    admin.create_database(database).await?;
+    let exists = client
+        .map()
+        .database_named(database)
+        .is_some_and(|it| it.policy_named(Some(name)).is_some());
+    if !exists {
+        admin
+            .change_metadata(Change::CreatePolicy {
+                database: database.to_owned(),
+                policy,
+                default,
+            })
+            .await?;
     }
     Ok(())
 }

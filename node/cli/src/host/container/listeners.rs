@@ -88,15 +88,24 @@ impl Listeners {
         Ok(found)
     }
 
-    /// The items of a list, which are separated by commas, or are variables with their numbers.
+    /// The items of a list, which are separated by commas, or are variables with their numbers. InfluxDB takes a numbered
+    /// template only in the place of a listed one, so both forms occur together, and the numbered one wins for its filter.
     fn list(&mut self, section: &str, key: &str) -> Result<Vec<String>, Fail> {
         let whole = self.get(section, key)?;
         let mut items =
             Vec::from_iter(whole.iter().flat_map(|it| it.1.split(',')).map(str::to_owned));
+        let (listed, mut numbered) = (items.len(), Vec::new());
         for number in 0.. {
-            let Some((_, item)) = self.get(section, &format!("{key}_{number}"))? else { break };
-            items.push(item);
+            match self.get(section, &format!("{key}_{number}"))? {
+                Some((_, item)) => numbered.push(item),
+                None if number < listed => {}
+                None => break,
+            }
         }
+        if key == "templates" {
+            items.retain(|item| numbered.iter().all(|other| filter(other) != filter(item)));
+        }
+        items.extend(numbered);
         Ok(items)
     }
 
@@ -104,8 +113,12 @@ impl Listeners {
         self.settings += &format!("gateway_settings.{setting} = {value}\n");
     }
 
-    /// The database and the policy of each listener that these variables turn on. Other variables may have changed them.
-    pub(super) fn places<'c>(&self, config: &'c GatewayConfig) -> Vec<(&'c str, Option<&'c str>)> {
+    /// The section, the database and the policy of each listener that these variables turn on. Other variables may have
+    /// changed them.
+    pub(super) fn places<'c>(
+        &self,
+        config: &'c GatewayConfig,
+    ) -> Vec<(&'static str, &'c str, Option<&'c str>)> {
         let all = [
             ("udp", config.udp_database.as_ref(), &config.udp_retention_policy),
             ("graphite", Some(&config.graphite_database), &config.graphite_retention_policy),
@@ -113,7 +126,16 @@ impl Listeners {
         ];
         let enabled = all.into_iter().filter(|(section, ..)| self.enabled.contains(section));
         enabled
-            .filter_map(|(_, database, policy)| Some((database?.as_str(), policy.as_deref())))
+            .filter_map(|(section, database, policy)| {
+                Some((section, database?.as_str(), policy.as_deref()))
+            })
             .collect()
     }
+}
+
+/// The filter of a template `[FILTER] PATTERN [TAGS]`.
+fn filter(template: &str) -> Option<&str> {
+    let mut words = template.split_whitespace();
+    let first = words.next()?;
+    words.next().filter(|second| !second.contains('=')).map(|_| first)
 }
