@@ -41,8 +41,8 @@ pub struct GatewayConfig {
     /// `quorum`.
     #[serde(with = "level")]
     pub consistency: Level,
-    /// The database of Prometheus and OTLP requests that name none with `?db=`. None by default: such requests then
-    /// need a header or a token that names it.
+    /// The database of Prometheus and OTLP requests that name none in their URL or a header. None by default: such
+    /// requests then need a token for a single database.
     pub database: Option<String>,
     /// Whether a write creates its database if there is none. Default false. Home Assistant, Proxmox VE, Icinga and
     /// clients of InfluxDB 2 never create one themselves; but with true, a misspelt name makes a database too. A write

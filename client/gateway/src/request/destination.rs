@@ -1,7 +1,7 @@
 //! Where the points of a request go, as its parameters say.
 //!
-//! Invariant: nothing is guessed. Lines name their database in the URL. Prometheus and OTLP requests may leave it to the
-//! setting `database`, a header, or a token for a single database, in this order, because some SDKs drop a URL's parameters.
+//! Invariant: nothing is guessed. Lines name their database in the URL. Prometheus and OTLP requests may leave it to a
+//! header, the setting `database`, or a token for a single database, in this order, because some SDKs drop a URL's parameters.
 
 use std::borrow::Cow;
 
@@ -74,13 +74,13 @@ fn database_of_metrics<'a>(
     caller: Option<&Caller>,
     needed: Access,
 ) -> Option<Cow<'a, str>> {
-    if let Some(name) = parameters.get("db").or(config.database.as_deref()) {
-        return Some(Cow::Borrowed(name));
-    }
-    match headers.get(DATABASE_HEADER).filter(|name| !name.is_empty()) {
-        Some(name) => Some(String::from_utf8_lossy(name.as_bytes())),
-        None => caller?.only_database(needed).map(Cow::Owned),
-    }
+    let header = headers.get(DATABASE_HEADER).filter(|name| !name.is_empty());
+    parameters
+        .get("db")
+        .map(Cow::Borrowed)
+        .or_else(|| header.map(|name| String::from_utf8_lossy(name.as_bytes())))
+        .or_else(|| config.database.as_deref().map(Cow::Borrowed))
+        .or_else(|| caller?.only_database(needed).map(Cow::Owned))
 }
 
 /// The database or bucket that a write names, also if its other parameters are wrong. None if the endpoint takes no points.
@@ -143,11 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn the_header_counts_if_neither_the_url_nor_the_setting_names_a_database() {
+    fn the_header_counts_after_the_url_and_before_the_setting() {
         let mut headers = HeaderMap::new();
         headers.insert(DATABASE_HEADER, "header".parse().unwrap());
         for (setting, query, expected) in
-            [(None, "", "header"), (None, "db=url", "url"), (Some("set"), "", "set")]
+            [(None, "", "header"), (None, "db=url", "url"), (Some("set"), "", "header")]
         {
             let config =
                 GatewayConfig { database: setting.map(str::to_owned), ..Default::default() };
