@@ -199,12 +199,17 @@ impl Evaluator {
 
     /// Whether the rows at some positions have no versions and no gaps, and need not be merged or narrowed.
     pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
+        self.is_plain_if_ascending(rows, range)
+            && rows.times[range.clone()].is_sorted_by(|one, next| one < next)
+    }
+
+    /// Like [`Self::is_plain`], but takes the order of the times on trust.
+    pub(super) fn is_plain_if_ascending(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
         let is_plain = |column: &Column| column.present.is_all() && self.answers(&column.name);
         rows.versions.is_empty()
             && !rows.columns.is_empty()
             && rows.columns.iter().all(is_plain)
-            && times.is_sorted_by(|one, next| one < next)
             && *first >= self.selection().from
             && times[times.len() - 1] < self.selection().to
     }

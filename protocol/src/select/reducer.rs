@@ -194,8 +194,16 @@ impl Reducer {
     /// would have to be merged, filtered or narrowed first.
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
+        let is_ignored = self.series.as_ref().is_none_or(|it| it.is_done);
+        (is_ignored || self.evaluator.is_plain(rows, &range)) && self.push_ascending(rows, range)
+    }
+
+    /// Like [`Self::push_in_place`], for a caller that has checked already that the times of rows without versions ascend strictly.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn push_ascending(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let Some(series) = self.series.as_mut().filter(|it| !it.is_done) else { return true };
-        let fits = !series.filters && self.evaluator.is_plain(rows, &range);
+        let fits = !series.filters && self.evaluator.is_plain_if_ascending(rows, &range);
         if fits {
             let range = match self.end {
                 None => range,

@@ -260,7 +260,8 @@ impl Consumer for Encoding {
         match &mut self.evaluating {
             _ if !self.backlog.is_empty() => None,
             Evaluating { reducer: Some(reducer), .. } => {
-                reducer.push_in_place(rows, range).then(|| reducer.wants_rows())
+                // Decoding has checked the times, and gives a block its versions if one repeats.
+                reducer.push_ascending(rows, range).then(|| reducer.wants_rows())
             }
             Evaluating { series, .. } => {
                 let series = series.as_mut()?;
