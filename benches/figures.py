@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Measures the published figures, and writes the tables of benches/README.md and its plot.
 
-    benches/figures.py WORKDIR [PART]...
+    benches/figures.py [--tiny] WORKDIR [PART]...
 
-The parts are remote-write, prometheus, lines, disk, queries, panels and native; all of them take over an hour. Needs `influxd` and
-`victoria-metrics`. Every finished run is saved in benches/results/figures.json, so the same command continues an interrupted one.
-Delete that file to begin anew. QUORATE_BIN names a directory with the programs of this commit; otherwise they are built.
+The parts are remote-write, prometheus, lines, disk, queries, panels and native; all of them take about 40 minutes. Needs `influxd` and
+`victoria-metrics`. Every finished part is saved in benches/results/figures.json, so the same command continues an interrupted one.
+Delete that file to begin anew. QUORATE_BIN names a directory with quorate, fleet, http_load and plots of this commit; otherwise they
+are built. With --tiny, the command only shows that it runs, and writes its results and a copy of the page into WORKDIR.
 
 Invariant: all saved runs come from one commit, one kind of machine and one version of each peer.
 """
@@ -17,6 +18,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from quorate_bench import tables
@@ -24,11 +26,9 @@ from quorate_bench.benchmarks import native, panels, queries, remote_write, writ
 from quorate_bench.harness.meter import hardware
 from quorate_bench.harness.process import FailedError, check
 from quorate_bench.harness.setup import NODES, Setup
-from quorate_bench.loads.questions import Answers
 from quorate_bench.tables import Run
 
 HERE = Path(__file__).resolve().parent
-RESULTS = HERE / "results/figures.json"
 # What the command itself writes, and what it does not run.
 NOT_MEASURED = [":!*.md", ":!benches/results", ":!benches/quorate_bench/tables.py"]
 PARTS = ["remote-write", "prometheus", "lines", "disk", "queries", "panels", "native"]
@@ -51,9 +51,9 @@ def peer_version(program: str, flag: str) -> str:
     return found[0] if found else sys.exit(f"{program} does not tell its version; set VM_VERSION")
 
 
-def circumstances() -> dict[str, str]:
+def circumstances(is_tiny: bool) -> dict[str, str]:
     """What must stay the same for all runs."""
-    if output("git", "status", "--porcelain", "--", *NOT_MEASURED):
+    if not is_tiny and output("git", "status", "--porcelain", "--", *NOT_MEASURED):
         sys.exit("the figures must belong to a commit; commit your changes first")
     commit = output("git", "log", "-1", "--format=%h", "--abbrev=8", "--", *NOT_MEASURED).strip()
     return {"commit": commit, "machine": hardware()} | {name: peer_version(*words) for name, words in PEERS.items()}
@@ -66,18 +66,14 @@ def programs() -> Path:
     return HERE.parent / os.environ.get("CARGO_TARGET_DIR", "target") / "release"
 
 
-def measure(setup: Setup, part: str) -> Run:
-    answers = Answers()
+def measure(setup: Setup, part: str) -> list[Run]:
     if part == "queries":
-        run = queries.measure(setup, ["http", "finished", *PEERS], answers)
-    elif part == "panels":
-        run = panels.measure(setup, list(panels.PARTS), [*NODES, *PEERS], answers)
-    elif part == "remote-write":
-        run = remote_write.measure(setup, ["http", "vm"])
-    else:
-        run = native.measure(setup) if part == "native" else writes.measure(setup, part)
-    answers.check()
-    return run
+        return queries.measure(setup, ["http", "finished", *PEERS], ROUNDS)
+    if part == "panels":
+        return panels.measure(setup, list(panels.PARTS), [*NODES, *PEERS], ROUNDS)
+    if part == "remote-write":
+        return remote_write.measure(setup, ["http", "vm"], ROUNDS)
+    return [native.measure(setup) for _ in range(ROUNDS)] if part == "native" else writes.measure(setup, part, ROUNDS)
 
 
 def write_tables(page: Path, saved: Run) -> None:
@@ -99,7 +95,7 @@ def write_tables(page: Path, saved: Run) -> None:
     page.write_text(text)
 
 
-def draw(setup: Setup, runs: list[Run]) -> None:
+def draw(setup: Setup, runs: list[Run], into: Path) -> None:
     """The plot has a bar for each question and system."""
     bars = (
         {"question": question, "system": system, "rest_ms": tables.median(runs, system, "rest", question, "ms")}
@@ -108,39 +104,49 @@ def draw(setup: Setup, runs: list[Run]) -> None:
     )
     (setup.directory / "queries.jsonl").write_text("".join(f"{json.dumps(bar)}\n" for bar in bars))
     output(setup.tool("plots"), setup.directory / "queries.jsonl")
-    shutil.copy(setup.directory / "queries.svg", RESULTS.parent)
+    shutil.copy(setup.directory / "queries.svg", into)
 
 
-def main(work: Path, parts: list[str]) -> None:
-    now = circumstances()
-    saved: Run = json.loads(RESULTS.read_text()) if RESULTS.exists() else {"setup": now, "runs": {}}
+def main(work: Path, parts: list[str], is_tiny: bool) -> None:
+    now, home = circumstances(is_tiny), work if is_tiny else HERE
+    results = home / "results/figures.json"
+    saved: Run = json.loads(results.read_text()) if results.exists() else {"setup": now, "runs": {}}
     if saved["setup"] != now:
-        sys.exit(f"the saved runs are of {saved['setup']},\nand this is {now};\ndelete {RESULTS} to begin anew")
+        sys.exit(f"the saved runs are of {saved['setup']},\nand this is {now};\ndelete {results} to begin anew")
     tools = programs()
-    setup = Setup(tools / "quorate", tools, work, {name: find(program) for name, (program, _) in PEERS.items()})
-    for directory in (work, RESULTS.parent):
+    setup = Setup(tools / "quorate", tools, work, {name: find(program) for name, (program, _) in PEERS.items()}, is_tiny)
+    for name in ("quorate", "fleet", "http_load", "plots"):
+        setup.tool(name)
+    for directory in (work, results.parent):
         directory.mkdir(parents=True, exist_ok=True)
-    for part in parts:
-        runs = saved["runs"].setdefault(part, [])
-        while len(runs) < ROUNDS:
-            print(f"{part}: run {len(runs) + 1} of {ROUNDS}", flush=True)
-            runs.append(measure(setup, part))
-            RESULTS.with_suffix(".new").write_text(json.dumps(saved, indent=1) + "\n")
-            RESULTS.with_suffix(".new").replace(RESULTS)
-    if missing := [part for part in PARTS if len(saved["runs"].get(part, [])) < ROUNDS]:
+    for part in (part for part in parts if part not in saved["runs"]):
+        print(f"{part}: begins", flush=True)
+        begun = time.monotonic()
+        try:
+            saved["runs"][part] = measure(setup, part)
+        except FailedError as error:
+            print(f"{part}: failed, and the other parts go on: {error}", flush=True)
+        print(f"{part}: took {(time.monotonic() - begun) / 60:.1f} minutes", flush=True)
+        results.with_suffix(".new").write_text(json.dumps(saved, indent=1) + "\n")
+        results.with_suffix(".new").replace(results)
+    if missing := [part for part in PARTS if part not in saved["runs"]]:
+        check(not set(missing) & set(parts), f"these parts have failed: {' '.join(part for part in parts if part in missing)}")
         print(f"the tables are written when these parts are measured too: {' '.join(missing)}")
         return
-    write_tables(HERE / "README.md", saved)
-    draw(setup, saved["runs"]["queries"])
+    if is_tiny:
+        shutil.copy(HERE / "README.md", home)
+    write_tables(home / "README.md", saved)
+    draw(setup, saved["runs"]["queries"], results.parent)
     print("wrote the tables; check the sentences around them, README.md and docs/operating/sizing.md")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or sys.argv[1].startswith("-") or not set(sys.argv[2:]) <= set(PARTS):
+    words = [word for word in sys.argv[1:] if word != "--tiny"]
+    if not words or words[0].startswith("-") or not set(words[1:]) <= set(PARTS):
         sys.exit(__doc__)
     # SIGTERM must stop the servers and remove their data too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        main(Path(sys.argv[1]).resolve(), sys.argv[2:] or PARTS)
+        main(Path(words[0]).resolve(), words[1:] or PARTS, "--tiny" in sys.argv)
     except (subprocess.CalledProcessError, FailedError) as error:
-        sys.exit(f"{error}\nthe finished runs are saved, and the same command continues")
+        sys.exit(f"{error}\nthe finished parts are saved, and the same command continues")

@@ -72,6 +72,7 @@ def native(runs: list[Run]) -> str:
         "p50, ms": lambda it: it["ack_p50_ms"],
         "p99, ms": lambda it: it["ack_p99_ms"],
         "processor of a node, µs for a row": lambda it: 1e6 * it["cpu_s"] / it["rows"],
+        "bytes sent for a row": lambda it: it["wire_bytes_per_value"] * VALUES_PER_ROW,
         "memory of a node, MiB": lambda it: it["anon_mb"] * 1e6 / 2**20,
     }
     return table(["load", *columns], ([case, *(number(median(runs, case, of=of)) for of in columns.values())] for case in runs[0]))
@@ -107,7 +108,7 @@ def queries(runs: list[Run], titles: dict[str, str]) -> dict[str, str]:
 def panels(runs: list[Run], titles: dict[str, str]) -> dict[str, str]:
     own = {"http": "one node, open", "finished": "one node, finished"}
     own |= {"three": "three nodes, open", "three-finished": "three nodes, finished"}
-    flood = {"rest_ms": "ms at rest", "flood_ms": "ms beside the flood", "rows_per_s": "rows/s of the flood"}
+    flood = {"flood_ms": "ms beside the flood", "rows_per_s": "rows/s of the flood"}
     found = {}
     for part, head in {"panels": "question", "measurements": "statement", "long ranges": "panel", "flood": "one host"}.items():
         if systems := columns(own, titles, [system for system in runs[0] if part in runs[0][system]]):

@@ -1,7 +1,7 @@
 """Times eight questions at rest and beside a steady load, on Quorate and its peers.
 
 Invariant: every system gets the same rows and the same sequence of random hosts, and the answers must agree. A time runs from sending
-a request until the last byte of its answer.
+a request until the last byte of its answer. Each system is loaded once, and all rounds at rest come before those that add rows.
 """
 
 import argparse
@@ -11,15 +11,17 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from functools import partial
-from itertools import islice
+from itertools import islice, product
 from random import Random
 
 from .. import tables
 from ..harness.gateway import Connection
-from ..harness.launcher import Cluster, System
-from ..harness.meter import MIB, memory_bytes, processor_seconds, seconds_of
+from ..harness.launcher import System
+from ..harness.meter import MIB, memory_bytes, processor_seconds, rest, seconds_of
 from ..harness.setup import NEVER_MS, NODES, PEERS, Setup, positive
+from ..harness.turns import loaded
 from ..loads import fleet
 from ..loads.fleet import BATCH_ROWS, REPORT_SECONDS, START
 from ..loads.questions import DAY, HOUR, Answers, Question, Reader, between, hourly, last, recent, some_hosts, windows
@@ -71,74 +73,92 @@ def other_rows(days: int, series: int) -> Iterator[str]:
 
 
 def medians(system: System, asked: Questions, seconds: float) -> Run:
-    """For each question: the median time, the mean processor time of the system, and its memory after the last answer."""
+    """For each question: the median time, the mean processor time of the system, and its memory after the last answer.
+
+    A question is repeated for so many seconds, and for up to twice as long while it has had fewer than five answers.
+    """
     reader, found = Reader(system), {}
     for name, make in asked.items():
         times: list[float] = []
         random, end, before = Random(name), time.monotonic() + seconds, processor_seconds(system.pids)
-        while not times or time.monotonic() < end:
+        while not times or time.monotonic() < end + seconds * (len(times) < 5):
             times.append(1000 * seconds_of(partial(reader.ask, make(random))))
         cpu_ms = 1000 * (processor_seconds(system.pids) - before) / len(times)
         found[name] = {"ms": statistics.median(times), "cpu_ms": cpu_ms, "anon_mib": sum(map(memory_bytes, system.pids)) // MIB}
     return found
 
 
-def load_and_ask(setup: Setup, name: str, system: System, answers: Answers) -> Run:
-    hosts, size, rate, seconds = setup.pick((4_000, BATCH_ROWS, 25_000, 2), (10, 500, 500, 0))
-    # The fleet has more reports than the steady load can send.
-    writer, rows, written, is_over = Connection(system.gateway), fleet.batches(setup, hosts, 10**6, size), 0, threading.Event()
-    for text in other_rows(*setup.pick((365, 100_000), (1, 100))):
-        writer.deliver(text.encode())
-    for lines in islice(rows, REPORTS * hosts // size):
-        writer.deliver(lines)
-    is_finished = name.endswith("finished")
-    if is_finished and isinstance(system, Cluster):
-        system.wait_finished()
-    # The servers may compact for this long before they count as being at rest.
-    time.sleep(setup.pick(3 if is_finished else 15, 6 * (name in PEERS)))
+class Fleet:
+    """The rows that one system has got, and the questions about them."""
 
-    def now() -> int:
+    def __init__(self, setup: Setup, system: System) -> None:
+        self.hosts, self.size, self.rate, self.seconds = setup.pick((4_000, BATCH_ROWS, 25_000, 1), (10, 500, 500, 0))
+        # The fleet has more reports than the steady load can send.
+        self.system, self.rows, self.written = system, fleet.batches(setup, self.hosts, 10**6, self.size), 0
+        self.asked, writer = questions(self.hosts, self.now), Connection(system.gateway)
+        for text in other_rows(*setup.pick((365, 100_000), (1, 100))):
+            writer.deliver(text.encode())
+        for lines in islice(self.rows, REPORTS * self.hosts // self.size):
+            writer.deliver(lines)
+
+    def now(self) -> int:
         """The last whole minute that has all its rows."""
-        return (START + (REPORTS + written // hosts) * REPORT_SECONDS) // 60 * 60
+        return (START + (REPORTS + self.written // self.hosts) * REPORT_SECONDS) // 60 * 60
 
-    def load() -> None:
-        nonlocal written
-        writer, begun = Connection(system.gateway), time.monotonic()
-        while not is_over.wait(max(0, begun + written / rate - time.monotonic())):
-            writer.deliver(next(rows))
-            written += size
+    def at_rest(self) -> Run:
+        return medians(self.system, self.asked, self.seconds)
 
-    asked, reader = questions(hosts, now), Reader(system)
-    for title, make in asked.items():
-        answers.add(title, name, reader.values(make(Random(0))))
-    at_rest = medians(system, asked, seconds)
-    with ThreadPoolExecutor(1) as thread:
-        loading = thread.submit(load)
-        try:
-            live = medians(system, asked, seconds)
-        finally:
-            is_over.set()
-        loading.result()
-    return {"rest": at_rest, "live": live}
+    def beside_load(self) -> Run:
+        is_over = threading.Event()
+
+        def load() -> None:
+            writer, begun, before = Connection(self.system.gateway), time.monotonic(), self.written
+            while not is_over.wait(max(0, begun + (self.written - before) / self.rate - time.monotonic())):
+                writer.deliver(next(self.rows))
+                self.written += self.size
+
+        with ThreadPoolExecutor(1) as thread:
+            loading = thread.submit(load)
+            try:
+                found = medians(self.system, self.asked, self.seconds)
+            finally:
+                is_over.set()
+            loading.result()
+        return found
 
 
-def measure(setup: Setup, systems: list[str], answers: Answers) -> Run:
-    found = {}
-    for name in systems:
-        print(f"queries: {name}", file=sys.stderr)
-        with setup.system(name, setup.compaction(10_000 if name.endswith("finished") else NEVER_MS)) as system:
-            found[name] = load_and_ask(setup, name, system, answers)
-    return found
+def measure(setup: Setup, names: list[str], rounds: int) -> list[Run]:
+    def start(name: str) -> AbstractContextManager[System]:
+        return setup.system(name, setup.compaction(4_000, 2_000) if name.endswith("finished") else setup.compaction(NEVER_MS))
+
+    runs: list[Run] = [{} for _ in range(rounds)]
+    with loaded(names, start, partial(Fleet, setup)) as systems:
+        # The servers may compact for this long before they count as being at rest.
+        time.sleep(setup.pick(15, 6 * any(name in PEERS for name in names)))
+        answers = Answers()
+        for name, (system, rows) in systems.items():
+            reader = Reader(system)
+            for title, make in rows.asked.items():
+                answers.add(title, name, reader.values(make(Random(0))))
+        answers.check()
+        for found, (name, (_, rows)) in product(runs, systems.items()):
+            print(f"  at rest: {name}", file=sys.stderr)
+            found[name] = {"rest": rows.at_rest()}
+        for found, (name, (system, rows)) in product(runs, systems.items()):
+            print(f"  beside a load: {name}", file=sys.stderr)
+            found[name]["live"] = rows.beside_load()
+            # The compaction of the new rows must not fall into the turn of the next system. A dense pass begins within six idle seconds.
+            rest(system.pids, setup.pick(7 if name.endswith("finished") else 1, 0), share=0.1, patience=30)
+    return runs
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     kinds = "http and three are one and three nodes with open shards, and the others have finished ones (default: http finished)"
     parser.add_argument("--systems", nargs="+", choices=NODES, help=f"beside the peers, measure these: {kinds}")
-    parser.add_argument("--runs", type=positive, default=1, help="the runs, whose median counts (default: 1)")
+    parser.add_argument("--runs", type=positive, default=1, help="the rounds of questions, whose median counts (default: 1)")
 
 
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
-    systems, answers = [*(arguments.systems or setup.pick(["http", "finished"], ["finished"])), *setup.peers], Answers()
-    runs = [measure(setup, systems, answers) for _ in range(arguments.runs)]
+    systems = [*(arguments.systems or setup.pick(["http", "finished"], ["finished"])), *setup.peers]
+    runs = measure(setup, systems, arguments.runs)
     print("\n\n".join(tables.queries(runs, tables.TITLES).values()))
-    answers.check()

@@ -4,11 +4,12 @@ Invariant: all servers get identical requests, one at a time and in turn, and th
 """
 
 import argparse
-from functools import cache
+from functools import partial
 from random import Random
 
 from .. import tables
 from ..harness.setup import Setup, positive
+from ..harness.turns import HandOver, in_turn
 from ..loads.shape_data import Shape, scrapes
 from ..loads.stages import load_and_finish
 from ..tables import Run
@@ -18,20 +19,18 @@ SUMMARY = "the processor time for a sample of remote write, with 250 metric name
 LOADS = [(3, 1_400, 500), (25, 400, 2_000)]
 
 
-@cache
-def requests(targets: int, count: int, batch: int) -> Shape:
-    """Making the requests takes longer than sending them, so all runs share them."""
-    return scrapes(Random(1), targets, count, batch)
+def measure(setup: Setup, systems: list[str], rounds: int) -> list[Run]:
+    """The microseconds for a sample, by round, load and system."""
 
+    def cost(shape: Shape, system: str, hand_over: HandOver) -> float:
+        return 1e6 * sum(stage.seconds for stage in load_and_finish(setup, system, shape, hand_over)) / shape.count
 
-def measure(setup: Setup, systems: list[str]) -> Run:
-    """The microseconds for a sample, by load and system."""
-    found = {}
-    for targets, count, batch in setup.pick(LOADS, [(1, 5, 500)]):
-        shape = requests(targets, count, batch)
-        costs = {system: 1e6 * sum(cost.seconds for cost in load_and_finish(setup, system, shape)) / shape.count for system in systems}
-        found[f"{targets} targets, {batch:,} samples in a request"] = costs
-    return found
+    shapes = {
+        f"{targets} targets, {batch:,} samples in a request": scrapes(Random(1), targets, count, batch)
+        for targets, count, batch in setup.pick(LOADS, [(1, 5, 500)])
+    }
+    costs = iter(in_turn(partial(cost, shape, system) for _ in range(rounds) for shape in shapes.values() for system in systems))
+    return [{load: {system: next(costs) for system in systems} for load in shapes} for _ in range(rounds)]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,5 +38,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
-    runs = [measure(setup, ["http", *setup.peers]) for _ in range(setup.pick(arguments.runs, 1))]
+    runs = measure(setup, ["http", *setup.peers], setup.pick(arguments.runs, 1))
     print(tables.remote_write(runs, tables.TITLES))

@@ -81,10 +81,10 @@ def processor_seconds(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def rest(pids: list[int], seconds: int, share: float = 0.05, patience: int = 3_600) -> float:
+def rest(pids: list[int], seconds: int, share: float = 0.05, patience: int = 3_600, tell: Callable[[int], None] | None = None) -> float:
     """Waits until the processes have used less than a share of a core in each of so many seconds, or until the patience ends.
 
-    Returns their processor time before those seconds.
+    Returns their processor time before those seconds. After each second, `tell` learns how many have been quiet.
     """
     readings = [processor_seconds(pids)]
     for _ in range(patience):
@@ -93,6 +93,8 @@ def rest(pids: list[int], seconds: int, share: float = 0.05, patience: int = 3_6
         time.sleep(1)
         now = processor_seconds(pids)
         readings = [*readings, now] if now - readings[-1] < share else [now]
+        if tell:
+            tell(len(readings) - 1)
     return readings[0]
 
 

@@ -13,6 +13,7 @@ from ..harness.meter import disk_bytes, processor_seconds
 from ..harness.peers import InfluxDb, Peer
 from ..harness.process import wait_until
 from ..harness.setup import NEVER_MS, Setup
+from ..harness.turns import HandOver
 from .shape_data import Shape
 
 # With normal priorities, a busy machine does not starve compaction.
@@ -70,7 +71,7 @@ def finish(setup: Setup, system: System) -> Cost:
     return Cost(settle(setup, system), processor_seconds(system.pids) - begun)
 
 
-def load_and_finish(setup: Setup, name: str, shape: Shape) -> list[Cost]:
+def load_and_finish(setup: Setup, name: str, shape: Shape, hand_over: HandOver | None = None) -> list[Cost]:
     """The costs of a new server until it is open, and from then until it is finished."""
     with setup.system(name, open_settings(setup), OPEN_INFLUX) as system:
         begun = processor_seconds(system.pids)
@@ -81,5 +82,7 @@ def load_and_finish(setup: Setup, name: str, shape: Shape) -> list[Cost]:
             else:
                 Connection(system.gateway).deliver(request, system.remote_write, REMOTE_WRITE)
         system.flush()
+        if hand_over:
+            hand_over()
         opened = Cost(settle(setup, system), processor_seconds(system.pids) - begun)
         return [opened, finish(setup, system)]
