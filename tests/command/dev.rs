@@ -321,6 +321,7 @@ fn the_demo_stays_behind_its_page_and_cleans_up() {
     real_within(Duration::from_secs(480), async {
         let user = User::new();
         let mut demo = user.demo().await;
+        assert!(user.dev_errors().contains("compared 100 % of"), "{}", user.dev_errors());
         let page = demo.json()["page"].as_str().unwrap().split('#').next().unwrap().to_owned();
         let html = user.run(&format!("curl --fail {page}"), 0).await;
         assert!(html.stdout.contains("<title>Quorate</title>"), "{html:?}");

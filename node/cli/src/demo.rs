@@ -1,4 +1,4 @@
-//! `quorate demo`: a three-node cluster loses a node but no data, in less than a minute.
+//! `quorate demo`: a three-node cluster loses a node but no data, in about a minute.
 //!
 //! Invariants: processes, certificates and metrics are real. The processes always end. The temporary directory is
 //! removed unless something went wrong.
@@ -113,7 +113,7 @@ async fn perform(
     };
     let addresses: Vec<String> =
         cluster.members.iter().map(|node| format!("{} {}", node.name, node.addr)).collect();
-    screen.say(&format!("three nodes run: {}", addresses.join(", ")));
+    screen.say(&format!("started {}", addresses.join(", ")));
     let commands = cluster.members.iter().map(|member| cluster.command(member)).collect();
     let mut story = Story {
         cluster: &mut cluster,
@@ -201,9 +201,9 @@ fn next_steps(dir: Option<&Path>, commands: &[String]) -> String {
     let Some(dir) = dir else {
         return "\nTry next:\n  \
                 quorate dev                  starts a node and a gateway for your own data\n  \
-                quorate demo --dir DIR       keeps the cluster, and says how to go on with it\n  \
-                quorate --help               three nodes of your own, step by step\n  \
-                quorate write --help         loads line protocol or CSV\n"
+                quorate demo --dir DIR       runs the demo again, and keeps its cluster\n  \
+                quorate --help               shows how to set up a cluster of your own\n  \
+                quorate write --help         shows how to load line protocol or CSV\n"
             .to_owned();
     };
     let addr = |command: &String| {

@@ -53,7 +53,7 @@ impl Facts {
             out.push(format!("{} points are missing or wrong on a replica", self.missing()));
         }
         if self.unexpected() > 0 {
-            out.push(format!("{} points are there that nobody sent", self.unexpected()));
+            out.push(format!("the nodes have {} points that were never sent", self.unexpected()));
         }
         if self.replicas.len() != 3 || !Replica::identical(&self.replicas) {
             out.push("the replicas differ".to_owned());
@@ -125,17 +125,17 @@ impl Facts {
         let sha256 = self.replicas.first().map_or("", |replica| replica.sha256.as_str());
         format!(
             "{verdict}\n\n\
-             Three node processes on this machine, mTLS between all, three copies of each\n\
-             point, two writers that wait for two durable ones; {seconds:.0} s in all.\n\n  \
+             Three nodes ran on this machine for {seconds:.0} s, with mutual TLS. Each write was\n\
+             acknowledged when two of them had synced it to disk.\n\n  \
              written    {} points acknowledged,\n             \
-             {} of them while {victim} was dead\n  \
-             killed     {victim}, which led Raft, for {:.1} s; {new_leader} led {:.1} s later\n  \
+             {} of them while {victim} was down\n  \
+             killed     the leader {victim}, for {:.1} s; {new_leader} took over after {:.1} s\n  \
              failed     {} writes\n  \
-             latency    p50 {p50:.1} ms, p99 {p99:.1} ms; p99 {p99_down:.1} ms with {victim} dead\n  \
-             hints      {} kept, {} delivered, {} pending\n  \
-             verified   {} points on each of three disks,\n             \
+             latency    p50 {p50:.1} ms, p99 {p99:.1} ms; p99 {p99_down:.1} ms while {victim} was down\n  \
+             hints      {} missed writes kept, {} delivered, {} pending\n  \
+             verified   {} points on each of the three nodes,\n             \
              {} values compared, {} missing or wrong\n  \
-             replicas   {identical}, SHA-256 {}...\n",
+             copies     {identical}, SHA-256 {}...\n",
             grouped(self.points_acked),
             grouped(self.acks.points_down),
             self.drama.down.as_secs_f64(),

@@ -5,7 +5,10 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -101,8 +104,7 @@ impl Story<'_> {
         );
         let live = tokio::spawn(writers::live(desk(&live_client), self.env.clone()));
         let generated = tokio::spawn(writers::fleet(desk(&fleet_client), fleet));
-        self.screen
-            .say("two writers at quorum: this host's live metrics, and a fleet of 1,000 hosts");
+        self.screen.say("writing the metrics of this machine and of 1,000 generated hosts");
 
         let act = self.disaster(&admin, &progress).await;
         stop.cancel();
@@ -114,12 +116,12 @@ impl Story<'_> {
         fleet_client.close().await;
         let ledger = Arc::new(Ledger { fleet, live });
         self.screen.say(&format!(
-            "writers stopped: {} points acknowledged; waiting until no hint is pending",
+            "stopped writing after {} acknowledged points",
             grouped(ledger.points())
         ));
         let hints = self.drained(&admin, &progress).await?;
 
-        self.screen.say("reading each node's own disk and comparing every field value");
+        self.screen.say("comparing every acknowledged value with each node's own copy");
         let compared = Instant::now();
         let replicas = self.compare(&admin, &ledger).await?;
         admin.close().await;
@@ -152,7 +154,7 @@ impl Story<'_> {
             .admin()
             .change_metadata(Change::CreateDatabase { name: DATABASE.to_owned(), policy })
             .await?;
-        self.screen.say("three nodes vote, one leads; database 'demo' keeps three copies");
+        self.screen.say("created the database 'demo', which keeps three copies of each point");
         Ok(())
     }
 
@@ -168,7 +170,9 @@ impl Story<'_> {
         let killed = Instant::now();
         let before = progress.points();
         let name = survey.name(victim);
-        self.screen.say(&format!("SIGKILL to {name} (pid {pid}), which led Raft; writing goes on"));
+        self.screen.say(&format!(
+            "killed the leader {name} (process {pid}) with SIGKILL; writing goes on"
+        ));
 
         let elected = self.wait_for(admin, "another leader", |survey| {
             survey.leader().is_some_and(|leader| leader != victim)
@@ -177,21 +181,26 @@ impl Story<'_> {
         let leader = survey.leader().unwrap_or(victim);
         let election = killed.elapsed();
         let leader = survey.name(leader);
-        self.screen.say(&format!("{leader} leads now, {:.1} s later", election.as_secs_f64()));
+        self.screen
+            .say(&format!("{leader} is the new leader, {:.1} s later", election.as_secs_f64()));
         let rest = self.plan.part(0.36).saturating_sub(killed.elapsed());
         self.watch(admin, progress, rest, before + self.plan.points(1)).await?;
         let waiting = Survey::take(admin).await.hints().pending;
-        self.screen.say(&format!("{} hints wait for {name}; starting it again", grouped(waiting)));
+        self.screen.say(&format!(
+            "the others keep {} writes for {name} as hints; starting it again",
+            grouped(waiting)
+        ));
 
         self.cluster.restart(victim).await?;
         progress.node_down.store(false, Ordering::Relaxed);
         let down = killed.elapsed();
-        self.screen
-            .say(&format!("{name} is back after {:.1} s, with its disk", down.as_secs_f64()));
+        self.screen.say(&format!("{name} is back after {:.1} s", down.as_secs_f64()));
         let back = Instant::now();
         self.drained(admin, progress).await?;
         let drain = back.elapsed();
-        self.screen.say(&format!("its hints are delivered, {:.1} s later", drain.as_secs_f64()));
+        let seconds = drain.as_secs_f64();
+        self.screen
+            .say(&format!("{name} has received the writes that it missed, {seconds:.1} s later"));
         let rest = self.plan.part(0.28).saturating_sub(drain);
         self.watch(admin, progress, rest, self.plan.points(2)).await?;
         Ok(Drama { victim: name, new_leader: leader, election, down, drain, waiting })
@@ -264,7 +273,7 @@ impl Story<'_> {
                 return Ok(survey);
             }
             if Instant::now() > deadline {
-                return Err(Fail::failed(format!("waited in vain for {what}")));
+                return Err(Fail::failed(format!("gave up waiting for {what}")));
             }
             sleep(POLL / 2).await;
         }
@@ -273,13 +282,15 @@ impl Story<'_> {
     /// Compares all replicas with the ledger concurrently.
     async fn compare(&self, admin: &Client, ledger: &Arc<Ledger>) -> Result<Vec<Replica>, Fail> {
         let hosts = Arc::new(hosts(ledger.fleet.fleet).map_err(Fail::failed)?);
-        let mut tasks = JoinSet::new();
+        let (mut tasks, read) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for member in &self.cluster.members {
             let (client, ledger, hosts) = (admin.clone(), Arc::clone(ledger), Arc::clone(&hosts));
-            let (id, name) = (member.id, member.name.clone());
-            tasks.spawn(async move { replica(&client, id, name, &ledger, &hosts).await });
+            let (id, name, read) = (member.id, member.name.clone(), Arc::clone(&read));
+            tasks.spawn(async move { replica(&client, id, name, &ledger, &hosts, &read).await });
         }
-        let mut replicas = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, Fail>>()?;
+        let points = ledger.points() * self.cluster.members.len() as u64;
+        let replicas = self.screen.show_comparison(tasks.join_all(), &read, points).await;
+        let mut replicas = replicas.into_iter().collect::<Result<Vec<_>, Fail>>()?;
         replicas.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(replicas)
     }
@@ -317,12 +328,14 @@ impl Replica {
     }
 }
 
+/// Compares the copy of one node with the ledger, and adds the points that it has read to `read`.
 async fn replica(
     client: &Client,
     id: NodeId,
     name: String,
     ledger: &Ledger,
     hosts: &HashMap<Vec<u8>, usize>,
+    read: &AtomicU64,
 ) -> Result<Replica, Fail> {
     let query = Query { node: Some(id), level: Level::One, ..Query::all(DATABASE) };
     let mut names = FieldNames::new(client, DATABASE);
@@ -335,6 +348,7 @@ async fn replica(
         digest.update(&lines);
         bytes += lines.len() as u64;
         verifier.feed(&piece);
+        read.fetch_add(piece.times.len() as u64, Ordering::Relaxed);
     }
     let sha256 = digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(Replica { name, found: verifier.finish(), sha256, bytes })

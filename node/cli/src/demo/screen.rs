@@ -1,18 +1,25 @@
 //! The output of the demo while it runs, on standard error.
 //!
-//! Invariant: on a terminal two progress lines stand below the story; elsewhere there are only the lines of the
-//! story. Standard output has only the report.
+//! Invariant: on a terminal, progress lines stand below the story. Elsewhere there are only the lines of the
+//! story, and a line now and then during the comparison. Standard output has only the report.
 
 use std::{
-    sync::atomic::Ordering,
+    pin::pin,
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use indicatif::{MultiProgress, ProgressBar};
 use std::io::IsTerminal;
+use tokio::time::timeout;
 
 use super::writers::Progress;
-use crate::{table::grouped, tell};
+use crate::{progress::Throttle, table::grouped, tell};
+
+/// Time between two updates of the comparison's progress on a terminal.
+const REDRAW: Duration = Duration::from_millis(250);
+/// Time between two lines about the comparison's progress in a log.
+const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// The lines on the terminal.
 pub(super) struct Screen {
@@ -20,6 +27,7 @@ pub(super) struct Screen {
     fleet: ProgressBar,
     live: ProgressBar,
     hints: ProgressBar,
+    compared: ProgressBar,
     terminal: bool,
     began: Instant,
     /// Points and the time they were counted, for the rate.
@@ -36,9 +44,10 @@ impl Screen {
         };
         let now = Instant::now();
         Self {
-            fleet: line("fleet"),
-            live: line("this host"),
+            fleet: line("1,000 hosts"),
+            live: line("this machine"),
             hints: line("hints"),
+            compared: line("compared"),
             all,
             terminal: std::io::stderr().is_terminal(),
             began: now,
@@ -65,7 +74,7 @@ impl Screen {
         if spent >= Duration::from_millis(900) {
             let rate = (fleet - self.last.0) as f64 / spent.as_secs_f64();
             let rate = grouped(rate.round() as u64);
-            self.fleet.set_message(format!("{} points acked, {rate}/s", grouped(fleet)));
+            self.fleet.set_message(format!("{} points acknowledged, {rate}/s", grouped(fleet)));
             self.last = (fleet, now);
         }
         let live = progress.live.load(Ordering::Relaxed);
@@ -73,13 +82,41 @@ impl Screen {
             0 => String::new(),
             errors => format!(", {errors} failed writes"),
         };
-        self.live.set_message(format!("{} points acked{errors}", grouped(live)));
+        self.live.set_message(format!("{} points acknowledged{errors}", grouped(live)));
         self.hints.set_message(hints.to_owned());
+    }
+
+    /// Awaits the comparison of the copies, and meanwhile shows how many of their `points` it has `read`.
+    pub(super) async fn show_comparison<T>(
+        &self,
+        comparison: impl Future<Output = T>,
+        read: &AtomicU64,
+        points: u64,
+    ) -> T {
+        for bar in [&self.fleet, &self.live, &self.hints] {
+            bar.finish_and_clear();
+        }
+        let throttle = Throttle::new(LOG_EVERY, LOG_EVERY);
+        let mut comparison = pin!(comparison);
+        loop {
+            let ended = timeout(REDRAW, comparison.as_mut()).await.ok();
+            // A copy may also have points whose writes have failed.
+            let percent = (read.load(Ordering::Relaxed) * 100 / points.max(1)).min(100);
+            let share = format!("{percent} % of the three copies");
+            if self.terminal {
+                self.compared.set_message(share);
+            } else if ended.is_some() || throttle.allows() {
+                self.say(&format!("compared {share}"));
+            }
+            if let Some(result) = ended {
+                return result;
+            }
+        }
     }
 
     /// Removes the progress lines.
     pub(super) fn clear(&self) {
-        for bar in [&self.fleet, &self.live, &self.hints] {
+        for bar in [&self.fleet, &self.live, &self.hints, &self.compared] {
             bar.finish_and_clear();
         }
     }

@@ -72,7 +72,9 @@ fn invite(cluster: &Cluster, page: &str, json: bool) -> Result<(), Fail> {
     out.styled(GOOD, "\nThe cluster and its load keep running. Open the web page:")?;
     out.line(&format!("  {page}"))?;
     if let Some(pid) = pids.last() {
-        out.line(&format!("To see a node fail and heal, open Cluster and run 'kill -9 {pid}'."))?;
+        out.line(&format!(
+            "To see a node fail and heal, open the view 'Cluster' and run 'kill -9 {pid}'."
+        ))?;
     }
     out.line("Ctrl-C stops everything.")?;
     out.flush()
