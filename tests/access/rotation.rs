@@ -237,7 +237,8 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         let log = cluster.log(one);
         assert!(log.contains("the certificate of spiffe://tested/node/n1 expires on"), "{log}");
         let text = cluster.quorate(&["status"]).await.stdout;
-        assert!(text.contains("certificates: n1's ends first, on "), "{text}");
+        let line = text.lines().find(|it| it.starts_with("certificates: the next one expires on "));
+        assert!(line.is_some_and(|it| it.ends_with("(node n1)")), "{text}");
         fresh.close().await;
         ops.close().await;
     });

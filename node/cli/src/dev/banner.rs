@@ -55,14 +55,14 @@ impl Banner<'_> {
 
     fn write(&self, out: &mut Output) -> Result<(), Fail> {
         out.styled(GOOD, "Quorate is ready.")?;
-        out.line(&format!("  HTTP          http://{}", self.gateway))?;
+        out.line(&format!("  InfluxDB API  http://{}", self.gateway))?;
         out.line(&format!("  web page      {}", self.page()))?;
         for node in &self.cluster.members {
             let pid = node.pid().unwrap_or_default();
             out.line(&format!("  node {:<7}  {} (process {pid})", node.name, node.addr))?;
         }
         out.line(&format!("  data          {}", self.dir.path().display()))?;
-        out.line(&format!("  certificate   {}", self.dir.admin_certs().display()))?;
+        out.line(&format!("  client certs  {}", self.dir.admin_certs().display()))?;
         out.line("")?;
         out.styled(HEADING, "In another terminal, write a point, read it, and check the cluster:")?;
         for command in self.commands() {

@@ -183,18 +183,18 @@ fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
         out.json(&json!({"name": args.name, "addr": addr, "gateway": host.setting("gateway"), "ca": ca.to_string_lossy(), "token": token}))?;
         return out.flush();
     }
-    out.line(&format!("{} is running.\n\n{}", args.name, host.summary(&args.advertise)))?;
+    out.line(&format!("Node {} is running.\n\n{}", args.name, host.summary(&args.advertise)))?;
     out.line(&match token {
-        Some(secret) => format!("  token     {secret}\n\nThe token has all rights, and nobody can show it again."),
+        Some(secret) => format!("  token     {secret}\n\nSave this token now. It has all rights, and cannot be shown again."),
         None => "\nThis host was set up before. 'quorate token create NAME --role admin' makes another token,\nand 'quorate reset' starts the host afresh.".to_owned(),
     })?;
     if pki.join(CA_KEY).exists() {
         out.line(&format!(
-            "The CA's key is {}.\nWhoever has it can join the cluster. Keep a copy of its directory in a safe place.\nYou can \
-             also move the directory away: only 'quorate invite --ca DIR' needs it.",
+            "\nThe private key of the cluster's certificate authority (CA) is\n  {}\nAnyone who has it can join the \
+             cluster. Keep a copy of its directory in a safe\nplace, or move it there: only 'quorate invite --ca DIR' needs it.",
             pki.join(CA_KEY).display()
         ))?;
     }
-    out.line("\nNext, for each further host:\n  quorate invite n2 --advertise HOST > n2.invite")?;
+    out.line("\nTo add a host:\n  quorate invite n2 --advertise HOST > n2.invite    # here\n  quorate join n2.invite                            # on that host")?;
     out.flush()
 }

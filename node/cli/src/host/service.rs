@@ -187,10 +187,10 @@ impl Host {
     /// The lines that say where the page is, and how to reach and control the node.
     pub(super) fn summary(&self, advertised: &Advertised) -> String {
         let port = self.gateway();
-        let page = port.map(|it| format!("  page      https://{}/\n", advertised.at(it.port())));
+        let page = port.map(|it| format!("  web page  https://{}/\n", advertised.at(it.port())));
         let ca = self.trusted_ca();
         let mut text = format!(
-            "{}  trust     {}, in senders and browsers",
+            "{}  CA file   {} (senders and browsers must trust it)",
             page.unwrap_or_default(),
             ca.display()
         );
@@ -198,7 +198,7 @@ impl Host {
             let [dir, pid, run] = ["", "node.pid", "run"]
                 .map(|name| quoted(self.dir.join(name).components().as_path()));
             text += &format!(
-                "\n  commands  export QUORATE_DIR={dir}\n  stop      kill $(cat {pid})\n  start     {run}, for example after a reboot"
+                "\n  to use    export QUORATE_DIR={dir}\n  to stop   kill $(cat {pid})\n  to start  {run} (for example after a reboot)"
             );
         }
         text

@@ -193,12 +193,18 @@ fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
         grouped(sum(|it| it.sound)),
         count(sum(|it| it.replicas) as usize, "replica", "replicas"),
     );
-    let unknown = if survey.complete() { "" } else { ", on nodes that are up" };
-    let mut lines = vec![String::new(), totals, hints_line(status) + unknown];
+    let hints = if !survey.complete() {
+        hints_line(status) + ", on nodes that are up"
+    } else if survey.hints().accepted == 0 {
+        "hints: none; no node keeps writes that another has missed".to_owned()
+    } else {
+        hints_line(status)
+    };
+    let mut lines = vec![String::new(), totals, hints];
     let late: Vec<String> =
-        late_syncs(status).map(|(node, ms)| format!("{node} {ms} ms")).collect();
+        late_syncs(status).map(|(node, ms)| format!("{ms} ms on {node}")).collect();
     if !late.is_empty() {
-        lines.push(format!("syncs after acknowledging: {}", first_few(&late, 2)));
+        lines.push(format!("a power cut can lose the last {}", first_few(&late, 2)));
     }
     lines.extend(protocol_line(status));
     lines.extend(memory_line(status));

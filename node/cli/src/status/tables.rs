@@ -1,6 +1,6 @@
 //! The tables and lines that both text forms of the status share: the plain report and the overview.
 //!
-//! Invariant: scripts read the plain report, so these columns and words stay as they were released.
+//! Invariant: scripts read the plain report, so its columns, states and totals stay as they were released.
 
 use quorate_certs::validity::Validity;
 use quorate_memory::format_size;
@@ -113,11 +113,11 @@ pub(super) fn expiry_line(status: &Snapshot) -> Option<String> {
     let (seconds, node) = ends.min()?;
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     if seconds >= Validity::ALWAYS.not_after.0 {
-        return Some("certificates: no node's ever ends".to_owned());
+        return Some("certificates: the nodes' certificates never expire".to_owned());
     }
     let at = seconds.saturating_mul(1_000_000_000);
     let name = status.survey.name(node);
-    Some(format!("certificates: {name}'s ends first, on {}", format_time(at)))
+    Some(format!("certificates: the next one expires on {} (node {name})", format_time(at)))
 }
 
 /// Names the node that uses the largest share of its memory.

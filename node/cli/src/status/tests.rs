@@ -148,7 +148,7 @@ fn no_line_is_wider_than_a_terminal() {
         "hints: 3,000,000 pending, 6,000,000 delivered of 9,000,000 accepted\n",
         "note: nodes that are down may keep more hints\n",
         "note: storage-1 acknowledges before it syncs, which it does every 50 ms\n",
-        "certificates: storage-1's ends first, on 2027-01-16T08:00:00Z\n",
+        "certificates: the next one expires on 2027-01-16T08:00:00Z (node storage-1)\n",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
     }
@@ -338,6 +338,9 @@ fn the_overview_names_damaged_and_lagging_replicas_and_otherwise_says_healthy() 
     let lines = screen(&status, Some(21), 80);
     assert_eq!(lines[0], "cluster 'production-east', leader storage-1: healthy");
     assert!(lines.iter().all(|line| !line.contains("--all")), "{lines:?}");
+    for start in ["hints: none; ", "a power cut can lose the last 50 ms on storage-1, "] {
+        assert!(lines.iter().any(|line| line.starts_with(start)), "{lines:?}");
+    }
 
     for (kind, verdict, label) in
         [("versions_ahead", ": healthy", "note"), ("clock", ": 1 problem", "warning")]
