@@ -77,12 +77,11 @@ pub struct NodeConfig {
     pub http: Option<SocketAddr>,
     /// The failure domain of this node, for example its rack. The replicas of a shard are spread over zones.
     pub zone: Option<String>,
-    /// How far a live write's version may be ahead of the median of the members' clocks, in seconds.
-    /// Default 60. More tolerates worse client clocks; with less, writes of a client with a wrong clock win
-    /// for a shorter time.
+    /// How far a write's version may be ahead of the median of the members' clocks, in seconds. Default 60. More
+    /// tolerates worse client clocks, but lets their writes win for longer.
     pub max_clock_skew_s: u64,
-    /// How far this node's clock may be from the median of the members' clocks before 'quorate status'
-    /// reports it, in seconds. Default 2. The node refuses and deletes nothing because of it.
+    /// How far this node's clock may be from the median of the members' clocks before 'quorate status' reports it, in
+    /// seconds. Default 2.
     pub clock_tolerance_s: u64,
     /// How often this node reads the other members' clocks, in seconds. Default 10.
     pub clock_check_s: u64,
@@ -93,15 +92,13 @@ pub struct NodeConfig {
     pub join_timeout_s: u64,
     /// How often the node releases folded journal segments and removes dropped shards, in seconds. Default 5.
     pub housekeeping_s: u64,
-    /// How often the node compares the recent writes of its shards with their other owners, in seconds. Default 10.
-    /// This usually reads no values. 0 turns all comparisons off, also those after a start: then a replica can lack
-    /// data unnoticed until 'quorate repair' runs.
+    /// How often the node compares its recent writes with the other owners, in seconds. Default 10. With 0 it never
+    /// compares, and a replica can lack data unnoticed until 'quorate repair' runs.
     pub compare_s: u64,
     /// How often the node looks for hints that are too old, in seconds. Default 60.
     pub expiry_s: u64,
-    /// How long before the end of a shard group the node creates the next one, in seconds; at most half of the
-    /// group's length. Default 1,800. The node does this only for policies that clients write to. More outlasts
-    /// a longer loss of the metadata majority.
+    /// How long before the end of a shard group the node creates the next one, in seconds; at most half of the group's
+    /// length. Default 1,800. More outlasts a longer loss of the metadata majority.
     pub precreate_lead_s: u64,
     /// How often the node checks whether to create a shard group, in seconds. Default 10.
     pub precreate_check_s: u64,
@@ -110,26 +107,22 @@ pub struct NodeConfig {
     pub retention_grace_s: u64,
     /// How often the leader looks for shard groups to delete, in seconds. Default 60.
     pub retention_check_s: u64,
-    /// How long 'quorate rp groups --deleted' lists a deleted shard group, in seconds. Default 86,400. It
-    /// lists at most 200 groups of one policy.
+    /// How long 'quorate rp groups --deleted' lists a deleted shard group, in seconds. Default 86,400.
     pub tombstone_keep_s: u64,
-    /// How long 'quorate rp truncate' waits for every node, in seconds. Default 10. Writes after a group's
-    /// new end wait meanwhile. If a node does not answer, the group stays as it was.
+    /// How long 'quorate rp truncate' waits for every node, in seconds. Default 10. Writes after a group's new end wait
+    /// meanwhile.
     pub truncate_patience_s: u64,
-    /// A shard group ends early when one of its shards on this node has this many bytes, and at least 1 KiB for
-    /// each series. Default 4 GiB; 0 never ends a group. Later points get a new group. Less shortens dense passes,
-    /// repairs and moves of one shard, but makes more shards.
+    /// A shard group ends early when one of its shards has this many bytes, and at least 1 KiB for each series. Default
+    /// 4 GiB; 0 never ends a group. Less shortens dense passes, repairs and moves, but makes more shards.
     pub large_shard_bytes: u64,
-    /// Bytes of received hints that this node has not answered yet, from all holders together. Default: derived
-    /// from `memory`. Beyond it the node answers "busy" and the holders slow down. This bounds the memory that hints
-    /// take, however many nodes drain into this one at once.
+    /// Bytes of received hints that this node has not answered yet. Default: derived from `memory`. Beyond it the node
+    /// answers "busy", and the senders slow down.
     pub hint_receive_bytes: u32,
-    /// Bytes of received hints that the journal stores at the same time. Default 1 MiB. Live writes share
-    /// syncs with these hints and wait for them: more delivers hints faster, less delays live writes less.
+    /// Bytes of received hints that the journal stores at the same time. Default 1 MiB. More delivers hints faster, and
+    /// delays live writes more.
     pub hint_store_bytes: u32,
-    /// While clients write to this node, it pauses after each message of hints that it has stored. This is the
-    /// pause, in percent of the time that storing took. Default 100. More delays live writes less, but this node
-    /// lags for longer.
+    /// How long a node with live writes pauses after storing a message of hints, in percent of the time that storing
+    /// took. Default 100. More delays those writes less, but the node lags for longer.
     pub hint_pause_percent: u32,
     /// Bytes per second at which the files of finished shards leave or enter this node while clients write to it, for
     /// moves, backups and restores together. Default 50 MB; 0 for no limit. More ends those sooner, and delays writes more.

@@ -32,10 +32,9 @@ pub struct GatewayConfig {
     /// needs one, and while the cluster has none, only programs on the same machine are served. Only for networks in
     /// which you trust everybody.
     pub open: bool,
-    /// Host names under which programs on the same machine reach the gateway, beside `localhost` and loopback addresses.
-    /// None by default. While the cluster has no tokens, GET and HEAD requests for other hosts are refused, because a web
-    /// page could have sent them. Without TLS, a page that knows a name in this list can send them too. Without a token,
-    /// a browser can read data only under these names, also if the gateway is `open`.
+    /// Host names under which programs and browsers without a token may reach the gateway, beside `localhost` and
+    /// loopback addresses. None by default. Other names are refused because a web page could have sent the request.
+    /// Without TLS, a page that knows a name in this list can send requests too.
     pub allowed_hosts: Vec<String>,
     /// How many durable copies a write waits for if the request does not say: `any`, `one`, `quorum` or `all`. Default
     /// `quorum`.
@@ -100,10 +99,8 @@ pub struct GatewayConfig {
     /// Whether the gateway creates subscriptions and forwards their writes. Default true. An admin can make a subscription
     /// send to any address that the gateway reaches.
     pub subscriptions: bool,
-    /// How long a request may take from the end of its head to its answer, in milliseconds. Default 4,000: shorter than
-    /// the 5 seconds after which Telegraf gives up. Then the answer is 503, and the sender sends everything again. A body
-    /// that takes long to arrive leaves a quarter of this for the write. A request of many batches goes on while the
-    /// cluster takes each of them within this time. Queries have `query.timeout_ms` instead.
+    /// How long a write may take before it gets 503, in milliseconds. Default 4,000, because Telegraf gives up after 5
+    /// seconds. A request of many batches has this time for each of them.
     pub timeout_ms: u64,
     /// Time for the head of a request to arrive, in milliseconds, from its first byte. Default 10,000.
     pub head_timeout_ms: u64,
@@ -114,21 +111,20 @@ pub struct GatewayConfig {
     /// How long a connection may stay open without a request, in milliseconds. Default 300,000. Senders reuse
     /// connections; less makes them connect more often.
     pub idle_timeout_ms: u64,
-    /// How often the gateway checks whether the files of `tls_cert` and `tls_key` have changed, in milliseconds. Default
-    /// 30,000. A new certificate counts for new connections; open ones stay.
+    /// How often the gateway checks whether the files of `tls_cert` and `tls_key` have changed, in milliseconds.
+    /// Default 30,000.
     pub tls_poll_ms: u64,
     /// How long a stopping gateway waits for the requests that it has, and then for the destinations of subscriptions, in
     /// milliseconds. Default 5,000.
     pub stop_timeout_ms: u64,
-    /// Connections at the same time. Default: derived from `memory`. A further one takes the place of the one that has
-    /// been idle longest, and gets 503 if none is idle. Each adds 11 KiB to the memory, and takes a file descriptor. A
-    /// request in progress needs 40 KiB, or 104 KiB with TLS, and borrows what is missing from `buffer_bytes`.
+    /// Connections at the same time. Default: derived from `memory`. A further one replaces the one that has been idle
+    /// longest, or gets 503. Each takes 11 KiB, and a request in progress 40 KiB, or 104 KiB with TLS.
     pub max_connections: u32,
     /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.
     pub max_head_bytes: u32,
     /// Bytes of a body as it is sent. Default 32 MiB. Proxmox VE sends up to 25 MB at once.
     pub max_body_bytes: u32,
-    /// Bytes of a body after it is unpacked. Default 64 MiB. A larger one is refused as soon as that is known.
+    /// Bytes of a body after it is unpacked. Default 64 MiB.
     pub max_unpacked_bytes: u32,
     /// Bytes of all requests together: their bodies, unpacked, and the batches that are built from them. Default: derived
     /// from `memory`. Beyond it requests are answered 503, and a request that alone needs more gets 413. The texts of

@@ -19,16 +19,14 @@ pub struct MetaConfig {
     /// How often the leader sends a heartbeat, and how long one of its messages may take, in ms. Default 250.
     /// Less detects a dead leader sooner, but wakes idle nodes more often.
     pub heartbeat_ms: u64,
-    /// Shortest election timeout in ms. Default 1,500, at least three times `heartbeat_ms`. A voter campaigns
-    /// after two timeouts without a leader (lease and timeout), and again after one more.
+    /// Shortest election timeout in ms. Default 1,500, at least three times `heartbeat_ms`. A voter campaigns after two
+    /// timeouts without a leader.
     pub election_timeout_ms: u64,
-    /// Added to the election timeout for each further node id, in ms; after five ids it starts again from
-    /// none. Default 375, a little more than the Raft library's tick: two nodes then do not campaign in the
-    /// same tick for long, and elections need no randomness.
+    /// Added to the election timeout for each further node id, in ms, so that two nodes do not keep campaigning
+    /// together. Default 375.
     pub election_stagger_ms: u64,
-    /// How long a leader that stops, leaves or loses its vote tries to hand over to another voter first, in
-    /// ms. Default 1,000. A handover takes some round trips. Without one, there is no leader until an
-    /// election has ended.
+    /// How long a leader that stops, leaves or loses its vote tries to hand over to another voter first, in ms. Default
+    /// 1,000.
     pub handover_ms: u64,
     /// How long sending and installing one snapshot may take, in ms. Default 30,000.
     pub snapshot_timeout_ms: u64,
@@ -64,9 +62,7 @@ pub struct MetaConfig {
     /// Largest size of the metadata's LMDB file, in bytes. Default 4 GiB. Unused bytes take only address
     /// space.
     pub map_size: u64,
-    /// Bytes of disk that the node reserves for metadata. Default 8 MiB. While the disk is full, votes and
-    /// changes go there. When the reserve is used up, this node waits for room and the others go on without
-    /// it.
+    /// Bytes of disk that the node reserves for metadata, so that it can vote while its disk is full. Default 8 MiB.
     pub reserve_bytes: u64,
 }
 

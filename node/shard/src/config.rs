@@ -17,75 +17,63 @@ use super::MAX_INGEST_BYTES;
 )]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Most shards open at once; default 0, which is 256, and as many more as fit into `open_bytes` and into an eighth
-    /// of the file descriptors beyond 5,120, up to 8,192. A shard that is only read takes one descriptor. A shard that is
-    /// written takes three; at most 64 of these stay open, or a quarter of this setting if that is more.
+    /// Most shards open at once. The default of 0 allows 256 to 8,192, as `open_bytes` and the limit on open files
+    /// permit. A shard takes one file descriptor, or three while it is written.
     pub max_open_shards: usize,
-    /// Memory that open shards keep, in bytes. Default: derived from `memory`. Three quarters are for the shards that
-    /// are written, which take 384 KiB each, and up to 2 MiB more if they have many series. With less, the node
-    /// closes and opens them more often. Shards beyond 256 that are only read take 5 KiB each of what those leave.
-    /// The last quarter, and at least 1 MiB, caches the versions of runs for reads.
+    /// Memory that open shards keep, in bytes. Default: derived from `memory`. A shard that is written takes 384 KiB,
+    /// and up to 2 MiB more if it has many series. With less, the node closes and opens shards more often.
     pub open_bytes: u64,
     /// LMDB map size of a new shard, in bytes; default 64 MiB. It takes only address space.
     pub map_bytes: u64,
-    /// Largest LMDB map size of a shard, in bytes; default 0, which lets only the disk limit a shard. A full
-    /// map doubles its size, but grows by 16 GiB at most. A shard that reaches the limit soon refuses writes.
+    /// Largest LMDB map size of a shard, in bytes; default 0, which lets only the disk limit a shard. A shard that
+    /// reaches the limit soon refuses writes.
     pub max_map_bytes: u64,
     /// Read transactions open at once in one shard; default 512. Each takes 64 bytes.
     pub readers: u32,
     /// Memory for the fresh parts of all shards, in bytes. Default: derived from `memory`. When it is
     /// full, a write waits for up to `fresh_wait_ms`, and is then answered with "busy".
     pub fresh_bytes: u64,
-    /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds make room;
-    /// default 75. Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when
-    /// there is no room. Below 100, a shard whose folds fail refuses writes above this percentage.
+    /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds make room; default 75.
+    /// Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when there is no room.
     pub slow_fresh_percent: u64,
-    /// How long a live write waits for room before the node answers "busy", in milliseconds; default 1,000. A
-    /// write that waits counts against the limits of requests; a client sends a refused write again.
+    /// How long a live write waits for room before the node answers "busy", in milliseconds; default 1,000.
     pub fresh_wait_ms: u64,
-    /// Percentage of `fresh_bytes` up to which the node takes hints from other nodes; default 75. The rest is
-    /// for live writes alone. With more, nodes that drain into this one keep it busy for its clients; with
-    /// less, hints wait while clients write much.
+    /// Percentage of `fresh_bytes` up to which the node takes hints from other nodes; default 75. The rest is for live
+    /// writes alone.
     pub hint_fresh_percent: u64,
     /// Fresh bytes at which the node folds a shard. Default: derived from `memory`. More makes larger runs and
     /// less merging, but a longer replay after a crash.
     pub fold_bytes: u64,
     /// Most fresh bytes that one fold takes. Default: derived from `memory`.
     pub fold_limit_bytes: u64,
-    /// Cells (rows times fields) that all folds together decode at once. Default: derived from `memory`. They take
-    /// up to 17 bytes of memory for each cell, keys and strings included. A larger part is folded in slices. More
-    /// makes larger runs and less merging.
+    /// Cells (rows times fields) that all folds together decode at once, at up to 17 bytes each. Default: derived from
+    /// `memory`. More makes larger runs and less merging.
     pub fold_cells: u64,
     /// Threads that one fold, merge or dense pass spreads its work over; default 0, which is one for every two
-    /// processor cores, at most 8, and as many as the memory of the work allows. More lets one shard take more
-    /// writes. Each takes up to 12 `block_bytes` of memory.
+    /// processor cores, and at most 8. More lets one shard take more writes.
     pub fold_threads: usize,
-    /// Age at which a part is due to be folded, in milliseconds; default 10,000. It may take twice as long. A shard
-    /// that keeps getting very little data waits up to six times as long, which spares the disk. One that holds
-    /// much is folded as soon as its writes pause for a twentieth of this time.
+    /// Age at which a part is due to be folded, in milliseconds; default 10,000. A shard that gets very little data
+    /// waits up to six times as long.
     pub fold_age_ms: u64,
-    /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes whole columns
-    /// of blocks. Series with fewer than 512 rows share blocks of up to 4,096 rows.
+    /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes whole columns of
+    /// blocks.
     pub block_rows: usize,
     /// Approximate bytes of a block before encoding. Default: derived from `memory`. A dense pass writes
     /// blocks of four times this size. Below 512 KiB, stored data becomes a little larger.
     pub block_bytes: usize,
-    /// Bytes that one transaction writes. Default: derived from `memory`. A dense pass writes four times as
-    /// many. More writes a little less in all and adds new series faster, but acknowledgements wait longer for its sync.
+    /// Bytes that one transaction writes. Default: derived from `memory`. More adds new series faster, but
+    /// acknowledgements wait longer for its sync.
     pub txn_bytes: usize,
     /// The node merges runs of similar size once there are this many; default 4.
     pub merge_runs: usize,
-    /// Runs of a shard that may wait to be merged; default 64. At this number the node merges the shard
-    /// before it folds it again: under too much load, writes are answered with "busy" and reads stay as fast
-    /// as they are. Above half of it, merges of small runs go before everything else. More outlasts longer
-    /// peaks.
+    /// Runs of a shard that may wait to be merged; default 64. At this number the node merges before it folds again,
+    /// and writes may be answered with "busy". More outlasts longer peaks.
     pub max_runs: usize,
-    /// The node does not merge runs larger than this, in bytes; default 512 MiB. It still removes overwritten
-    /// rows from them. Runs up to a sixteenth of this size are small: their merges wait for no merge of larger
-    /// runs and no dense pass.
+    /// The node does not merge runs larger than this, in bytes; default 512 MiB. It still removes overwritten rows from
+    /// them.
     pub merge_limit_bytes: u64,
-    /// Threads that fold and merge shards; default 2. Folds go first. With 2 or more threads, one is kept free
-    /// for folds, and dense passes get an extra thread. Each thread beyond 2 takes `compaction_bytes` once more.
+    /// Threads that fold and merge shards; default 2. With 2 or more, one is kept free for folds. Each thread beyond 2
+    /// takes `compaction_bytes` once more.
     pub compaction_threads: usize,
     /// Memory for merges, purges and dense passes, in bytes; at least 64 `block_bytes`. Default: derived from
     /// `memory`. More lets them use more threads, and makes the dense pass of many series faster.
@@ -93,24 +81,20 @@ pub struct Config {
     /// Memory for repairs, moves, verifications, backups and restores, in bytes. Default: derived from `memory`.
     /// More copies rows in larger runs, which need less merging, and lets more transfers work at once.
     pub repair_bytes: u64,
-    /// Priority of folds, from 0 (as the rest of the node) to 19 (lowest), as for `nice(1)`; default 10. On a
-    /// busy processor, acknowledgements wait for folds with a smaller number; with a larger one, folds fall
-    /// behind other programs until writes are answered with "busy". Folds and merges also let other threads
-    /// go first after each block, until fresh data takes half of `slow_fresh_percent`.
+    /// Priority of folds, from 0 to 19 (lowest), as for `nice(1)`; default 10. On a busy processor, a smaller number
+    /// delays acknowledgements, and a larger one lets folds fall behind.
     pub fold_nice: u8,
     /// As `fold_nice`, for merges and dense passes; default 19. A smaller number slows folds down, and
     /// acknowledgements wait for folds once the memory for fresh data is full.
     pub merge_nice: u8,
-    /// As `fold_nice`, for repairs: comparing copies, reading rows for another owner and taking them in; default
-    /// 10. On a busy processor, a smaller number ends repairs sooner and slows live writes more.
+    /// As `fold_nice`, for repairs; default 10. On a busy processor, a smaller number ends repairs sooner and slows
+    /// live writes more.
     pub repair_nice: u8,
-    /// The share that the repair of a lost copy is guaranteed, in percent; default 50, and at most 90. It gets that
-    /// much of one processor core, and of the time in which its shard can be written. More refills a lost disk sooner
-    /// under a flood of writes, and slows those writes more. With 0, it takes only the time that writes leave.
+    /// The share of one processor core that the repair of a lost copy is guaranteed, in percent; default 50, and at
+    /// most 90. More refills a lost disk sooner under a flood of writes, and slows those writes more.
     pub heal_percent: u32,
-    /// How long a background merge pauses after each transaction, in percent of the time that the transaction
-    /// took; default 100. Without a pause, merges keep the disk from acknowledgements; with a longer one,
-    /// they fall behind sooner. There is no pause while a shard has more than half of `max_runs`.
+    /// How long a background merge pauses after each transaction, in percent of the time that the transaction took;
+    /// default 100. Less delays acknowledgements, and more lets merges fall behind.
     pub merge_pause_percent: u32,
     /// The node deletes a large file in pieces of this many bytes; default 2 MiB. Every sync waits while the
     /// file system frees a piece, so less delays acknowledgements less.
@@ -137,23 +121,20 @@ pub struct Config {
     /// can exceed the limit a little: fresh series do not count, and hints are never refused. Each series takes
     /// disk for its key and its place in the index, and time in every fold.
     pub max_series_per_database: u64,
-    /// Memory for the series ids of all open shards together, in bytes. Default: derived from `memory`. A
-    /// series takes 22 to 43 bytes. Folds look up missing ids on disk; a fold with a few rows of each series then takes several
-    /// times as long. More serves more active series.
+    /// Memory for the series ids of all open shards, in bytes. Default: derived from `memory`. A series takes 22 to 43
+    /// bytes. Folds of series that do not fit take several times as long.
     pub series_cache_bytes: usize,
-    /// Memory for the names and tags of series in recent parts, in bytes. Default: derived from `memory`. The
-    /// node does not check series again that a part lists exactly as an earlier one did. With less, writes of many series
-    /// take more processor time; 0 remembers nothing.
+    /// Memory for the series that the node has recently checked, in bytes. Default: derived from `memory`. With less,
+    /// writes of many series take more processor time.
     pub checked_series_bytes: usize,
-    /// Most memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. It comes from
-    /// `limits.query_bytes`. With less, a scan may decode blocks repeatedly if the series did not arrive in the order
-    /// of their keys.
+    /// Most memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. With less, a scan
+    /// may decode blocks repeatedly.
     pub scan_cache_bytes: usize,
-    /// Most memory of a scan for decoded fresh rows, in bytes; default 32 MiB. It comes from `limits.query_bytes`. A
-    /// scan that wants more rows performs overdue folds, and takes the rest in several rounds.
+    /// Most memory of a scan for decoded fresh rows, in bytes; default 32 MiB. A scan that needs more takes several
+    /// rounds.
     pub scan_fresh_bytes: usize,
-    /// Series whose keys a scan reads one by one, if the index selects no more; default 16,384, some hundred
-    /// bytes each. If the index selects more, the scan walks over all keys of the measurement.
+    /// Series whose keys a scan reads one by one; default 16,384. If the index selects more, the scan walks over all
+    /// keys of the measurement.
     pub scan_series: usize,
     /// Windows of fields that an aggregation collects of one series before it returns them; default 16,384,
     /// about 200 bytes each.
@@ -163,8 +144,7 @@ pub struct Config {
     /// How often the node verifies all stored data in the background, in seconds; default 604,800, a week. With
     /// less, damage is found and repaired sooner. 0 turns background verification off.
     pub verify_interval_s: u64,
-    /// Bytes per second that background verification reads; default 4 MiB. A pass reads each file twice, so the
-    /// default covers 1.2 TB in a week. If a pass takes longer than the interval, the next one follows at once.
+    /// Bytes per second that background verification reads; default 4 MiB, which covers 1.2 TB in a week.
     pub verify_rate_bytes: u64,
     /// How long "busy" tells the sender to wait, in milliseconds; default 50.
     pub busy_retry_ms: u32,

@@ -12,9 +12,8 @@ pub struct FeedConfig {
     /// together. Default 64 MiB. With more, a follower can be slower, or away for longer, without a gap. No
     /// follower gets a batch that is larger than this.
     pub shard_bytes: u64,
-    /// Bytes that the node keeps of all followed shards together. Default: derived from `memory`. The oldest
-    /// batches of any shard make room for new ones. Each follower takes about 4 KiB of them, and all followers at
-    /// most three quarters.
+    /// Bytes that the node keeps of all followed shards together. Default: derived from `memory`. Each follower takes
+    /// about 4 KiB of them.
     pub total_bytes: u64,
     /// Bytes of batches that are on their way to one client. Default 1 MiB; a larger batch travels alone.
     /// More suits longer round trips.

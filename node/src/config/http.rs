@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// Connections served at the same time. Default 64. Further ones wait in the kernel's queue. More lets
-    /// more monitors ask at once, and costs up to 8 KiB each.
+    /// Connections served at the same time. Default 64. Further ones wait.
     pub max_connections: u32,
     /// Time for a request's head to arrive, in milliseconds. Default 2,000. Less drops a silent client
     /// sooner.

@@ -15,19 +15,15 @@ pub struct LimitsConfig {
     /// The addresses of an IPv6 /64 network count as one. Raise this where many clients share an address
     /// (NAT).
     pub address_connections: u32,
-    /// Handshakes from one address at once. Default 64. The node refuses further ones. Peers that have proven
-    /// their address are counted separately, so that forged packets shut nobody out.
+    /// Handshakes from one address at once. Default 64. The node refuses further ones.
     pub address_handshakes: u32,
-    /// Handshakes that one address may begin per second. Default 50; 0 for no limit. `address_burst` times as
-    /// many may begin at once. A handshake costs the node about a millisecond of processor time.
+    /// Handshakes that one address may begin per second. Default 50; 0 for no limit.
     pub address_handshakes_per_s: u32,
-    /// How many times `address_handshakes_per_s` one address may begin at once. Default 4, at least 1. With
-    /// more, many clients of one address can come back at once after a restart, but any one address can also
-    /// cause more work at once.
+    /// How many times `address_handshakes_per_s` one address may begin at once. Default 4, at least 1. More lets the
+    /// clients of one address come back sooner after a restart.
     pub address_burst: u32,
-    /// Addresses that the node remembers at once, about 100 bytes each. Default 16,384, at least 1. It
-    /// forgets an address that has no connection and may begin its whole burst again. While it can forget
-    /// none, it refuses new ones.
+    /// Addresses that the node remembers at once, about 100 bytes each. Default 16,384, at least 1. While all of them
+    /// are active, it refuses new ones.
     pub addresses: u32,
     /// With this many handshakes in progress, new peers must prove their address (a QUIC Retry, one more
     /// round trip) before they cost anything. Default 64; 0 asks every peer.
@@ -37,17 +33,16 @@ pub struct LimitsConfig {
     /// Streams that clients with one certificate may open per second, and as many at once. Default 2,000; 0
     /// for no limit. Further ones wait. A page of a query takes a stream, a write takes none.
     pub peer_streams_per_s: u32,
-    /// Requests that clients with one certificate may make per second, and as many at once. Default 100,000;
-    /// 0 for no limit. Further ones wait. This bounds the processor time that cheap requests can take.
+    /// Requests that clients with one certificate may make per second, and as many at once. Default 100,000; 0 for no
+    /// limit. Further ones wait.
     pub peer_requests_per_s: u32,
     /// Unanswered requests of all clients. Default: derived from `memory`. Each takes up to about 20 KiB
     /// while the node works on it. The node answers further ones with "busy".
     pub requests: u32,
     /// The share of `requests` that clients with one certificate may have. Default: derived from `memory`.
     pub peer_requests: u32,
-    /// Bytes of unanswered requests of all clients, from the moment they begin to arrive. Default: derived from
-    /// `memory`. When they are used up, the node answers "busy", or reads no further from a client, and closes its
-    /// connection after `stall_ms`.
+    /// Bytes of unanswered requests of all clients. Default: derived from `memory`. When they are used up, the node
+    /// answers "busy", or stops reading from a client.
     pub request_bytes: u32,
     /// The share of `request_bytes` that clients with one certificate may have; at least the largest frame.
     /// Default: derived from `memory`.
@@ -65,23 +60,19 @@ pub struct LimitsConfig {
     /// Bytes of memory for all reads that the node works on. Default: derived from `memory`. More lets more reads
     /// run at once, and larger ones.
     pub query_bytes: u64,
-    /// QUIC windows of all clients together, in bytes: for data that was received and not yet read, and as
-    /// much again for data that was sent and not yet acknowledged. Default: derived from `memory`. Each
-    /// connection gets a sixteenth of what is left, at most the windows of `[transport]` and at least 256 KiB.
+    /// QUIC windows of all clients together, in bytes for each direction. Default: derived from `memory`. Each
+    /// connection gets a sixteenth of what is left, and at least 256 KiB.
     pub window_bytes: u32,
     /// The node closes the connection of a peer that moves less than `stall_bytes` of an unfinished request
     /// or answer within this time, in milliseconds. Default 10,000. More tolerates longer pauses of networks
     /// and peers.
     pub stall_ms: u64,
-    /// Bytes that a peer must move within `stall_ms`. Default 16 KiB. Less admits slower networks; with more,
-    /// peers that only pretend to work are dropped sooner.
+    /// Bytes that a peer must move within `stall_ms`. Default 16 KiB. Less admits slower networks.
     pub stall_bytes: u32,
-    /// The node closes the connection of a client that sends no request for this long, in seconds. Default 900;
-    /// 0 for never. The client reconnects by itself. A client that follows the cluster map or a policy is never
-    /// idle.
+    /// The node closes the connection of a client that is idle for this long, in seconds. Default 900; 0 for never. The
+    /// client reconnects by itself.
     pub idle_s: u64,
-    /// Log lines in 10 s about peers that were refused or closed. Default 50; 0 for none. The next line says
-    /// how many were left out. The metrics count all of them.
+    /// Log lines in 10 s about peers that were refused or closed. Default 50; 0 for none.
     pub log_lines: u32,
 }
 

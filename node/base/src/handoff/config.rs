@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct HandoffConfig {
-    /// Bytes of one segment file, preallocated. Default 10 MiB. A larger hint gets a segment of its own size.
+    /// Bytes of one segment file, preallocated. Default 10 MiB.
     pub segment_bytes: u64,
     /// Bytes of disk for the hints of one target, which are writes that this node keeps for another node that is
     /// down. Default 10 GiB. When they are used up, the node refuses further hints, and such a write needs a
@@ -29,9 +29,8 @@ pub struct HandoffConfig {
     pub queue_bytes: usize,
     /// The largest hint, in bytes. Default 64 MiB.
     pub max_record_bytes: usize,
-    /// Bytes of pending hints, of all queues together, that the node reads to count them by shard. Default 64
-    /// MiB. Hints beyond it count as being for any shard of their target. More gives the shards of longer
-    /// queues, but makes every `quorate status` read more.
+    /// Bytes of pending hints that 'quorate status' makes the node read, to count them by shard. Default 64 MiB.
+    /// Further hints count for any shard of their target.
     pub tally_bytes: u64,
 }
 

@@ -16,13 +16,12 @@ pub struct DrainConfig {
     pub rate_floor: u64,
     /// Unanswered messages to one target, at most. Default 4.
     pub window: usize,
-    /// Most bytes in one message. Default: derived from `memory`. A larger hint travels alone. A message never
-    /// has more than the rate allows in a tenth of a second.
+    /// Most bytes in one message. Default: derived from `memory`. A larger hint travels alone.
     pub message_bytes: usize,
     /// Most hints in one message. Default 256, at most 1,024.
     pub message_records: usize,
-    /// Hints of busy shards that a delivery sets aside to deliver others first. Default: derived from `memory`. Each
-    /// takes about 100 bytes of memory. At this number the delivery waits for the busy shards.
+    /// Hints of busy shards that a delivery sets aside to deliver others first, at about 100 bytes each. Default:
+    /// derived from `memory`.
     pub aside_records: usize,
     /// Pause after a first failure, in milliseconds; each further failure doubles it. Default 1,000.
     pub backoff_min_ms: u64,

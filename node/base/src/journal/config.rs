@@ -16,9 +16,8 @@ pub struct JournalConfig {
     /// Bytes of one segment file, preallocated. Default 64 MiB. Larger segments mean fewer file operations,
     /// but the node releases a segment only when all of it is folded.
     pub segment_bytes: u64,
-    /// Released segments that the node keeps for reuse. Default 16. Syncs of a reused file are cheaper, and
-    /// do not wait for other work of the file system. Each spare segment takes `segment_bytes` of disk until
-    /// the journal is idle.
+    /// Released segments that the node keeps for reuse. Default 16. They make syncs cheaper, and take disk until the
+    /// journal is idle.
     pub spare_segments: usize,
     /// Bytes of records that one sync may cover. Default 16 MiB. More raises the throughput under load, but a
     /// record that arrives during a sync waits longer.
@@ -29,12 +28,10 @@ pub struct JournalConfig {
     pub queue_bytes: usize,
     /// How long "busy" tells the sender to wait, in milliseconds. Default 20.
     pub busy_retry_ms: u32,
-    /// The largest record, in bytes. Default 64 MiB. A record larger than a segment gets a segment of its own
-    /// size.
+    /// The largest record, in bytes. Default 64 MiB.
     pub max_record_bytes: usize,
-    /// How long a journal must be idle, with everything folded, before it gives its disk space back, in
-    /// milliseconds. Default 30,000. Less frees disk sooner, but the next syncs are slower, until the node
-    /// can reuse segments again.
+    /// How long a journal must be idle before it gives its disk space back, in milliseconds. Default 30,000. The next
+    /// syncs are then slower.
     pub idle_trim_ms: u64,
 }
 

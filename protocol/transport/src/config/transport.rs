@@ -40,23 +40,20 @@ const QUIET_MTU_SEARCH_EVERY: Duration = Duration::from_secs(86_400);
 #[cfg_attr(feature = "documented", derive(documented::Documented, documented::DocumentedFields))]
 #[serde(deny_unknown_fields, default)]
 pub struct TransportConfig {
-    /// How long a dial may take, up to `Welcome`. Default 2 s. If the node answers, but only after more than 100 ms, the
-    /// dial gets up to ten times as long. Resolving a name may take as long again. Keep it shorter than `idle_timeout`,
-    /// so that a dead address can be told from a lost connection.
+    /// How long a dial may take. Default 2 s. A node that answers after more than 100 ms gets up to ten times as long.
+    /// Keep it shorter than `idle_timeout`.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
-    /// A connection is lost if nothing arrives for this long. Default 5 s. Less detects dead peers sooner
-    /// when there is nothing to send; more survives longer network gaps. An idle client sends a sign of life shortly before
-    /// this time is over, and at least every 25 s, so more also saves its traffic.
+    /// A connection is lost if nothing arrives for this long. Default 5 s. Less detects dead peers sooner. More
+    /// survives longer network gaps, and saves an idle client's traffic, up to 25 s.
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
-    /// How long a node waits on an idle connection before it sends a sign of life. Default 300 ms; never more than a
-    /// third of `mute_after`. Clients since 0.1.4 neither send nor get these; see `idle_timeout`.
+    /// How long a node waits on an idle connection to another node before it sends a sign of life. Default 300 ms. It
+    /// waits at most a third of `mute_after`.
     #[serde(with = "duration")]
     pub keep_alive: Duration,
-    /// A peer that owes answers and sends nothing at all for this long is mute, and its connection is closed.
-    /// Default 1 s. A slow peer still acknowledges packets, so it is not mute. Where a round trip takes more than 100 ms,
-    /// this time grows in proportion, up to `idle_timeout`.
+    /// A connection is closed if its peer owes answers, and sends no packet at all for this long. Default 1 s. Above a
+    /// round trip of 100 ms, this time grows in proportion, up to `idle_timeout`.
     #[serde(with = "duration")]
     pub mute_after: Duration,
     /// First pause before a lost peer is dialled again. Default 50 ms; each failure doubles it.
@@ -65,27 +62,20 @@ pub struct TransportConfig {
     /// Longest pause between dials of a peer that is down. Default 5 s.
     #[serde(with = "duration")]
     pub backoff_max: Duration,
-    /// A node that cannot store answers so: its disk has failed or is full, its journal is poisoned, or it has a
-    /// defect. After this many such answers in a row, it gets no writes that other nodes can take. Default 5.
+    /// After this many answers in a row that it cannot store, a node gets no writes that other nodes can take. Default
+    /// 5.
     pub breaker_failures: u32,
-    /// Most writes at a time for a node on trial. Default 16. A node is on trial after `breaker_failures`. It is
-    /// also on trial after a loss of connection that may repeat: the node went silent, or its last connections
-    /// ended earlier than `breaker_hold`. It first gets a ping, then one write at a time, then two, four and so
-    /// on, while all goes well. Its other writes are hinted. More makes trials longer; 1 trusts the first good
-    /// answer.
+    /// Most writes at a time for a node on trial, which is one that has just failed or lost its connection. Default 16.
+    /// It gets one write, then two, four and so on, and its other writes are hinted. More makes trials longer.
     pub breaker_trials: u32,
-    /// A trial ends in any case when the node's connection has held for this long. Default 10 s. A node that
-    /// fails again before that gets one write at a time until then. A node that fails less often delays all
-    /// writes that wait for it by `mute_after` each time.
+    /// A trial ends in any case when the node's connection has held for this long. Default 10 s. A node that fails
+    /// again before that gets one write at a time until then.
     #[serde(with = "duration")]
     pub breaker_hold: Duration,
-    /// After its own certificate was renewed, this side replaces each of its connections at some moment
-    /// within this time. Default 5 s. This keeps a node from having all handshakes at once. An old connection
-    /// closes after its last answer.
+    /// After its certificate was renewed, this side replaces its connections one by one within this time. Default 5 s.
     #[serde(with = "duration")]
     pub renew_spread: Duration,
-    /// Assumed round trip time until one is measured. Default 50 ms. Less sends lost handshakes again sooner;
-    /// much less than the real time sends some packets twice.
+    /// Assumed round trip time until one is measured. Default 50 ms. Less sends lost handshakes again sooner.
     #[serde(with = "duration")]
     pub initial_rtt: Duration,
     /// Payload bytes that a dialler may have unanswered on one connection; the listening side grants them.
@@ -95,36 +85,28 @@ pub struct TransportConfig {
     /// Requests that may be unanswered on one connection. Default 1,024. Further ones are answered with
     /// "busy".
     pub max_requests: u32,
-    /// Payload bytes of one request or answer in several frames. Default 256 MiB. Only metadata (the map and
-    /// snapshots) is that large, and only nodes may send it.
+    /// Payload bytes of one request or answer in several frames. Default 256 MiB. Only metadata is that large.
     pub max_message: u32,
     /// Bytes that all streams of a connection together may have received and not yet read. Default 64 MiB.
-    /// Only streams that are not read reach it; lanes are always read.
     pub receive_budget: u32,
     /// Bytes that one stream may have received and not yet read. Default 1 MiB. It must exceed bandwidth
     /// times round trip time; more adds queueing.
     pub stream_window: u32,
-    /// QUIC window of a dialler that is not identified yet: bytes that it has sent and this side has not
-    /// read, and as many again that this side has sent and it has not acknowledged. Default 64 KiB, at least
-    /// 4 KiB. Only Hello must fit. With `max_handshakes` this bounds what strangers take. For the listening
-    /// side.
+    /// The QUIC window that a node gives a peer that has not yet identified itself, in bytes. Default 64 KiB, at least
+    /// 4 KiB.
     pub stranger_window: u32,
-    /// Bytes sent and not yet acknowledged per connection. Default 8 MiB. The congestion
-    /// controller usually allows fewer.
+    /// Bytes sent and not yet acknowledged per connection. Default 8 MiB.
     pub send_window: u32,
-    /// Whether this side sends with plain CUBIC, as TCP usually does. Default false: it keeps its rate through chance losses,
-    /// and keeps queues short, but can take most of a link with a short queue from TCP. With true it shares such a link
-    /// evenly, and is much slower on a long link that loses packets.
+    /// Whether this side sends with plain CUBIC, as TCP usually does. Default false. With true it shares a link with a
+    /// short queue evenly with TCP, but is much slower on a long link that loses packets.
     pub plain_cubic: bool,
-    /// Largest UDP payload that is probed for, in bytes, 1,200 to 65,000. Default 6,000; a size is used only
-    /// after a probe has passed. Above 6,500 segmentation offload is off, which costs more than the larger
-    /// packets gain unless the network really carries them.
+    /// Largest UDP payload that is probed for, in bytes, 1,200 to 65,000. Default 6,000. More than 6,500 turns
+    /// segmentation offload off, and pays only if the network carries such packets.
     pub max_mtu: u16,
     /// Whether the operating system may cut large sends into packets. Default true; this is 3.5 times faster.
     pub segmentation_offload: bool,
-    /// Whether a connection survives a change of the peer's address, as behind a NAT or on a machine that
-    /// moves. Default true: QUIC proves the new address before it trusts it. With false, such a peer dials
-    /// again, after `mute_after`. For the listening side.
+    /// Whether a node keeps a connection whose peer changes its address, as behind a NAT. Default true. With false,
+    /// such a peer dials again after `mute_after`.
     pub migration: bool,
     /// UDP socket buffers in bytes, as far as the system allows. Default 4 MiB. With less than 1 MiB, bursts
     /// may be lost.
@@ -133,9 +115,8 @@ pub struct TransportConfig {
     pub max_connections: u32,
     /// Handshakes that a node has in progress at once. Default 256. It refuses further ones.
     pub max_handshakes: u32,
-    /// Bytes of packets that a node keeps of a dialler until it decides whether to let it in. Default 16 KiB.
-    /// The first packets of a handshake take 2 to 4 KiB. The dialler sends dropped packets again, which takes
-    /// time. All diallers together have at most `max_handshakes` times as much.
+    /// Bytes of a dialler's packets that a node keeps until it decides whether to let it in. Default 16 KiB. A
+    /// handshake needs 2 to 4 KiB.
     pub handshake_buffer: u32,
     /// How long a stopping side lets requests in progress finish. Default 5 s.
     #[serde(with = "duration")]

@@ -137,6 +137,21 @@ which settings are worth changing. A gateway that runs by itself takes `memory` 
 <!-- This page is generated from the comments of the settings. See CONTRIBUTING.md. -->
 ";
 
+/// A meaning without the words that only repeat the column of defaults. A default with a unit or a remark stays.
+fn without_default(meaning: &str, default: &str) -> String {
+    let bare = |text: &str| text.chars().filter(|sign| sign.is_alphanumeric()).collect::<String>();
+    let meaning =
+        meaning.replace(" Default: derived from `memory`.", "").replace(" None by default.", "");
+    for marker in [". Default ", "; default "] {
+        let Some((before, rest)) = meaning.split_once(marker) else { continue };
+        let (said, after) = rest.split_once(". ").unwrap_or((rest, ""));
+        if bare(said) == bare(default) {
+            return format!("{before}. {after}").trim_end().to_owned();
+        }
+    }
+    meaning
+}
+
 /// The manual's page of all settings.
 fn page() -> String {
     let (mut page, defaults) = (PAGE_HEAD.replace("docs/", "../"), defaults().table().unwrap());
@@ -164,7 +179,8 @@ fn page() -> String {
             // The page on memory has these sizes, together with the machine that they are for.
             let is_derived = meaning.contains("derived from `memory`");
             let default = if is_derived { Some("derived".to_owned()) } else { default };
-            let (default, meaning) = (default.unwrap_or_default(), meaning.replace('|', r"\|"));
+            let default = default.unwrap_or_default();
+            let meaning = without_default(&meaning, &default).replace('|', r"\|");
             page += &format!(
                 "| `{name}` | {default} | {meaning} |
 "
