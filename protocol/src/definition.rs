@@ -20,7 +20,7 @@ pub use self::{
     checkpoint::{Checkpoint, Cursor, History, QueryState, Tally},
     edit::Edit,
     recovery::{AccessMarks, Allowed, Holder, LastEntry, LostAccess, Part, Recovered, SetAt},
-    runs::{Progress, Runs, Turn},
+    runs::{DroppedBatches, LeftAlone, Progress, Runs, SkipReason, Turn},
 };
 use crate::{
     id::{ClusterId, DatabaseId, PolicyId},

@@ -25,11 +25,7 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             100 * u128::from(done.abs_diff(asked.from)) / u128::from(asked.to.abs_diff(asked.from))
         });
         let (owner, statement) = Owner::split(&query.text);
-        let (left_alone, reason) =
-            known.runs.of(query.id).map_or((0, 0), |it| (it.dropped, it.dropped_ns));
-        let reason = (1..)
-            .zip(REASONS)
-            .find_map(|(number, text): (u64, _)| (number == reason).then_some(text));
+        let left_alone = known.runs.of(query.id).map(|it| it.left_alone()).unwrap_or_default();
         Some(json!({
             "database": map.database(query.database)?.name,
             "name": query.name,
@@ -42,8 +38,8 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
             "warnings": Vec::from_iter(parsed.as_ref().and_then(|it| it.warning(map))),
             "late_points": unrepeatable.is_none(),
             "why_no_late_points": unrepeatable,
-            "left_alone": left_alone,
-            "why_left_alone": reason,
+            "left_alone": left_alone.count,
+            "why_left_alone": left_alone.last_reason.map(|reason| REASONS[reason as usize]),
         }))
     });
     described.collect()

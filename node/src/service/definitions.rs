@@ -161,10 +161,10 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
         let Some(database) = database.and_then(|id| map.database(id)) else { continue };
         oldest = oldest.min(at_ns);
         let Some(progress) = map.runs.of(id) else { continue };
-        let has_dropped = definition.as_subscription().is_some()
-            && progress.dropped > 0
-            && now_ns.saturating_sub(progress.dropped_ns) < DROPPED_NS;
-        let dropped = has_dropped.then(|| format!("has dropped {} batches", progress.dropped));
+        let dropped = definition.as_subscription().map(|_| progress.dropped_batches());
+        let dropped = dropped
+            .filter(|it| it.count > 0 && now_ns.saturating_sub(it.last_ns) < DROPPED_NS)
+            .map(|it| format!("has dropped {} batches", it.count));
         let what = Vec::from_iter(
             dropped.into_iter().chain(progress.error.iter().map(|why| format!("fails: {why}"))),
         );

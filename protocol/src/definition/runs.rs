@@ -60,6 +60,80 @@ pub struct Progress {
 impl Progress {
     /// The longest error that is stored, in bytes.
     pub const MAX_ERROR: usize = 400;
+
+    /// The batches that a subscription has dropped. This has no meaning for a query.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn dropped_batches(&self) -> DroppedBatches {
+        DroppedBatches { count: self.dropped, last_ns: self.dropped_ns }
+    }
+
+    /// Counts batches that a subscription has dropped at this time.
+    #[doc(hidden)]
+    pub const fn add_dropped_batches(&mut self, count: u64, now_ns: u64) {
+        self.dropped += count;
+        self.dropped_ns = now_ns;
+    }
+
+    /// The differing results that a query has left alone. This has no meaning for a subscription.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn left_alone(&self) -> LeftAlone {
+        let last_reason = SkipReason::ALL.into_iter().find(|it| it.number() == self.dropped_ns);
+        LeftAlone { count: self.dropped, last_reason }
+    }
+
+    /// Stores the results that a query has left alone. The released format has no fields for them, so they take those of
+    /// a subscription.
+    #[doc(hidden)]
+    pub fn set_left_alone(&mut self, results: LeftAlone) {
+        self.dropped = results.count;
+        self.dropped_ns = results.last_reason.map_or(0, SkipReason::number);
+    }
+}
+
+/// The batches that a subscription has dropped.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DroppedBatches {
+    /// How many there were.
+    pub count: u64,
+    /// When the last one was dropped, in ns since the Unix epoch.
+    pub last_ns: u64,
+}
+
+/// The results that a continuous query has not written, although they differ from the stored ones.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeftAlone {
+    /// How many there were.
+    pub count: u64,
+    /// Why the last one was not written.
+    pub last_reason: Option<SkipReason>,
+}
+
+/// Why a continuous query does not write a result. [`super::Tally`] counts each reason in a field of the same name.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SkipReason {
+    /// The source has lost points.
+    Incomplete,
+    /// The result was deleted.
+    Deleted,
+    /// The target has a value that the query has not written.
+    Foreign,
+    /// The window has results, and the query cannot be computed twice.
+    Unrepeatable,
+}
+
+impl SkipReason {
+    /// All reasons, in the order of their stored numbers.
+    pub const ALL: [Self; 4] = [Self::Incomplete, Self::Deleted, Self::Foreign, Self::Unrepeatable];
+
+    /// The stored number. 0 stands for no reason.
+    const fn number(self) -> u64 {
+        self as u64 + 1
+    }
 }
 
 impl Runs {
@@ -99,5 +173,23 @@ impl Runs {
         let Some(query) = definition.as_query() else { return Arc::clone(definition) };
         let query = ContinuousQuery { due: self.due(query), backfill: None, ..query.clone() };
         Arc::new(Definition::Query(query))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_that_were_left_alone_keep_their_released_numbers() {
+        use SkipReason::{Deleted, Foreign, Incomplete, Unrepeatable};
+        let reasons = [None, Some(Incomplete), Some(Deleted), Some(Foreign), Some(Unrepeatable)];
+        for (number, last_reason) in (0..).zip(reasons) {
+            let (results, mut progress) =
+                (LeftAlone { count: 7, last_reason }, Progress::default());
+            progress.set_left_alone(results);
+            assert_eq!((progress.dropped, progress.dropped_ns), (7, number));
+            assert_eq!(progress.left_alone(), results);
+        }
     }
 }

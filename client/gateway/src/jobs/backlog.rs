@@ -15,7 +15,7 @@ use quorate_influxql::{
     continuous::{Computer, Executor, Outcome, Query, left_alone},
 };
 use quorate_protocol::{
-    definition::{Backfill, ContinuousQuery, Progress, QueryState, Tally},
+    definition::{Backfill, ContinuousQuery, LeftAlone, Progress, QueryState, SkipReason, Tally},
     hlc::MAX_CLOCK_SKEW_NS,
     ranges::Ranges,
 };
@@ -67,8 +67,7 @@ pub(super) struct Backlog {
     pub(super) backfill: Option<Backfill>,
     /// The id of a backfill, the time up to which it is done, and what it has done.
     pub(super) backfilled: Option<(u64, i64, Tally)>,
-    /// How often a differing result was left alone, and the number of the last reason.
-    left_alone: (u64, u64),
+    left_alone: LeftAlone,
 }
 
 impl Job {
@@ -100,13 +99,14 @@ impl Job {
         let history = state.map(|it| it.history.clone());
         let (state, progress) =
             (state.cloned().unwrap_or_default(), progress.cloned().unwrap_or_default());
+        let left_alone = progress.left_alone();
         let error =
             progress.error.unwrap_or_else(|| "a run has failed, and is tried again".to_owned());
         let tally = |id| if state.backfill.0 == id { state.backfill.1 } else { Tally::default() };
         let backlog = Backlog {
             backfill: definition.backfill,
             backfilled: progress.backfilled.map(|(id, done)| (id, done, tally(id))),
-            left_alone: (progress.dropped, progress.dropped_ns),
+            left_alone,
             candidates: state.candidates,
             failed: state
                 .failed
@@ -179,9 +179,10 @@ impl Job {
         if is_final && let Some((failed, _)) = only.and_then(|name| backlog.failed.get_mut(name)) {
             failed.remove(windows);
         }
-        let counts = outcome.iter().flat_map(|it| left_alone(&it.tally)).zip(1..);
+        let counts = outcome.iter().flat_map(|it| left_alone(&it.tally)).zip(SkipReason::ALL);
         for (count, reason) in counts.filter(|(count, _)| *count > 0) {
-            backlog.left_alone = (backlog.left_alone.0 + count, reason);
+            backlog.left_alone.count += count;
+            backlog.left_alone.last_reason = Some(reason);
         }
         let failures = match outcome {
             Ok(outcome) => outcome.failures.clone(),
@@ -224,14 +225,14 @@ impl Job {
         let first_failed =
             failed.iter().filter_map(|it| Some(it.1.as_slice().first()?.start)).min();
         let first_failed = first_failed.map(|start| self.executor.query.schedule.next_due(start));
-        let progress = Progress {
+        let mut progress = Progress {
             id: self.id,
             due: first_failed.filter(|_| !stores_states).map_or(due, |failed| failed.min(due)),
             backfilled: backlog.backfilled.map(|(id, done, _)| (id, done)),
             error: backlog.error(),
-            dropped: backlog.left_alone.0,
-            dropped_ns: backlog.left_alone.1,
+            ..Progress::default()
         };
+        progress.set_left_alone(backlog.left_alone);
         self.publish(now.saturating_sub(progress.due).max(0), progress.error.is_some());
         let mut candidates = backlog.candidates.clone();
         candidates.add(backlog.working.clone());

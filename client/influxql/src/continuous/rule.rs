@@ -11,7 +11,7 @@ use quorate_protocol::{
 /// Floats that differ by less than this share of their size are the same result, added up in another order.
 const ROUNDING: f64 = 256.0 * f64::EPSILON;
 
-/// Why a differing result is left alone, in the order of [`left_alone`]. Records of progress number these from 1.
+/// Why a differing result is left alone, in the order of [`left_alone`] and of the protocol's `SkipReason`.
 pub const REASONS: [&str; 4] = [
     "its source has lost points, by a deletion, its retention or a restore",
     "results of its time were deleted",

@@ -69,8 +69,9 @@ impl Report {
         let failures = vec![None; queues];
         let is_shown = |incident: &Incident| progress.error.as_deref() == Some(incident.text());
         let gap = [Incident::Gap, Incident::Takeover].into_iter().find(is_shown);
-        let since_drop = client.env().clock.wall_ns().abs_diff(progress.dropped_ns);
-        if gap.is_some() || progress.dropped > 0 && Duration::from_nanos(since_drop) < SHOWN_FOR {
+        let dropped = progress.dropped_batches();
+        let since_drop = client.env().clock.wall_ns().abs_diff(dropped.last_ns);
+        if gap.is_some() || dropped.count > 0 && Duration::from_nanos(since_drop) < SHOWN_FOR {
             metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
         }
         let incident = gap.map(|gap| (gap, Instant::now()));
@@ -90,8 +91,7 @@ impl Report {
         if batches > 0 {
             metrics::counter!("quorate_gateway_subscription_dropped_total").increment(batches);
             let progress = &mut lock(&self.state).progress;
-            progress.dropped += batches;
-            progress.dropped_ns = self.client.env().clock.wall_ns();
+            progress.add_dropped_batches(batches, self.client.env().clock.wall_ns());
         }
     }
 
