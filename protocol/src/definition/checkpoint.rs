@@ -90,10 +90,48 @@ impl History {
         Version(first.map_or(0, |it| it.end.max(0).unsigned_abs()))
     }
 
+    /// Records the version of the query's creation.
+    #[doc(hidden)]
+    pub fn set_created(&mut self, version: Version) {
+        self.rolled_back.add(i64::MIN..encoded(version));
+    }
+
     /// The versions between each backup and its restore.
     #[doc(hidden)]
     pub fn restores(&self) -> impl Iterator<Item = &std::ops::Range<i64>> {
         self.rolled_back.as_slice().iter().filter(|it| it.start > i64::MIN)
+    }
+
+    /// Whether a result of this version was written between a backup and its restore.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_rolled_back(&self, version: Version) -> bool {
+        self.restores().any(|it| it.contains(&encoded(version)))
+    }
+
+    /// Records that a backup of the first version was restored at the second.
+    #[doc(hidden)]
+    pub fn add_restore(&mut self, backup: Version, restore: Version) {
+        self.rolled_back.add(encoded(backup)..encoded(restore));
+    }
+
+    /// Adds the backups and restores of another history of the same query.
+    #[doc(hidden)]
+    pub fn add_restores_of(&mut self, other: &Self) {
+        self.rolled_back.extend(other.restores().cloned());
+    }
+
+    /// The version of the creation or of the last restore, whichever is later, or 0 without either.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn latest_version(&self) -> Version {
+        Version(self.rolled_back.as_slice().last().map_or(0, |it| it.end.max(0).unsigned_abs()))
+    }
+
+    /// Moves a creation or a restore that is later than this version back to it. That also ends the open range of a backup.
+    #[doc(hidden)]
+    pub fn cap_versions(&mut self, version: Version) {
+        self.rolled_back.remove(&(encoded(version)..i64::MAX));
     }
 
     /// Notes a backup that begins at this version. Its restore ends the range.
@@ -101,8 +139,13 @@ impl History {
     pub fn back_up(&mut self, version: Version) {
         // Ranges that touch would become one.
         let start = version.0.max(self.created().0 + 1);
-        self.rolled_back.add(i64::try_from(start).unwrap_or(i64::MAX)..i64::MAX);
+        self.rolled_back.add(encoded(Version(start))..i64::MAX);
     }
+}
+
+/// A version as a bound of [`History::rolled_back`].
+fn encoded(version: Version) -> i64 {
+    i64::try_from(version.0).unwrap_or(i64::MAX)
 }
 
 /// What has become of the results that were computed. It counts the values of single fields.
@@ -130,5 +173,26 @@ impl std::ops::AddAssign for Tally {
         self.deleted += other.deleted;
         self.foreign += other.foreign;
         self.unrepeatable += other.unrepeatable;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_creation_and_a_restore_share_the_released_field_and_stay_apart() {
+        let mut history = History::default();
+        history.set_created(Version(10));
+        history.back_up(Version(20));
+        history.cap_versions(Version(30));
+        assert_eq!(history.rolled_back.as_slice(), [i64::MIN..10, 20..30]);
+        assert_eq!((history.created(), history.latest_version()), (Version(10), Version(30)));
+        let rolled_back = [5, 19, 20, 29, 30].map(|it| history.is_rolled_back(Version(it)));
+        assert_eq!(rolled_back, [false, false, true, true, false]);
+
+        let mut other = History::default();
+        other.add_restores_of(&history);
+        assert_eq!((other.created(), other.latest_version()), (Version(0), Version(30)));
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn keep_earlier_progress(metadata: &mut Metadata, earlier: &Metadata)
             state.history.back_up(Version(0));
             continue;
         };
-        state.history.rolled_back.extend(before.history.restores().cloned());
+        state.history.add_restores_of(&before.history);
         state.candidates.clone_from(&before.candidates);
         state.failed.clone_from(&before.failed);
     }

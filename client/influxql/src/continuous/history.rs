@@ -90,7 +90,7 @@ pub(super) fn reach(history: &mut History, windows: &Range<i64>, now: i64) {
 
 /// Moves a creation or a restore under a fast clock back to the present version, above which the cluster has no result.
 pub(super) fn limit_versions(history: &mut History, present: Version) {
-    if reaches_ahead(&history.rolled_back, signed(present.0)) {
-        history.rolled_back.remove(&(signed(present.0)..i64::MAX));
+    if is_ahead(signed(history.latest_version().0), signed(present.0)) {
+        history.cap_versions(present);
     }
 }

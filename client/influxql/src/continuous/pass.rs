@@ -180,7 +180,8 @@ impl Executor {
                 && is_ahead(signed(definition.at_ns), definition.due)
             {
                 let backup = query.schedule.times(definition.due).start;
-                history.rolled_back.add(backup..signed(definition.at_ns));
+                history
+                    .add_restore(Version(backup.max(0).unsigned_abs()), Version(definition.at_ns));
             }
             history
         });
@@ -320,8 +321,7 @@ impl Executor {
         let other = {
             let mut history = lock(&self.history);
             history::limit_versions(&mut history, Version(now));
-            let newest = history.rolled_back.as_slice().last().map_or(0, |it| it.end.max(0));
-            other.max(Version(newest.unsigned_abs()))
+            other.max(history.latest_version())
         };
         let mut last = lock(&self.version);
         // A version that no node would accept was taken while the cluster's clock was ahead.

@@ -23,7 +23,6 @@ use super::{
     Place, Purpose, Query,
     losses::Losses,
     rule::{Facts, Stored, Verdict, is_same, judge},
-    signed,
 };
 use crate::{error::Error, source};
 
@@ -212,7 +211,7 @@ impl Comparison<'_> {
         Stored {
             is_same,
             is_own: self.is_own(version) || self.adopts(version),
-            is_rolled_back: self.history.restores().any(|it| it.contains(&signed(version.0))),
+            is_rolled_back: self.history.is_rolled_back(version),
             is_later: time >= self.pending && self.may_have_written(version),
         }
     }

@@ -9,7 +9,7 @@ use quorate_protocol::{
     change::Outcome,
     code::Code,
     definition::{Cursor, DefinitionKey, Edit, History, Progress, QueryState, Turn},
-    id::DatabaseId,
+    id::{DatabaseId, Version},
     map::ClusterMap,
     name,
     restore::{Unfinished, is_restoring},
@@ -68,7 +68,7 @@ pub(super) fn create(
     definitions::edit(map, command, edit)?;
     if let Some(id) = id(map).filter(|_| is_new) {
         let mut state = QueryState { id, ..QueryState::default() };
-        state.history.rolled_back.add(i64::MIN..i64::try_from(version).unwrap_or(i64::MAX));
+        state.history.set_created(Version(version));
         Arc::make_mut(&mut map.checkpoint).put(state);
     }
     Ok(Outcome::Done)
@@ -83,18 +83,17 @@ pub(super) fn restore_states(
     let mut stored = Arc::clone(&map.checkpoint);
     for (database, name, state) in states {
         let query = query_named(map, *database, name).filter(|_| is_restoring(map, *database));
-        let History { policies, mut incomplete, erased, mut rolled_back, .. } =
-            state.history.clone();
-        // The backup has left the last range open.
-        let [now, end] = [at_ns, version].map(|it| i64::try_from(it).unwrap_or(i64::MAX));
-        rolled_back.remove(&(end..i64::MAX));
+        let History { policies, mut incomplete, erased, rolled_back, .. } = state.history.clone();
+        let now = i64::try_from(at_ns).unwrap_or(i64::MAX);
         // For a target that has outlived its source, the source was dropped like any other.
         let mut others = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
         if policies.first().is_some_and(|(target, _)| others.any(|it| it.policy(*target).is_some()))
         {
             incomplete.add(i64::MIN..now);
         }
-        let history = History { incomplete, erased, rolled_back, ..History::default() };
+        let mut history = History { incomplete, erased, rolled_back, ..History::default() };
+        // The backup has left the last range open.
+        history.cap_versions(Version(version));
         let id = query.ok_or_else(restore::ended)?.id;
         Arc::make_mut(&mut stored).put(QueryState { id, history, ..state.clone() });
     }
