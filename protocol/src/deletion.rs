@@ -19,6 +19,7 @@ use crate::{
 };
 
 mod cover;
+mod lost_shard;
 mod part;
 mod reach;
 mod retired;

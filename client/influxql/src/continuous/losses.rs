@@ -107,8 +107,8 @@ impl<'a> Losses<'a> {
         (first, last): (i64, i64),
     ) -> SeriesLosses<'a> {
         let touching = self.of_source.iter().filter(|(origin, deletion, matcher)| {
-            // A record with the version 0 stands for a lost shard, which may have had any series.
-            deletion.version == Version(0)
+            // A lost shard may have had any series.
+            deletion.is_accepted_loss()
                 || self.query.lineage.is_touched(origin, (deletion.predicate(), matcher), name)
         });
         let reach = Reach::of(&(first..=last), Version(0));

@@ -4,7 +4,7 @@
 //! before agreeing to it.
 
 use quorate_client::{admin::DeleteQuery, read::Condition};
-use quorate_protocol::deletion::MEASUREMENT_KEY;
+use quorate_protocol::{deletion::MEASUREMENT_KEY, id::ShardId};
 
 use crate::time::format_time;
 
@@ -33,6 +33,13 @@ pub(crate) fn dropped(query: &DeleteQuery) -> String {
         Some(field) => format!("field {} of {measurement}{place} with its type", quoted(field)),
         None => format!("measurement {measurement}{place} with the types of its fields"),
     }
+}
+
+/// The same for the record of a lost shard, whose query has the shard's policy and times.
+pub(super) fn accepted_loss(shard: ShardId, query: &DeleteQuery) -> String {
+    let place = query.policy.as_ref().map(|it| format!(" in policy {it:?}")).unwrap_or_default();
+    let (from, to) = (format_time(query.from), format_time(query.to));
+    format!("nothing: the loss of shard {shard} was accepted,{place} from {from} before {to}")
 }
 
 /// A condition on tags, or `None` if it selects every series.
