@@ -105,6 +105,12 @@ impl Context {
         self.routing.reach(index, CATCH_UP).await.ok_or(Code::StaleMeta)
     }
 
+    /// The latest time that a point of a live write may have now. No shard group is created for a later time.
+    pub(crate) fn future_limit(&self) -> i64 {
+        let limit = self.clocks.latest_known().saturating_add(self.config.future_limit_ns());
+        i64::try_from(limit).unwrap_or(i64::MAX)
+    }
+
     /// Refuses a request for a shard that this node does not own, or that is gone.
     pub(crate) async fn owned(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
         let snapshot = self.snapshot_for(index).await;

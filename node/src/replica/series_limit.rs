@@ -41,7 +41,7 @@ impl Replicas {
         snapshot: &Snapshot,
         batch: EncodedBatch,
     ) -> RefusedRows {
-        let latest_time = self.future_limit();
+        let latest_time = self.cx.future_limit();
         if !self.is_at_limit(snapshot, batch.header().part.shard) {
             return RefusedRows::new(latest_time, &[]);
         }

@@ -137,16 +137,10 @@ impl Replicas {
         if !self.cx.admit_version(header.part.version) {
             return Err(Code::ClockSkew);
         }
-        if header.max_time > self.future_limit() {
+        if header.max_time > self.cx.future_limit() {
             return Err(Code::FutureTime);
         }
         Ok(())
-    }
-
-    /// The latest time that a point of a live write may have now.
-    pub(super) fn future_limit(&self) -> i64 {
-        let limit = self.cx.clocks.latest_known().saturating_add(self.cx.config.future_limit_ns());
-        i64::try_from(limit).unwrap_or(i64::MAX)
     }
 
     /// Checks that this node owns the batch's shard, and that the batch belongs there.

@@ -264,8 +264,7 @@ impl Core {
         {
             return Err(self.cx.failure(Code::Invalid, IsAuthority(serial).to_string()));
         }
-        let limit = self.cx.clocks.latest_known().saturating_add(self.cx.config.future_limit_ns());
-        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+        let limit = self.cx.future_limit();
         match change {
             Change::CreateGrownGroups { groups, .. } => {
                 // The write of such a time is refused, and says why.
