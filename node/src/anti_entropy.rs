@@ -14,7 +14,6 @@
 
 mod backlog;
 mod readiness;
-mod released;
 pub(crate) mod rounds;
 
 use std::{
@@ -40,7 +39,7 @@ use crate::{
         Repairs,
         hint_limit::{self, Held},
     },
-    replica::{Replicas, hint_admission::Intake},
+    replica::Replicas,
     shard::ShardStore,
 };
 
@@ -51,9 +50,8 @@ pub(crate) struct AntiEntropy {
     shards: ShardStore,
     /// Compares values and pulls the missing rows.
     repairs: Arc<Repairs>,
-    /// Hints go before comparisons, so both directions matter: the hints kept here, and those that arrive.
+    /// Hints go before comparisons, so each answer says which hints this node keeps for the asker.
     handoff: Arc<Handoff>,
-    intake: Arc<Intake>,
     started: Instant,
     backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
     /// Wakes the task of [`rounds`] when a read waits for it.
@@ -63,19 +61,13 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(
-        replicas: &Replicas,
-        repairs: Arc<Repairs>,
-        handoff: Arc<Handoff>,
-        intake: Arc<Intake>,
-    ) -> Self {
+    pub(crate) fn new(replicas: &Replicas, repairs: Arc<Repairs>, handoff: Arc<Handoff>) -> Self {
         Self {
             cx: Arc::clone(&replicas.cx),
             ledger: Arc::clone(&replicas.ledger),
             shards: replicas.shards.clone(),
             repairs,
             handoff,
-            intake,
             started: Instant::now(),
             backlogs: Mutex::default(),
             wake: Notify::new(),

@@ -7,8 +7,7 @@ use quorate_client::{Client, Query, WriteOptions};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},
-    message::{HintAction, HintsDo, ShardProof},
-    point::Point,
+    message::ShardProof,
 };
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
@@ -261,56 +260,6 @@ fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
         // Up to four pairs of owners compare, and both owners of a pair read.
         let read = digested(&metrics) - stored;
         assert!(0 < read && read < stored, "{read} values were read, one copy has {stored}");
-        world.cluster.finish().await;
-    });
-}
-
-#[test]
-fn owners_of_the_released_protocol_are_compared_in_both_directions() {
-    for (owners, short) in [([ONE, TWO], THREE), ([TWO, THREE], ONE)] {
-        simulated(async {
-            let mut world = begin(8).await;
-            for node in [TWO, THREE] {
-                world.cluster.stop(node).await;
-                world.cluster.set_minor(node, 2);
-                world.cluster.restart(node).await;
-                world.cluster.wait_up(&world.client, &ALL).await;
-            }
-            sleep(seconds(20)).await;
-            assert!(!proof(&world.client, ONE).await.pending);
-            write_and_die(&mut world, &owners).await;
-            wait_for_all_points(&world.client, short, seconds(120)).await;
-            world.cluster.finish().await;
-        });
-    }
-}
-
-#[test]
-fn an_upgraded_node_compares_shards_that_were_created_while_it_was_down() {
-    simulated(async {
-        let mut world = begin(11).await;
-        for node in [ONE, TWO] {
-            world.cluster.stop(node).await;
-            world.cluster.set_minor(node, 2);
-            world.cluster.restart(node).await;
-            world.cluster.wait_up(&world.client, &ALL).await;
-        }
-        world.cluster.stop(THREE).await;
-        let earlier = |n| {
-            let time = sample(0, n).time() - 30 * 86_400_000_000_000;
-            Point::builder("cpu").field("usage", 1.0).at(time).unwrap()
-        };
-        let points: Vec<Point> = (0..MORE as u64).map(earlier).collect();
-        let options = WriteOptions::default();
-        write(&world.client, DATABASE, &points, &options, &world.ledger).await.unwrap();
-        assert!(world.client.settle(seconds(30)).await);
-        for holder in [ONE, TWO] {
-            let drop =
-                HintsDo { target: THREE, action: HintAction::Drop, shard: None, force_any: false };
-            world.client.hints_do(holder, drop, seconds(30)).await.unwrap();
-        }
-        world.cluster.restart(THREE).await;
-        wait_for_all_points(&world.client, THREE, seconds(15)).await;
         world.cluster.finish().await;
     });
 }

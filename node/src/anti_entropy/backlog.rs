@@ -154,8 +154,6 @@ pub(super) struct Backlog {
     /// pull the delivered rows back.
     pub(super) awaited: BTreeSet<ShardId>,
     pub(super) cursors: BTreeMap<ShardId, u64>,
-    /// The stored and the fresh bytes of each shard on a co-owner without a log, at the last round.
-    pub(super) sizes: BTreeMap<ShardId, (u64, u64)>,
     position: u64,
     answered_ms: u64,
     pending: BTreeMap<ShardId, PendingComparison>,

@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
-    message::{ArrivalList, Arrivals, Compare},
+    message::{ArrivalList, Arrivals},
 };
 use quorate_transport::connection::{Connection, RequestError};
 use tokio::{
@@ -31,7 +31,6 @@ use super::{
     backlog::{Cause, Job},
     is_on,
     readiness::is_awaited,
-    released,
 };
 use crate::{
     arrivals::ShardArrivals,
@@ -46,10 +45,8 @@ const TICK: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The longest such pause. Answers grow long while limited hints drain, so their holder is asked when they should have ended.
 const LIMITED_PAUSE: Duration = Duration::from_secs(10);
-/// How often an owner without a log is compared. That reads values, so it is as seldom as it may be.
-const RELEASED_INTERVAL: Duration = Duration::from_secs(45);
 const TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const MAX_ANSWER: usize = 256 << 20;
+const MAX_ANSWER: usize = 256 << 20;
 /// The number of comparisons of one kind that run at once. Each kind has its own places, so that a long comparison of a whole
 /// shard delays no other.
 const AT_ONCE: usize = 2;
@@ -113,7 +110,10 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
             Some(event) = rounds.running.join_next() => match event {
                 Ok(Event::Answered(connection, answer)) => rounds.answered(&connection, answer),
                 Ok(Event::Compared(owner, job, result)) => rounds.compared(owner, &job, result),
-                Ok(Event::Pulled(owner, shard, result)) => rounds.pulled(owner, shard, result),
+                Ok(Event::Pulled(_, _, Ok(()))) => {}
+                Ok(Event::Pulled(owner, shard, Err(reason))) => {
+                    tracing::debug!(%shard, %owner, reason, "an owner did not repair its copy");
+                }
                 Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
             },
             _ = timer.tick() => rounds.plan_whole_shards(),
@@ -125,14 +125,10 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     }
 }
 
-/// The connection to a member that can be compared with. Protocol 1.0 has no op for that.
+/// The connection to a member that can be compared with. A member before protocol 1.3 keeps no log of arrivals.
 pub(super) fn comparable(cx: &Context, node: NodeId) -> Option<Arc<Connection>> {
     let connection = cx.pool.peer(node)?.connection()?;
-    (connection.welcome().minor >= Compare::MINOR).then_some(connection)
-}
-
-fn has_log(connection: &Connection) -> bool {
-    connection.welcome().minor >= Arrivals::MINOR
+    (connection.welcome().minor >= Arrivals::MINOR).then_some(connection)
 }
 
 fn process(connection: &Connection) -> u128 {
@@ -171,24 +167,21 @@ impl Rounds {
             let (node, id) = (connection.node(), connection.stable_id());
             let backlog = backlogs.entry(node).or_default();
             let is_due = self.asked.get(&node).is_none_or(|asked| {
-                let pause = match has_log(&connection) {
-                    _ if asked.has_failed => RETRY_PAUSE,
-                    _ if has_pending && backlog.has_hints => {
-                        let left = anti_entropy.repairs.hint_limit.time_left(node);
-                        left.clamp(RETRY_PAUSE, LIMITED_PAUSE).min(period)
-                    }
-                    true => period,
-                    false => RELEASED_INTERVAL,
+                let pause = if asked.has_failed {
+                    RETRY_PAUSE
+                } else if has_pending && backlog.has_hints {
+                    let left = anti_entropy.repairs.hint_limit.time_left(node);
+                    left.clamp(RETRY_PAUSE, LIMITED_PAUSE).min(period)
+                } else {
+                    period
                 };
                 !asked.is_open && (asked.connection != id || asked.at.elapsed() >= pause)
             });
-            // An owner without a log is compared by the map, so there must be one.
-            if !is_due || !has_log(&connection) && anti_entropy.cx.routing.index().0 == 0 {
+            if !is_due {
                 continue;
             }
             if backlog.process != Some(process(&connection)) {
-                let saved = has_log(&connection).then(|| anti_entropy.ledger.cursors(node));
-                backlog.cursors = saved.unwrap_or_default();
+                backlog.cursors = anti_entropy.ledger.cursors(node);
             }
             let asked =
                 Asked { connection: id, at: Instant::now(), is_open: true, has_failed: false };
@@ -223,11 +216,8 @@ impl Rounds {
         if snapshot.map.node(anti_entropy.cx.node).is_some() {
             let pair = [anti_entropy.cx.node, node];
             // After a start, this node's map may be from before it became an owner. The co-owner lists by its own map.
-            let may_be_lost = |shard| {
-                has_log(connection)
-                    && snapshot.shard(shard).is_some()
-                    && backlog.owes_for_start(shard)
-            };
+            let may_be_lost =
+                |shard| snapshot.shard(shard).is_some() && backlog.owes_for_start(shard);
             list.retain(|(shard, arrivals)| {
                 is_shared(&snapshot, *shard, pair) || !arrivals.is_empty() && may_be_lost(*shard)
             });
@@ -246,12 +236,10 @@ impl Rounds {
         metrics::counter!("quorate_compare_rounds_total").increment(1);
     }
 
-    /// Passes a cursor that has moved to the ledger, unless it stands in for the log of an earlier version.
+    /// Passes a cursor that has moved to the ledger.
     fn keep(&self, connection: &Connection, shard: ShardId, cursor: u64) {
-        if has_log(connection) {
-            let needs = self.anti_entropy.shards.progress(shard).last;
-            self.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
-        }
+        let needs = self.anti_entropy.shards.progress(shard).last;
+        self.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
     }
 
     /// Begins the most urgent comparisons.
@@ -352,8 +340,8 @@ impl Rounds {
             }
         };
         let connection = comparable(&self.anti_entropy.cx, owner);
-        // A co-owner with a log finds out by itself what it lacks of this node's arrivals.
-        if job.is_whole || !connection.as_deref().is_some_and(has_log) {
+        // A connected co-owner finds out by itself what it lacks of this node's arrivals.
+        if job.is_whole || connection.is_none() {
             for task in differing {
                 let cx = Arc::clone(&self.anti_entropy.cx);
                 let task = Task { with: Some(cx.node), ..task };
@@ -372,17 +360,6 @@ impl Rounds {
         }
         if job.is_whole {
             self.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
-        }
-    }
-
-    /// A co-owner without a log never pulls by itself. If it has failed to, the shard is compared again from the beginning.
-    fn pulled(&self, owner: NodeId, shard: ShardId, result: Result<(), String>) {
-        let Err(reason) = result else { return };
-        tracing::debug!(%shard, %owner, reason, "an owner did not repair its copy");
-        let is_released = comparable(&self.anti_entropy.cx, owner).is_some_and(|it| !has_log(&it));
-        if let Some(backlog) = self.anti_entropy.backlogs().get_mut(&owner).filter(|_| is_released)
-        {
-            backlog.cursors.remove(&shard);
         }
     }
 
@@ -417,10 +394,6 @@ async fn arrivals(
     cursors: BTreeMap<ShardId, u64>,
 ) -> Result<Answer, RequestError> {
     let deadline = Instant::now() + TIMEOUT;
-    if !has_log(connection) {
-        let (head, list) = released::arrivals(anti_entropy, connection, deadline).await?;
-        return Ok((head, list, None));
-    }
     // A map travels as a list of pairs.
     let payload =
         postcard::to_stdvec(&cursors).map_err(|error| malformed(&anti_entropy.cx, &error))?;
@@ -433,7 +406,7 @@ async fn arrivals(
     Ok((head, list, report.transpose().map_err(unreadable)?))
 }
 
-pub(super) fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
+fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
     RequestError::Failure(cx.failure(Code::Malformed, error.to_string()))
 }
 

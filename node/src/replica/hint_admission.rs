@@ -26,8 +26,6 @@ use crate::config::NodeConfig;
 
 /// How long after a live write clients count as writing.
 const LIVE: Duration = Duration::from_secs(1);
-/// How long after a delivery more hints are expected.
-const MORE: Duration = Duration::from_secs(10);
 /// The longest pause after a message.
 const REST: Duration = Duration::from_millis(500);
 
@@ -41,8 +39,6 @@ pub(crate) struct Intake {
     start: Instant,
     /// Milliseconds from `start` to the end of the time for which clients count as writing.
     live_until: AtomicU64,
-    /// Milliseconds from `start` to the end of the time in which more hints are expected.
-    hints_until: AtomicU64,
     /// When hints of each holder were last stored, and the bytes of that message.
     deliveries: Mutex<BTreeMap<NodeId, (Instant, u32)>>,
 }
@@ -80,7 +76,6 @@ impl Intake {
             pause_percent: config.hint_pause_percent,
             start: Instant::now(),
             live_until: AtomicU64::new(0),
-            hints_until: AtomicU64::new(0),
             deliveries: Mutex::default(),
         }
     }
@@ -99,11 +94,6 @@ impl Intake {
         self.at(Duration::ZERO) < self.live_until.load(Ordering::Relaxed)
     }
 
-    /// Whether hints have arrived recently, so that the next ones may bring what this node lacks.
-    pub(crate) fn has_hints(&self) -> bool {
-        self.at(Duration::ZERO) < self.hints_until.load(Ordering::Relaxed)
-    }
-
     /// Records a message of which some hints were stored.
     pub(crate) fn note_delivery(&self, holder: NodeId, bytes: u32) {
         let mut deliveries = self.deliveries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -117,7 +107,6 @@ impl Intake {
 
     /// Reserves room for hints that have arrived. Returns `None` at the limit.
     pub(crate) fn receive(&self, bytes: u32) -> Option<Received> {
-        self.hints_until.store(self.at(MORE), Ordering::Relaxed);
         let limit = &self.received;
         let headroom =
             Arc::clone(&limit.left).try_acquire_many_owned(bytes.min(limit.most)).ok()?;

@@ -261,12 +261,7 @@ fn assemble(
         pace,
         HintLimit::new(Arc::clone(&cx), Arc::clone(&intake), Arc::clone(&deliveries)),
     ));
-    let anti_entropy = AntiEntropy::new(
-        &replicas,
-        Arc::clone(&repairs),
-        Arc::clone(&handoff),
-        Arc::clone(&intake),
-    );
+    let anti_entropy = AntiEntropy::new(&replicas, Arc::clone(&repairs), Arc::clone(&handoff));
     let departure = Departure::new(
         Arc::clone(&cx),
         Arc::clone(&data),
