@@ -40,6 +40,8 @@ use crate::{
 
 /// How long a node that is behind waits for its own map before it answers `StaleMeta`.
 const CATCH_UP: Duration = Duration::from_secs(2);
+/// The oldest minor version of the protocol that may share a cluster with this one; see "Version skew" in `SPEC.md`.
+const OLDEST_NODE_MINOR: u16 = 5;
 
 /// See the module.
 pub(crate) struct Context {
@@ -103,6 +105,12 @@ impl Context {
             return Err(Code::StaleMeta);
         }
         self.routing.reach(index, CATCH_UP).await.ok_or(Code::StaleMeta)
+    }
+
+    /// Whether a node that has agreed on this minor version with this one is too old to share its cluster. Clients never are.
+    pub(crate) fn is_too_old(&self, minor: u16) -> bool {
+        // In a simulation, this node may itself stand in for an earlier version.
+        minor < OLDEST_NODE_MINOR.min(self.pool.dialer().local().minor)
     }
 
     /// The latest time that a point of a live write may have now. No shard group is created for a later time.

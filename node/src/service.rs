@@ -161,6 +161,14 @@ impl Service for NodeService {
     fn seen(&self, peer: &Peer) {
         addresses::seen(&self.core.cx, peer);
         let (node, minor) = (peer.node, peer.minor);
+        // Such a member is still served, because a refusal could cost the cluster its majority.
+        if node != NodeId(0) && self.core.cx.is_too_old(minor) {
+            tracing::warn!(
+                %node,
+                minor,
+                "a member is too old to run beside this version, so its replicas may not be compared: upgrade it now"
+            );
+        }
         if node != NodeId(0) && self.core.cx.meta.is_news(node, minor) {
             let core = Arc::clone(&self.core);
             self.core

@@ -8,7 +8,7 @@ use quorate_client::{
     admin::{Access, Change, GrantScope, TokenRights},
 };
 use quorate_node::disk::Keep;
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{hello::MINOR, id::NodeId};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
@@ -185,6 +185,8 @@ fn after_a_recovery_among_earlier_versions_certificates_are_revoked_and_the_rest
         sleep(Duration::from_secs(2)).await;
         ql(&client, "CREATE USER later WITH PASSWORD ''").await;
         let before = access(&client).await;
+        // The old version could not join again.
+        cluster.set_minor(LOST[1], MINOR);
         for id in LOST {
             cluster.restart(id).await;
         }

@@ -175,6 +175,13 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             let stranger = peer.node == NodeId(0);
             let minor = peer.minor;
             answer!(Join, |body| async move {
+                if stranger && work.cx.is_too_old(minor) {
+                    let detail = format!(
+                        "the node speaks protocol 1.{minor}, which is too old for this cluster: \
+                         install the version that the members run"
+                    );
+                    return Err(work.cx.failure(Code::Unsupported, detail));
+                }
                 let level = work.cx.meta.level();
                 if minor < level {
                     let detail = format!(
