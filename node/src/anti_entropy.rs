@@ -1,16 +1,19 @@
-//! Anti-entropy: the node proves, again and again, that its replicas have everything that their co-owners have.
+//! Anti-entropy: the node checks continually that its replicas have everything that the other
+//! owners of the same shards, its *co-owners*, have. It compares incrementally, by a log of recent
+//! writes, where Dynamo uses Merkle trees.
 //!
-//! Every node logs what enters each of its shards ([`crate::arrivals`]). For each shard and co-owner it keeps a cursor into that
-//! co-owner's log. Every few seconds it asks each co-owner what has arrived behind the cursors. Usually it has taken the same
-//! batches, which sums of hashes show without reading a value. Otherwise it compares the values of those times, and pulls
-//! what it lacks ([`crate::repair`]).
+//! Every node logs what enters each of its shards ([`crate::arrivals`]), and keeps a cursor into
+//! each co-owner's log of that shard. Every few seconds it asks each co-owner what has arrived
+//! after the cursors. Usually both have stored the same batches, which sums of hashes show without
+//! reading a value. Otherwise the node compares the values of those times, and pulls the missing
+//! rows ([`crate::repair`]).
 //!
-//! Invariant: a replica has everything that entered the co-owner's shard up to the cursor. A cursor reaches the disk only
-//! when the data behind it is folded , and sums never do. So a start trusts neither the journal nor the age of
-//! the data directory: a journal that was cut, or a directory that was restored, has older cursors and compares more.
+//! Invariant: a replica has everything that entered the co-owner's shard up to the cursor. A cursor
+//! is saved only once the data that it covers is folded, and sums are never saved. So a node that
+//! starts with a truncated journal or a restored directory has older cursors, and compares more.
 //!
-//! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and [`readiness`] tells readers and
-//! operators how far a replica is proved.
+//! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and
+//! [`readiness`] tells readers and operators how far a replica was compared.
 
 mod backlog;
 mod readiness;

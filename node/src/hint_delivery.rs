@@ -1,14 +1,17 @@
-//! Delivers hints: one task for each target, as fast as the target and the rate limit allow.
+//! The replay of hinted handoff: delivers the writes that this node has kept for other nodes.
 //!
-//! A delivery starts when its target is up. It keeps a few messages in progress, each with many records, on a lane
-//! of the lowest priority. Each record gets an answer of its own. Invariants: a record leaves its queue only
-//! after an answer, or because of what metadata says about its shard. A record that is refused for good, or
-//! whose shard is busy, never delays those after it. The limit applies to every second, and waiting for it ends
-//! at once when the node stops.
+//! Each target has one task, which starts to deliver when the target is up. It pipelines a few
+//! messages, each with many records, on a lane of the lowest priority. The target answers each
+//! record separately.
 //!
-//! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message. `deferred.rs` has
-//! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves. `strays.rs`
-//! saves hints whose group has ended before them.
+//! Invariants: a record leaves its queue only after an answer, or because the map shows that its
+//! shard no longer needs it. There is no head-of-line blocking: a record that is refused for good,
+//! or whose shard is busy, never delays those after it. The rate limit applies to every second, and
+//! a wait for it ends at once when the node stops.
+//!
+//! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message.
+//! `deferred.rs` has the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` passes
+//! hints on when this node leaves. `strays.rs` saves hints whose group has ended before them.
 
 mod deferred;
 mod hand_on;
@@ -179,14 +182,14 @@ impl Delivery {
                         // The target is no member, so the hints that an older map has added meanwhile must be
                         // retargeted too.
                         self.swept = None;
-                        self.sweep().await;
+                        self.recheck_queue().await;
                     }
                     return connection;
                 }
             };
             // The channel closes only when the node stops.
             changed.ok()?;
-            if !self.sweep().await {
+            if !self.recheck_queue().await {
                 // The sweep is repeated after a backoff.
                 self.swept = None;
                 sleep(self.backoff()).await;
@@ -195,9 +198,9 @@ impl Delivery {
         }
     }
 
-    /// Checks the whole queue against the map, if the target has lost a shard since the last sweep. Returns false if
+    /// Checks the whole queue against the map, if the target has lost a shard since the last check. Returns false if
     /// some hints could not be handled now.
-    async fn sweep(&mut self) -> bool {
+    async fn recheck_queue(&mut self) -> bool {
         let owned = retarget::owned(&self.deliveries.cx.routing.current(), self.target);
         let owned = Arc::new(owned);
         let swept = self.swept.replace(Arc::clone(&owned));
@@ -241,7 +244,7 @@ impl Delivery {
         let mut failed = false;
         loop {
             let config = self.config();
-            self.try_due(Instant::now());
+            self.retry_busy_shards(Instant::now());
             self.hints.mark_unchanged();
             while !failed
                 && under_way.len() < config.window.max(1)
@@ -293,7 +296,7 @@ impl Delivery {
             };
             let sorted = retarget::sort(&self.deliveries, self.target, records).await?;
             for shard in sorted.ended {
-                self.free(shard);
+                self.resume_shard(shard);
             }
             let (mut left, mut held) = (sorted.left, Vec::new());
             left.retain(|record| {
@@ -312,7 +315,7 @@ impl Delivery {
     }
 
     /// Resumes a few hints of each shard whose wait is over.
-    fn try_due(&mut self, now: Instant) {
+    fn retry_busy_shards(&mut self, now: Instant) {
         if self.aside.next_due().is_none_or(|due| due > now) {
             return;
         }
@@ -344,13 +347,13 @@ impl Delivery {
         }
         // A shard that has accepted a hint has room again, even if it refused others.
         for shard in sent.taken {
-            self.free(shard);
+            self.resume_shard(shard);
         }
         sent.stop
     }
 
     /// Resumes the hints of a shard that were set aside.
-    fn free(&mut self, shard: ShardId) {
+    fn resume_shard(&mut self, shard: ShardId) {
         let sequences = self.aside.taken(shard);
         if !sequences.is_empty() {
             self.deliveries.handoff.resume(self.target, &sequences);

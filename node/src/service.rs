@@ -1,7 +1,8 @@
-//! Passes each request to the part of the node that answers it.
+//! The node's request router: passes each request to the module that answers it. Ops with a stream
+//! of replies are matched here, and those with a single reply in `dispatch`.
 //!
-//! Invariant: work that has begun to change something does not end with its request: it runs as a task of the
-//! node. So a client that gives up leaves nothing half done.
+//! Invariant: work that has begun to change something runs as a task of the node, so cancelling its
+//! request does not cancel it. A client that gives up therefore leaves nothing half done.
 
 mod change;
 mod convert;

@@ -1,9 +1,11 @@
-//! Batches: many points, column by column.
+//! Batches: many points in columnar form.
 //!
-//! An application or the line parser fills a [`Batch`]. [`encode_part`] encodes the part of each shard once. The
-//! same bytes travel, and are stored in journals and hint queues. [`EncodedBatch`] reads them. Invariant: an
-//! encoded part is self-contained and checksummed, and everything that [`EncodedBatch::decode`] returns follows
-//! all rules of the format in `SPEC.md`.
+//! An application or the parser of line protocol fills a [`Batch`]. The rows that belong to one
+//! shard are a *part*, which [`encode_part`] encodes once. The same bytes go over the network, into
+//! the journal and into hint queues. [`EncodedBatch`] reads them.
+//!
+//! Invariants: an encoded part is self-contained and has a checksum. A part that
+//! [`EncodedBatch::decode`] accepts follows all rules of the format in `SPEC.md`.
 
 #[macro_use]
 mod values;

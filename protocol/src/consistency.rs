@@ -1,8 +1,11 @@
-//! Consistency levels, and the tracker that decides when a level is reached or missed.
+//! Tunable consistency, as in Dynamo and Cassandra: the levels, and the tracker that counts
+//! acknowledgements until a write has reached its level or cannot reach it any more.
 //!
-//! The tracker is a state machine without sockets or clock: the client reports the result of each owner's copy
-//! and asks for the verdict. Invariants: an owner counts once. A hint counts only for [`Level::Any`]. A verdict
-//! other than [`Verdict::Waiting`] never changes.
+//! The tracker is a state machine without sockets or a clock. The client reports the result of each
+//! owner's copy, and asks for the verdict.
+//!
+//! Invariants: each owner counts once. A hint counts only for [`Level::Any`]. A verdict other than
+//! [`Verdict::Waiting`] is final.
 
 use std::{fmt, str::FromStr};
 

@@ -1,10 +1,12 @@
-//! The cluster map: what metadata says about nodes, databases, groups, shards and fields.
+//! The cluster map: the metadata that lists nodes, databases, shard groups, shards and fields.
 //!
-//! Only the Raft state machine of the nodes changes it; clients and nodes have snapshots. Invariants: lists are
-//! sorted by id, groups by start. The live groups of a policy never overlap. The start of a group and its number
-//! of shards never change; its end only moves nearer, and never before a stored point. Ids are never reused.
-//! Maps share their parts and copy only those that change. So keeping an older map, or finding the difference,
-//! costs little however large the map is.
+//! Only the Raft state machine changes the map. Clients and nodes hold immutable snapshots, which
+//! share their unchanged parts (copy-on-write). Keeping an older map, or finding the difference
+//! between two, is therefore cheap however large they are.
+//!
+//! Invariants: lists are sorted by id, and groups by their start. Ids are never reused. The live
+//! groups of a policy never overlap. A group's start and its number of shards never change. Its end
+//! only moves earlier, and never before a stored point.
 
 mod compare;
 mod deletions;

@@ -1,8 +1,9 @@
-//! The table of ops: every request and its reply.
+//! The table of ops, which are the protocol's remote procedure calls: each request with its reply.
 //!
-//! Invariants: op numbers are never reused. The op of a reply is that of its request with the high bit set.
-//! Bodies are structures to which fields are only appended, without maps, floats or integers of machine size.
-//! Bulk data travels as the payload of the frame, never in a body.
+//! Invariants: the number of an op is never reused. A reply has the number of its request with the
+//! high bit set. A body is a structure that only ever gains fields at its end, so older peers can
+//! still read it. It has no maps, floats or integers of machine size. Bulk data travels as the
+//! payload of the frame, and never in a body.
 
 use serde::{Deserialize, Serialize};
 

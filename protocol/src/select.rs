@@ -1,10 +1,13 @@
-//! Selections: the part of a query that runs where the data is.
+//! Selections: the part of a query that is pushed down to the nodes, with its filters and
+//! aggregates.
 //!
-//! A [`Selection`] names series, times and fields, filters rows by a [`Condition`], and reduces them to an [`Output`].
-//! An [`Evaluator`] computes it, one series at a time. A [`Reducer`] adds the rows that it selects into [`Table`]s instead.
+//! A [`Selection`] names series, times and fields, filters rows by a [`Condition`], and reduces
+//! them to an [`Output`]. An [`Evaluator`] computes it, one series at a time. A [`Reducer`]
+//! aggregates the selected rows of many series into [`Table`]s instead.
 //!
-//! Invariant: the evaluator is the only definition of what a selection means. Nodes feed it their stored rows. A client
-//! feeds it merged rows when owners differ or are too old to evaluate. The answer is the same either way.
+//! Invariant: the evaluator is the only definition of what a selection means. A node feeds it the
+//! stored rows. A client feeds it merged rows if the owners differ, or are too old to evaluate. The
+//! answer is the same either way.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,11 +1,13 @@
-//! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time.
+//! Runs the continuous queries and the subscriptions of a cluster, on one gateway at a time. The
+//! gateways elect that one by a lease in the cluster's metadata, which is called the *turn*.
 //!
-//! Gateways compete for a *turn*, which `turn` takes and renews, and `clock` tells the cluster's time. `runner` keeps the
-//! tasks, and `records` knows which of their records the cluster lacks. `query` is the task of a continuous query, `backlog`
-//! holds the windows that it still has to compute, and `late` finds those that have got late points. `forward` has the
-//! subscriptions, `queue` holds their writes, and `destination` sends them.
+//! - `turn` takes and renews the lease, and `clock` tells the cluster's time.
+//! - `runner` keeps the tasks, and `records` knows which of their records the cluster lacks.
+//! - `query` is the task of a continuous query, `backlog` holds the windows that it still has to
+//!   compute, and `late` finds the windows that have got late points.
+//! - `forward` has the subscriptions, `queue` holds their writes, and `destination` sends them.
 //!
-//! Invariant: a cluster without queries and subscriptions gets no command from here.
+//! Invariant: this module proposes no command to a cluster without queries and subscriptions.
 
 mod backlog;
 mod clock;

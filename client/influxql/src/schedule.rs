@@ -1,11 +1,12 @@
-//! When a continuous query runs, and over which times.
+//! Computes when a continuous query runs, and over which times.
 //!
-//! The schedule is InfluxDB's. A run is *due* at each multiple of `EVERY`, and covers the windows of the `FOR` before it. A
-//! result can depend on that range, as with `fill(linear)`, so missed runs are made up for one by one. Only a query whose
-//! windows are independent of each other has its runs joined.
+//! The schedule is that of InfluxDB's `RESAMPLE`. A run is *due* at each multiple of `EVERY`, and
+//! covers the windows within `FOR` before it. A result can depend on that range, as with
+//! `fill(linear)`, so missed runs are caught up one by one. They are coalesced into one run only if
+//! the query's windows are independent of each other.
 //!
-//! Invariant: the runs that this module gives leave the same results as all scheduled runs would, in their order. It is
-//! pure. Times are in ns since the Unix epoch.
+//! Invariant: the runs that this module returns leave the same results as all scheduled runs would,
+//! in their order. The module is pure. Times are in ns since the Unix epoch.
 
 use std::{ops::Range, time::Duration};
 
@@ -21,7 +22,7 @@ use crate::{
 };
 
 /// The functions whose result in a window depends only on the points of that window.
-const LOCAL: [&str; 15] = [
+const WINDOW_LOCAL_FUNCTIONS: [&str; 15] = [
     "count",
     "sum",
     "mean",
@@ -39,9 +40,9 @@ const LOCAL: [&str; 15] = [
     "distinct",
 ];
 /// Joined runs cover at most this time and this many windows, so that they take little more memory than one run does.
-const JOINED: (i64, i64) = (3_600_000_000_000, 1_000);
+const MAX_JOINED_RUN: (i64, i64) = (3_600_000_000_000, 1_000);
 /// A late point may wait this long for a scheduled run that covers its window.
-const SOON: i64 = 60_000_000_000;
+const MAX_LATE_POINT_WAIT: i64 = 60_000_000_000;
 
 /// The schedule of one continuous query.
 #[derive(Clone, Debug)]
@@ -211,7 +212,7 @@ impl Schedule {
     #[must_use]
     pub fn finished_at(&self, time: i64) -> i64 {
         match self.next_due(time) {
-            next if next.saturating_sub(time) <= SOON => self.times(next).start,
+            next if next.saturating_sub(time) <= MAX_LATE_POINT_WAIT => self.times(next).start,
             _ => self.window(self.last_due(time)).start,
         }
     }
@@ -241,14 +242,14 @@ impl Schedule {
 
     /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them.
     pub(crate) fn read_by(&self, windows: Range<i64>, neighbours: bool) -> Range<i64> {
-        let around = if neighbours && self.reads_neighbours { self.around() } else { 0 };
+        let around = if neighbours && self.reads_neighbours { self.neighbour_reach() } else { 0 };
         let reach = self.reach.saturating_add(if neighbours { self.fill_reach } else { 0 });
         let start = windows.start.saturating_sub(around).saturating_sub(reach);
         start..windows.end.saturating_add(around)
     }
 
     /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
-    fn around(&self) -> i64 {
+    fn neighbour_reach(&self) -> i64 {
         // A run within a month also finishes the month before, unless the runs fall on the starts of months.
         let more = i64::from(self.months.is_some() && self.has_every);
         ((self.span - 1) / self.window + more).saturating_mul(self.longest())
@@ -272,7 +273,7 @@ impl Schedule {
     #[must_use]
     pub fn step(&self) -> i64 {
         if self.is_separable {
-            self.window.saturating_mul(JOINED.1).min(JOINED.0).max(self.window)
+            self.window.saturating_mul(MAX_JOINED_RUN.1).min(MAX_JOINED_RUN.0).max(self.window)
         } else {
             self.span
         }
@@ -321,7 +322,7 @@ impl Schedule {
     /// The windows whose results can depend on the points at these times.
     #[must_use]
     pub fn affected(&self, times: Range<i64>) -> Range<i64> {
-        let around = if self.is_separable { 0 } else { self.around() };
+        let around = if self.is_separable { 0 } else { self.neighbour_reach() };
         let reach = self.reach.saturating_add(self.fill_reach);
         let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(reach);
         self.window(times.start.saturating_sub(around)).start..self.window(last).end
@@ -359,7 +360,8 @@ fn lookback(select: &Select) -> Result<(i64, i64), Error> {
     fn windows(expr: &Expr) -> i64 {
         let own = match expr {
             Expr::Call { name, arguments }
-                if !LOCAL.contains(&name.as_str()) && Math::named(name).is_none() =>
+                if !WINDOW_LOCAL_FUNCTIONS.contains(&name.as_str())
+                    && Math::named(name).is_none() =>
             {
                 match arguments.last() {
                     Some(Expr::Integer(count)) => (*count).max(1),

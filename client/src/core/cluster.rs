@@ -1,10 +1,15 @@
-//! The client's view of its cluster: which cluster it is, and what its map says.
+//! The client's view of its cluster: service discovery, and a cache of the cluster map.
 //!
-//! `seeds` chooses the cluster. `topology` holds the map, and `shard_finder` finds shards in it. `follow` keeps the map up
-//! to date, `lineage` notices that its history has gone back, and `current` proves that it is current, for several calls at
-//! once by `confirmations`. `writable` judges by the map whether writes can succeed.
+//! - `seeds` finds the cluster from the configured addresses.
+//! - `topology` holds the map, and `shard_finder` looks up shards in it.
+//! - `follow` keeps the map up to date, and `lineage` notices when the cluster's history has gone
+//!   back.
+//! - `current` proves that the map is current, and `confirmations` lets several calls share one
+//!   proof.
+//! - `writable` judges by the map whether writes can succeed.
 //!
-//! Invariants: only these modules change the map. The client follows no map before it has chosen its cluster.
+//! Invariants: only these modules change the map. The client follows no map before it has chosen
+//! its cluster.
 
 pub(super) mod confirmations;
 pub(crate) mod current;

@@ -1,8 +1,16 @@
-//! Remembers how nodes have answered, and rations the requests that finding out costs. It has no clock and no tasks.
+//! Replica selection: ranks the nodes by how they have answered, so that the client asks healthy
+//! ones first. This is outlier detection, like Cassandra's dynamic snitch. The module has no clock
+//! and no tasks.
 //!
-//! Invariants: only a probe improves a rank, and by one step at a time. A node is slow or stalled only in comparison with the
-//! others, so a fault that all nodes share, or that is the client's own, changes no rank. Hedges and probes are each earned
-//! by ordinary requests, apart from one in [`UNEARNED_EVERY`].
+//! Two kinds of extra request find a sick node. A *hedged request* repeats a late call on another
+//! node, as in Dean and Barroso's "The Tail at Scale". A *probe* asks a node for its vitals. Each
+//! kind has a token bucket that ordinary requests fill, like gRPC's retry budget, so that neither
+//! can amplify an overload. With an empty bucket, a node still gets one in each
+//! [`EMPTY_BUCKET_PAUSE`].
+//!
+//! Invariants: only a probe improves a rank, and by one step at a time. A node is slow or stalled
+//! only in comparison with the others. So a fault that all nodes share, or that is the client's
+//! own, changes no rank.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -10,30 +18,31 @@ use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::usage::NodeTraffic;
 use tokio::time::Instant;
 
-/// The ordinary requests that earn one hedge, and one probe.
-const PRICE: i32 = 100;
+/// The tokens that one extra request costs, which is a hedge or a probe. An ordinary request adds one token to each bucket.
+const TOKENS_PER_EXTRA: i32 = 100;
 /// The hedges, and the probes, that a new client has.
-const AT_FIRST: i32 = 4;
-/// The most that a client can save up, or owe.
-const MOST_SAVED: i32 = 16;
-/// A client whose callers all wait earns nothing, and must still find a sick node. On a slow link, the round trips count.
-const UNEARNED_EVERY: Duration = Duration::from_secs(5);
-const UNEARNED_ROUND_TRIPS: u32 = 100;
+const INITIAL_EXTRAS: i32 = 4;
+/// The capacity of a bucket in extra requests, and also its largest debt.
+const MAX_EXTRAS: i32 = 16;
+/// The pause between extra requests while the bucket is empty. A client whose callers all wait gets no tokens, and must still
+/// find a sick node. On a slow link, the pause is measured in round trips.
+const EMPTY_BUCKET_PAUSE: Duration = Duration::from_secs(5);
+const EMPTY_BUCKET_ROUND_TRIPS: u32 = 100;
 /// The first and the longest pause between the probes of a node that has lost its rank.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// A node is worse than the others if it takes this many times as long as they do, and [`MARGIN`] more.
-const FACTOR: u32 = 3;
+const OUTLIER_FACTOR: u32 = 3;
 const MARGIN: Duration = Duration::from_millis(150);
-/// The margin of a probe that has waited behind a trickle: at least most of a packet, which arrived at less than 4 Mbit/s. A sender
+/// The margin of a probe during which a slow download has arrived: at least most of a packet, at less than 4 Mbit/s. A sender
 /// keeps only a few packets in the queue of a narrow link, so a page can take seconds while each probe is within [`MARGIN`].
-const TRICKLE_MARGIN: Duration = Duration::from_millis(30);
-const TRICKLE_BYTES: u128 = 800;
-const TRICKLE_BYTES_PER_MS: u128 = 500;
-/// A link is lossy if it loses this many packets more for each megabyte, and at least [`LEAST_LOST`]. Most probes pass such a link,
+const NARROW_LINK_MARGIN: Duration = Duration::from_millis(30);
+const MIN_DOWNLOAD_BYTES: u128 = 800;
+const NARROW_LINK_BYTES_PER_MS: u128 = 500;
+/// A link is lossy if it loses this many packets more for each megabyte, and at least [`MIN_LOST_PACKETS`]. Most probes pass such a link,
 /// while a page crawls.
 const LOSS_MARGIN: u64 = 30;
-const LEAST_LOST: u64 = 3;
+const MIN_LOST_PACKETS: u64 = 3;
 const MEGABYTE: u64 = 1_000_000;
 
 /// The order in which nodes are asked.
@@ -79,14 +88,17 @@ impl Finding {
             let [own, usual] = [self, usual].map(|it| Duration::from_millis(ms(&it.vitals).into()));
             own > tolerated(usual)
         };
-        let trickle = TRICKLE_BYTES..self.took.as_millis() * TRICKLE_BYTES_PER_MS;
-        let margin =
-            if trickle.contains(&u128::from(self.downloaded)) { TRICKLE_MARGIN } else { MARGIN };
-        let is_late = self.took > usual.took * FACTOR + margin;
+        let slow_download = MIN_DOWNLOAD_BYTES..self.took.as_millis() * NARROW_LINK_BYTES_PER_MS;
+        let margin = if slow_download.contains(&u128::from(self.downloaded)) {
+            NARROW_LINK_MARGIN
+        } else {
+            MARGIN
+        };
+        let is_late = self.took > usual.took * OUTLIER_FACTOR + margin;
         // If the other nodes are slow to answer, the losses may be those of the client's own full link.
-        let is_lossy = self.losses.packets >= LEAST_LOST
-            && self.losses.rate() > usual.losses.rate() * u64::from(FACTOR) + LOSS_MARGIN
-            && usual.took < TRICKLE_MARGIN;
+        let is_lossy = self.losses.packets >= MIN_LOST_PACKETS
+            && self.losses.rate() > usual.losses.rate() * u64::from(OUTLIER_FACTOR) + LOSS_MARGIN
+            && usual.took < NARROW_LINK_MARGIN;
         if self.vitals.is_withdrawn || is_late || is_lossy || exceeds(|it| it.blocked_read_ms) {
             Rank::Stalled
         } else if exceeds(|it| it.sync_ms) || self.vitals.meta_index < usual.vitals.meta_index {
@@ -113,7 +125,7 @@ impl Finding {
 
 /// The longest time that is no cause for suspicion, if other nodes take `usual`.
 pub(super) fn tolerated(usual: Duration) -> Duration {
-    usual * FACTOR + MARGIN
+    usual * OUTLIER_FACTOR + MARGIN
 }
 
 /// The lower median of `count` values, of which the lowest are given.
@@ -123,25 +135,27 @@ pub(super) fn median<T: Ord>(lowest: impl Iterator<Item = T>, count: usize) -> O
     values.into_iter().nth(count.checked_sub(1)? / 2)
 }
 
-/// The extra requests that ordinary ones have earned, in parts of [`PRICE`].
+/// The budget for hedges or for probes, in tokens; see [`TOKENS_PER_EXTRA`].
 #[derive(Debug)]
-struct Savings(i32);
+struct TokenBucket(i32);
 
-impl Default for Savings {
+impl Default for TokenBucket {
     fn default() -> Self {
-        Self(AT_FIRST * PRICE)
+        Self(INITIAL_EXTRAS * TOKENS_PER_EXTRA)
     }
 }
 
-impl Savings {
+impl TokenBucket {
     fn add(&mut self, amount: i32) {
-        self.0 = (self.0 + amount).clamp(-MOST_SAVED * PRICE, MOST_SAVED * PRICE);
+        self.0 =
+            (self.0 + amount).clamp(-MAX_EXTRAS * TOKENS_PER_EXTRA, MAX_EXTRAS * TOKENS_PER_EXTRA);
     }
 
     /// Whether one more request may be made, if the last one was made at `last`.
     fn allow(&self, last: Option<Instant>, round_trip: Duration, now: Instant) -> bool {
-        let pause = (round_trip * UNEARNED_ROUND_TRIPS).clamp(UNEARNED_EVERY, 2 * LONGEST_PAUSE);
-        self.0 >= PRICE || last.is_none_or(|at| now - at >= pause)
+        let pause =
+            (round_trip * EMPTY_BUCKET_ROUND_TRIPS).clamp(EMPTY_BUCKET_PAUSE, 2 * LONGEST_PAUSE);
+        self.0 >= TOKENS_PER_EXTRA || last.is_none_or(|at| now - at >= pause)
     }
 }
 
@@ -172,8 +186,8 @@ pub(super) struct Ranking {
     comparisons: BTreeMap<NodeId, Comparison>,
     /// The counters of each connection from which its losses count.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
-    probes: Savings,
-    hedges: Savings,
+    probes: TokenBucket,
+    hedges: TokenBucket,
     /// The nodes that wait for a probe.
     pub(super) wanted: Vec<NodeId>,
     /// The usual time of the last probes. Unlike QUIC's estimate, it includes the queue that a download fills.
@@ -216,14 +230,14 @@ impl Ranking {
 
     /// Counts a probe, or a request that was repeated because of one. Wrong findings so make probes rarer.
     pub(super) fn spend_probe(&mut self) {
-        self.probes.add(-PRICE);
+        self.probes.add(-TOKENS_PER_EXTRA);
     }
 
     /// Counts a hedge of a request to this node, if one is allowed.
     pub(super) fn try_hedge(&mut self, node: NodeId, now: Instant) -> bool {
         let is_allowed = self.hedges.allow(self.hedged.get(&node).copied(), self.round_trip, now);
         if is_allowed {
-            self.hedges.add(-PRICE);
+            self.hedges.add(-TOKENS_PER_EXTRA);
             self.hedged.insert(node, now);
         }
         is_allowed
@@ -245,7 +259,7 @@ impl Ranking {
     ) {
         let comparison = self.comparisons.entry(node).or_default();
         comparison.connection = connection;
-        if rank == Rank::Stalled && u128::from(downloaded) >= TRICKLE_BYTES {
+        if rank == Rank::Stalled && u128::from(downloaded) >= MIN_DOWNLOAD_BYTES {
             comparison.narrow = Some(now);
         }
     }

@@ -1,11 +1,13 @@
-//! Sends one request to as many owners of a shard as the level requires, and pairs their answers by series.
+//! A quorum read of one shard: sends the same request to as many owners as the level requires, and
+//! pairs their sorted answers by series, as a merge join does.
 //!
-//! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory, and `failure` handles an
-//! owner that fails.
+//! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory,
+//! and `failure` handles an owner that fails.
 //!
-//! Invariants: the required number of owners has answered for every series, or the read fails. If an owner fails or stalls,
-//! another owner continues after the last delivered series. At quorum and all, the paired answers come from owners of the
-//! same epoch of the shard, which know the same deletions.
+//! Invariants: the required number of owners has answered for every series, or the read fails. If
+//! an owner fails or stalls, another owner continues after the last delivered series. At the levels
+//! quorum and all, the paired answers come from the same epoch of the shard, and from owners that
+//! know the same deletions.
 
 pub(super) mod budget;
 mod failure;
@@ -91,7 +93,7 @@ impl<R: Paged> Owners<R> {
         let mut last = OwnerFailure::no_owner();
         loop {
             // The rare steps are boxed, because this future is made for every series.
-            if !self.choose() && !self.follow_move() && !Box::pin(self.recruit()).await {
+            if !self.choose() && !self.follow_move() && !Box::pin(self.choose_or_wait()).await {
                 return Err(Error::ReadLevel {
                     shard: self.shard.id,
                     answered: self.sources.len(),
@@ -109,7 +111,7 @@ impl<R: Paged> Owners<R> {
             };
             let is_outdated =
                 matches!(why.code, Code::StaleEpoch | Code::NotOwner | Code::ShardGone);
-            if !is_outdated || !Box::pin(self.renew(why.index)).await {
+            if !is_outdated || !Box::pin(self.restart_with_newer_map(why.index)).await {
                 self.dismiss(source, &why);
                 last = why.after(&last);
             }
@@ -153,7 +155,7 @@ impl<R: Paged> Owners<R> {
 
     /// Like [`Self::choose`], but also waits for failed owners that may return. It does not wait if a scan of an old
     /// owner can take their place.
-    async fn recruit(&mut self) -> bool {
+    async fn choose_or_wait(&mut self) -> bool {
         while !self.choose() {
             if self.has_old_owner {
                 return false;
@@ -213,13 +215,13 @@ impl<R: Paged> Owners<R> {
             if matches!(why.outlook, Outlook::Deferred(_))
                 && self.unused.iter().all(|other| core.rank(*other) >= Rank::Stalled)
             {
-                self.urge(node);
+                self.demand_repair(node);
             }
         }
     }
 
     /// Tells an owner that this read cannot do without it, so that no rate limit holds its repair back.
-    fn urge(&self, node: NodeId) {
+    fn demand_repair(&self, node: NodeId) {
         let Shard { core, id: shard, index: meta_index, .. } = self.shard.clone();
         let connection = core.connection(node).filter(|it| it.welcome().minor >= ReadVitals::MINOR);
         let Some(connection) = connection else { return };
@@ -232,7 +234,7 @@ impl<R: Paged> Owners<R> {
 
     /// Restarts after the last series with a newer map, because answers from different epochs do not form a quorum, and
     /// neither do answers from before and after a deletion. Returns false if there is no newer map.
-    async fn renew(&mut self, index: MetaIndex) -> bool {
+    async fn restart_with_newer_map(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
         let map = core.topology.reach(index, deadline).await;

@@ -1,12 +1,17 @@
-//! Runs one write: resolves the policy, fixes the version, routes the rows, and waits for the level.
+//! Coordinates one write, which a server would do in Cassandra. The client looks up the retention
+//! policy, takes a version from its hybrid logical clock, splits the rows into one *part* for each
+//! shard, and waits until every part has reached the consistency level.
 //!
-//! Invariants: the write waits for every part, so its result says what is durable where. Rows that need a change of
-//! metadata wait for it while the other rows are sent. Rows that fail before anything is sent fail definitely. If no
-//! node has a part because its group has changed, its rows are routed again by the newer map until the deadline, and
-//! keep their version.
+//! [`crate::write::encode`] makes the parts, [`crate::write::part`] decides whether one has reached
+//! its level, and [`crate::write::retry`] makes further attempts.
 //!
-//! [`crate::write::encode`] makes the parts, [`crate::write::part`] decides whether one has reached its level, and
-//! [`crate::write::retry`] makes further attempts.
+//! Invariants:
+//!
+//! - The write waits for every part, so its result says which rows are durable on which nodes.
+//! - Rows that need a change of metadata wait for it, while the other rows are sent.
+//! - Rows that fail before anything is sent fail *definitely*: no node has them.
+//! - If no node has a part because its shard group has changed, its rows are routed again by the
+//!   newer map until the deadline. They keep their version.
 
 use std::sync::Arc;
 
@@ -256,7 +261,7 @@ impl<'a> Call<'a> {
     ) -> Result<(Arc<ClusterMap>, DatabaseId, PolicyId), Error> {
         self.core.reached(self.goal.deadline).await?;
         let map = self.core.topology.map();
-        if let Ok((database, policy)) = find(&map, database, policy) {
+        if let Ok((database, policy)) = find_policy(&map, database, policy) {
             return Ok((map, database, policy));
         }
         self.notes.add(|| Step::MapAsked);
@@ -268,7 +273,7 @@ impl<'a> Call<'a> {
             return Err(Error::refused(Code::Unavailable, why));
         }
         let map = self.create_database(map, database).await?;
-        let (database, policy) = find(&map, database, policy)?;
+        let (database, policy) = find_policy(&map, database, policy)?;
         Ok((map, database, policy))
     }
 
@@ -446,7 +451,7 @@ impl<'a> Call<'a> {
     }
 }
 
-fn find(
+fn find_policy(
     map: &ClusterMap,
     database: &str,
     policy: Option<&str>,

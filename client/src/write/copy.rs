@@ -1,10 +1,15 @@
-//! Delivers one owner's copy of one part, until it is stored, hinted, marked for repair or refused.
+//! Delivers one owner's copy of one part, and falls back to hinted handoff. The part's collector
+//! starts one such task for each owner.
 //!
-//! Invariant: a down owner and a slow owner are treated differently. An owner without a live connection gets a hint at
-//! once, on any live node. An owner that is busy or slow gets a repair mark instead, because hints would amplify an
-//! overload. The client waits for a slow owner until the deadline, or until the level is reached and other writes need
-//! the budget or the client is closed ([`crate::core::backlog`]). An owner that has withdrawn is asked again for as long as the
-//! level depends on it, and then gets a hint. The part's collector starts these tasks.
+//! Invariant: the task goes on until the copy is stored, kept as a hint, marked for repair or
+//! refused. The owner's state decides which:
+//!
+//! - An owner without a live connection gets a hint at once. Any live node may keep that hint.
+//! - A busy or slow owner gets a repair mark instead, because hints would amplify an overload. The
+//!   client waits for a slow owner until the deadline. Once the level is reached, it stops earlier
+//!   if other writes need the memory or the client is closed ([`crate::core::backlog`]).
+//! - An owner that has withdrawn because of its disk is asked again for as long as the level
+//!   depends on it, and then gets a hint.
 
 use std::{sync::Arc, time::Duration};
 
@@ -99,7 +104,7 @@ impl CopyTask {
         carry: Vec<Carry>,
         waits: Vec<oneshot::Receiver<Placed>>,
     ) {
-        self.bring(pass, carry, waits).await;
+        self.store_or_fall_back(pass, carry, waits).await;
         self.send(Event::Ended { owner: self.index }).await;
     }
 
@@ -108,7 +113,7 @@ impl CopyTask {
         self.hint(Vec::new(), why).await;
     }
 
-    async fn bring(
+    async fn store_or_fall_back(
         &self,
         pass: Option<Pass>,
         carry: Vec<Carry>,
@@ -177,7 +182,7 @@ impl CopyTask {
         let mut pauses = Backoff::new(WITHDRAWN_PAUSE, LONGEST_WITHDRAWN_PAUSE);
         loop {
             let error =
-                match write(&self.core, &self.part, self.patient(goal), self.owner, true, carry)
+                match write(&self.core, &self.part, self.extended(goal), self.owner, true, carry)
                     .await
                 {
                     Ok(Written {
@@ -215,7 +220,7 @@ impl CopyTask {
                 };
             self.core.note_failure(self.owner, error.code);
             let is_over = match error.code {
-                Code::NotOwner => self.not_needed(),
+                Code::NotOwner => self.is_owner_gone(),
                 Code::StaleEpoch => self.has_other_epoch(),
                 code => hopeless(code),
             };
@@ -280,7 +285,7 @@ impl CopyTask {
     async fn hint(&self, mut holders: Vec<NodeId>, why: Code) {
         let mut backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(1));
         loop {
-            self.core.redialled(self.late().deadline).await;
+            self.core.redialled(self.background_goal().deadline).await;
             let candidates = self.candidates(&holders);
             let wanted = self.goal.hint_copies.saturating_sub(holders.len());
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
@@ -295,7 +300,9 @@ impl CopyTask {
                 let Some(under_way) = self.part.gate.enter() else { return };
                 let (done, wait) = oneshot::channel();
                 let mut carry = vec![Carry { target: self.owner, done, under_way, why }];
-                let _ = write(&self.core, &self.part, self.late(), node, false, &mut carry).await;
+                let _ =
+                    write(&self.core, &self.part, self.background_goal(), node, false, &mut carry)
+                        .await;
                 drop(carry);
                 match wait.await {
                     Ok(Ok((holder, sequence))) => {
@@ -323,7 +330,7 @@ impl CopyTask {
             if !closing {
                 self.send(Event::NoHolder { owner: self.index }).await;
             }
-            if self.part.gate.closed() || self.not_needed() {
+            if self.part.gate.closed() || self.is_owner_gone() {
                 return;
             }
             if self.is_overdue() || self.core.cancel.is_cancelled() {
@@ -333,7 +340,10 @@ impl CopyTask {
             // Hold the gate as for a hint, so that the write is not reported as definitely failed during this attempt.
             let Some(_under_way) = self.part.gate.enter() else { return };
             if self.core.is_live(self.owner)
-                && matches!(self.store(None, &mut Vec::new(), self.late()).await, Attempt::Ended)
+                && matches!(
+                    self.store(None, &mut Vec::new(), self.background_goal()).await,
+                    Attempt::Ended
+                )
             {
                 return;
             }
@@ -355,7 +365,7 @@ impl CopyTask {
     }
 
     /// Whether the newest map says that this node is no owner any more: the others have the rows.
-    fn not_needed(&self) -> bool {
+    fn is_owner_gone(&self) -> bool {
         let map = self.core.topology.map();
         let found = map.shard(self.part.shard);
         found.is_some_and(|found| !found.shard.owners.contains(&self.owner))
@@ -403,7 +413,7 @@ impl CopyTask {
 
     /// The goal of one attempt. Its deadline leaves enough time to distinguish a mute owner, which gets a hint, from a
     /// slow owner. The caller does not wait for this extra time.
-    fn patient(&self, goal: Goal) -> Goal {
+    fn extended(&self, goal: Goal) -> Goal {
         let rtt = self.core.connection(self.owner).map(|it| it.rtt()).unwrap_or_default();
         let (usual, idle) =
             (self.core.config.transport.mute_after, self.core.config.transport.idle_timeout);
@@ -412,7 +422,7 @@ impl CopyTask {
     }
 
     /// The goal of background work: a few seconds from now, whatever the caller's deadline was.
-    fn late(&self) -> Goal {
+    fn background_goal(&self) -> Goal {
         Goal {
             deadline: self.goal.deadline.max(Instant::now() + Duration::from_secs(5)),
             ..self.goal

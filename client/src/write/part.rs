@@ -1,20 +1,25 @@
-//! One part of a write: the same encoded bytes to every owner of one shard.
+//! A quorum write of one part: sends the same encoded bytes to every owner of one shard, and counts
+//! the acknowledgements.
 //!
-//! A collector task owns the part, and one task per owner delivers that owner's copy. The caller gets its answer as
-//! soon as the level is reached or has become impossible; the remaining copies continue in the background.
+//! A collector task owns the part, and one task for each owner delivers that owner's copy. The
+//! caller gets its answer as soon as the level is reached or has become impossible. The remaining
+//! copies continue in the background.
 //!
-//! Invariants: nothing is sent if the level is known to be out of reach. Once anything was sent, every owner's copy
-//! ends up stored, hinted or marked for repair, unless the client gives up on all nodes, which it counts.
+//! Invariants: nothing is sent if the level is known to be out of reach. Once anything was sent,
+//! every owner's copy ends up stored, hinted or marked for repair, unless the client gives up on
+//! all nodes, which it counts.
 //!
-//! The group of a part may change after routing: it is truncated or dropped, or its shards get other owners. Then:
+//! After routing, the part's shard group may be truncated or dropped, or get other owners. Then:
 //!
-//! - If every owner refuses the part definitely, no node has it, and its rows may be routed again as new parts. This is
-//!   the usual case: a truncation never moves a group's end before a point that any member has, so one `OutOfGroup`
-//!   holds for all owners (`docs/spec/metadata.md`, section 12).
-//! - If a node has the part, or may have it, the part stays in its shard, because rows in two shards would be read
-//!   twice. The missing copies are marked for repair on the nodes that have the part.
-//! - If a node may have the part and only the owners have changed, the same bytes go to the new owners
-//!   ([`crate::write::redirect`]), and this attempt ends.
+//! - If every owner refuses the part definitely, no node has it, and its rows may be routed again
+//!   as new parts. This is the usual case: a truncation never moves a group's end before a point
+//!   that any member has, so one `OutOfGroup` holds for all owners (`docs/spec/metadata.md`,
+//!   section 12).
+//! - If a node has the part, or may have it, the part stays in its shard, because rows in two
+//!   shards would be read twice. The missing copies are marked for repair on the nodes that have
+//!   the part.
+//! - If a node may have the part and only the owners have changed, the same bytes go to the new
+//!   owners ([`crate::write::redirect`]), and this attempt ends.
 
 mod acknowledge;
 mod after_answers;
@@ -238,7 +243,7 @@ impl Collector {
         let live = self.core.live();
         let passes = self.core.passes(&self.part.owners, self.goal.level);
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
-        if !self.possible(&live, &up) {
+        if !self.can_reach_level(&live, &up) {
             let down = up.iter().filter(|up| !**up).count();
             let mut detail = format!(
                 "{down} of {} owners of shard {} are down, consistency {}",
@@ -278,7 +283,7 @@ impl Collector {
     }
 
     /// Whether the level is reachable, given the nodes that are up before sending.
-    fn possible(&self, live: &[NodeId], up: &[bool]) -> bool {
+    fn can_reach_level(&self, live: &[NodeId], up: &[bool]) -> bool {
         let up = up.iter().filter(|up| **up).count();
         match self.goal.level {
             _ if self.part.owners.is_empty() => false,
@@ -411,7 +416,7 @@ impl Collector {
                     self.refusal = Some((code, detail.clone()));
                 }
                 self.outdated |= matches!(code, Code::StaleEpoch | Code::NotOwner);
-                if moves(code) && index > self.part.meta_index {
+                if is_stale_route(code) && index > self.part.meta_index {
                     self.moved = self.moved.max(Some(index));
                 }
                 self.failure = Some((code, detail));
@@ -450,7 +455,7 @@ impl Collector {
         match self.tracker.verdict() {
             // The silent nodes may be those that are no longer owners.
             Verdict::Waiting if self.outdated && !self.tracker.may_be_definite() => {
-                self.renew();
+                self.redirect_to_new_owners();
             }
             Verdict::Waiting => {}
             Verdict::Reached => {
@@ -486,7 +491,7 @@ impl Collector {
 
     /// Sends the part to the shard's new owners if it was refused because the owners have changed. The new attempt then
     /// answers the caller.
-    fn renew(&mut self) -> bool {
+    fn redirect_to_new_owners(&mut self) -> bool {
         if !self.outdated || self.caller.is_none() || Instant::now() >= self.goal.deadline {
             return false;
         }
@@ -502,7 +507,7 @@ impl Collector {
     /// Answers the caller, once.
     fn reply(&mut self, certainty: Certainty) {
         let reached = self.tracker.verdict() == Verdict::Reached;
-        if !reached && certainty == Certainty::Indefinite && self.renew() {
+        if !reached && certainty == Certainty::Indefinite && self.redirect_to_new_owners() {
             return;
         }
         let Some(caller) = self.caller.take() else { return };
@@ -551,7 +556,7 @@ impl Collector {
 }
 
 /// Whether a refusal means that the part was routed by an outdated map.
-const fn moves(code: Code) -> bool {
+const fn is_stale_route(code: Code) -> bool {
     matches!(code, Code::OutOfGroup | Code::ShardGone | Code::StaleEpoch | Code::NotOwner)
 }
 

@@ -1,9 +1,13 @@
-//! The node's journal: it makes an accepted write durable.
+//! The journal: the node's write-ahead log, which all shards share. It uses group commit, so one
+//! sync makes all writes durable that have arrived together.
 //!
-//! Invariant: [`Journal::append`] answers only after the record was written, checksummed and synced, and after
-//! the [`Sink`] has seen it. The sink sees records in the order of their sequences, without gaps. Only with
-//! [`Durability::Interval`] may the sync come later, and the answer then says so. Sessions append records. The
-//! shard store is the sink, and releases records that it has folded into LMDB.
+//! Sessions append records. The shard store is the [`Sink`] that receives them, and it releases
+//! them once it has flushed them into LMDB.
+//!
+//! Invariants: [`Journal::append`] answers only after the record was written, checksummed and
+//! synced, and after the sink has seen it. Only with [`Durability::Interval`] may the sync come
+//! later, and the answer then says so. The sink sees records in the order of their sequence
+//! numbers, without gaps.
 
 mod batch_checksum;
 mod config;

@@ -1,8 +1,8 @@
-//! What a command does to the cluster map.
+//! The replicated state machine of Raft: applies one command of the log to the cluster map.
 //!
-//! Invariant: [`apply`] is a pure, total function of the map, the index and the command: the same on
-//! every node, never a panic, and a refusal changes nothing but the index. The state machine calls
-//! it; nothing else changes a map. The limits here are part of the state machine, not settings: all
+//! Invariants: [`apply`] is a deterministic function of the map, the log index and the command, so
+//! every node reaches the same map. It never panics, and a refused command changes nothing but the
+//! index. Nothing else changes a map. The limits here are constants and not settings, because all
 //! nodes must agree on them.
 
 mod databases;

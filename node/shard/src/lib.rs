@@ -1,5 +1,5 @@
-//! The shard store keeps the rows of a Quorate node's shards. It is a log-structured store on top of LMDB. Programs use
-//! `quorate-node` instead of this crate, and only the settings and errors that it names are shown here.
+//! The shard store keeps the rows of a Quorate node's shards, each in a log-structured merge tree (LSM tree) inside LMDB.
+//! Programs use `quorate-node` instead of this crate, and only the settings and errors that it names are shown here.
 //!
 //! These words are used throughout the store, and also in settings and metrics:
 //!
@@ -501,12 +501,12 @@ impl Inner {
             SlotEntry::Dropped => None,
         };
         drop(known);
-        self.reorder();
+        self.discard_sorted_slots();
         slot
     }
 
     /// Must follow each change of `slots`, so that a list that was sorted during the change is discarded too.
-    fn reorder(&self) {
+    fn discard_sorted_slots(&self) {
         *self.in_order.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
@@ -571,7 +571,7 @@ impl Inner {
 
     fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
         let known = self.slots.insert(shard, SlotEntry::Dropped);
-        self.reorder();
+        self.discard_sorted_slots();
         if let Some(SlotEntry::Live(slot)) = known {
             slot.fresh().drop_all();
             // Wait for a running fold, and release the lock at once. Later folds find the shard gone, and a merge that

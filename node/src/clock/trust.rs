@@ -1,9 +1,15 @@
-//! The rule of the trusted time, by which data is given up for its age.
+//! The *trusted time*, by which data expires. It is the median of the members' clocks with large
+//! forward steps debounced, so that a clock which is wrong for some hours deletes nothing. NTP
+//! treats a sudden offset similarly, with its stepout interval. The module is pure.
 //!
-//! Pure. Invariants: the trusted time follows the median back at once, and ahead by steps of up to an hour. After a larger
-//! jump it goes on by the steady clock, until the new time has held for a day of running. Each jump has its own wait, so a
-//! machine that is off every night lags by a few days and no more. A median that has fallen behind this program's release is no
-//! correction, and counts as unknown.
+//! Invariants:
+//!
+//! - The trusted time follows the median backwards at once, and forwards by steps of up to an hour.
+//! - After a larger *jump*, it advances by the monotonic clock, until the new time has held for a
+//!   day of running.
+//! - Each jump has its own wait, so a machine that is off every night lags by a few days at most.
+//! - A median that falls before this program's release comes from clocks that have lost their
+//!   setting. It counts as unknown.
 
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +106,7 @@ impl Trust {
 
     /// Whether a crash would lose too much if the disk still has `saved`. A quick restart must not look like a jump, and short
     /// runs must add up to a day.
-    pub(super) fn has_outrun(&self, saved: &Self) -> bool {
+    pub(super) fn needs_saving(&self, saved: &Self) -> bool {
         let allowed = if self.wait_ns().is_some() { MINUTE_NS } else { 10 * MINUTE_NS };
         self.jumps.len() != saved.jumps.len() || self.time_ns.abs_diff(saved.time_ns) >= allowed
     }

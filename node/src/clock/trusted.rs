@@ -81,7 +81,7 @@ impl Clocks {
     pub(crate) async fn save(&self, data: &Arc<DataDir>, is_forced: bool) -> Result<(), DataError> {
         let mut saved = self.trusted.saved.lock().await;
         let Some((trust, _)) = self.trust().clone() else { return Ok(()) };
-        if is_forced || saved.as_ref().is_none_or(|saved| trust.has_outrun(saved)) {
+        if is_forced || saved.as_ref().is_none_or(|saved| trust.needs_saving(saved)) {
             *saved =
                 Some(data.run(move |data| data.write_json(FILE, &trust).map(|()| trust)).await?);
         }

@@ -1,13 +1,19 @@
-//! Makes shards whole again after a disk was replaced, or an owner has come or gone. This also advances moves.
+//! Re-replication: makes the copies of a shard equal again after a disk was replaced, or an owner
+//! has come or gone. This also advances moves.
 //!
-//! For each shard that the map lists as not whole, one owner gathers the rows of the others, and the others then pull
-//! from it. One command records that all participants agree. The map and the connections decide which owner gathers. No
-//! progress is stored: the map says what is to do, and an interrupted round finds most of it done.
+//! The map lists such shards as *not whole*. For each of them, one owner gathers the rows of the
+//! others, and the others then pull from it. One command records that all participants agree. The
+//! map and the live connections decide which owner gathers. No progress is stored, because a round
+//! is idempotent: after an interruption, the next one finds most of the work done.
 //!
-//! The search in `tests/moves/model.rs` shows that each of these invariants is needed. Every owner first ends the
-//! writes that older maps admitted ([`crate::replica::fence`]), and is compared only then. An agreement in one epoch
-//! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing. A round
-//! that lets a copy go first has the others read ([`super::verify_remaining`]).
+//! Invariants, each of which the model checking in `tests/moves/model.rs` shows to be needed:
+//!
+//! - Every owner is fenced before it is compared: it first ends the writes that older maps have
+//!   admitted ([`crate::replica::fence`]).
+//! - An agreement in one epoch counts for no other.
+//! - An owner that lacks data, or whose data directory is an old copy, does not count as a witness
+//!   that the shard is complete.
+//! - Before a round lets a copy go, the remaining copies are read ([`super::verify_remaining`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,13 +80,13 @@ impl Work {
             shard: place.shard.id,
             epoch: place.shard.epoch,
             others: others.collect(),
-            former: former(repairs, map, place.shard.id),
+            former: leaving_owner(repairs, map, place.shard.id),
             place: place.shard.clone(),
         }
     }
 }
 
-fn former(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
+fn leaving_owner(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
     map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
 
@@ -94,7 +100,7 @@ struct Postponed {
 
 /// Why a shard is not whole yet.
 #[derive(Debug, thiserror::Error)]
-enum Unready {
+enum RoundError {
     #[error("its owners have changed")]
     Changed,
     /// Too few sound owners are up, or too few of them agree.
@@ -138,7 +144,8 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             let result = repairs.on_behalf_of(repairs.cx.node, one.shard, round.run()).await;
             let mut backoff =
                 last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
-            if let Err(why @ (Unready::TooFew { why: Some(_), .. } | Unready::Failed(_))) = &result
+            if let Err(why @ (RoundError::TooFew { why: Some(_), .. } | RoundError::Failed(_))) =
+                &result
             {
                 repairs.fills.note_wait(map, one.shard, why.to_string(), backoff.peek());
             }
@@ -147,15 +154,15 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
                     left -= 1;
                     repairs.refill.done();
                 }
-                Err(Unready::TooFew { why: None, .. }) => {
+                Err(RoundError::TooFew { why: None, .. }) => {
                     stuck.get_or_insert((one.shard, None));
                 }
-                Err(why @ Unready::TooFew { .. }) => {
+                Err(why @ RoundError::TooFew { .. }) => {
                     let (until, why) = (Instant::now() + backoff.step(), why.to_string());
                     stuck.get_or_insert((one.shard, Some(why.clone())));
                     postponed.insert(one.key(), Postponed { until, backoff, why: Some(why) });
                 }
-                Err(Unready::Changed) => {}
+                Err(RoundError::Changed) => {}
                 Err(why) => {
                     tracing::debug!(shard = %one.shard, %why, "a shard is not whole yet");
                     // The attempt may have read the whole shard before it failed, for example for lack of a leader.
@@ -225,7 +232,8 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
     };
     let wanted = |place: &ShardPlace<'_>| {
         let shard = place.shard.id;
-        map.not_whole_of(shard).is_some_and(is_worth_it) || former(repairs, map, shard).is_some()
+        map.not_whole_of(shard).is_some_and(is_worth_it)
+            || leaving_owner(repairs, map, shard).is_some()
     };
     for place in map.shards().filter(wanted) {
         let owners: Vec<NodeId> =
@@ -261,19 +269,19 @@ struct Round<'a> {
 
 impl Round<'_> {
     /// Gathers the rows, distributes them, and records in the metadata that the shard is whole.
-    async fn run(mut self) -> Result<(), Unready> {
+    async fn run(mut self) -> Result<(), RoundError> {
         let (repairs, work) = (self.repairs, self.work);
         let epoch = repairs.cx.routing.current().shard(work.shard).map(|place| place.epoch);
         if epoch != Some(work.epoch) {
-            return Err(Unready::Changed);
+            return Err(RoundError::Changed);
         }
         let owners = std::iter::once(repairs.cx.node).chain(work.others.iter().copied());
         let mut agreed = self.fence(owners.chain(work.former).collect()).await?;
-        self.read_staying(&agreed).await?;
+        self.verify_remaining_copies(&agreed).await?;
         let refilled = repairs.damage_of_only_owner(work.shard);
         for times in self.fetch_bulk(&agreed).await {
             let gathered = self.gather(agreed, &times).await?;
-            agreed = self.give(gathered, &times).await?;
+            agreed = self.distribute(gathered, &times).await?;
         }
         // That may have taken hours, and an owner that has restarted meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
@@ -283,7 +291,7 @@ impl Round<'_> {
         {
             // The shard is whole already, so the command would change nothing.
             let (node, why) = (self.map.name_of(former), self.why.unwrap_or_default());
-            return Err(Unready::Failed(format!(
+            return Err(RoundError::Failed(format!(
                 "the copy of node {node} cannot be compared{why}"
             )));
         }
@@ -291,40 +299,42 @@ impl Round<'_> {
             refilled.filter(|_| work.former.is_some_and(|it| agreed.contains(&it)))
             && !repairs.end_damage(damage).await
         {
-            return Err(Unready::Failed("the copy that stays is still being repaired".to_owned()));
+            return Err(RoundError::Failed(
+                "the copy that stays is still being repaired".to_owned(),
+            ));
         }
         self.mark_others(&agreed).await?;
         let shards = vec![(work.shard, work.epoch)];
         let change = Change::Whole { shards, agreed, confirmed: self.accepts };
         let done = propose(&repairs.cx, change).await;
-        done.map(drop).map_err(|failure| Unready::Failed(failure.detail))
+        done.map(drop).map_err(|failure| RoundError::Failed(failure.detail))
     }
 
     /// Fences the owners. Returns those that have ended the writes of older maps and vouch for their data.
-    async fn fence(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
+    async fn fence(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, RoundError> {
         let mut there = Vec::new();
         for owner in owners {
             match fence(self.repairs, owner, self.map.index).await {
                 Ok(()) => there.push(owner),
                 Err(why) if self.accepts && self.repairs.cx.is_up(owner) => {
-                    return Err(Unready::Unheard { owner: self.map.name_of(owner), why });
+                    return Err(RoundError::Unheard { owner: self.map.name_of(owner), why });
                 }
-                Err(why) if owner == self.repairs.cx.node => return Err(Unready::Failed(why)),
+                Err(why) if owner == self.repairs.cx.node => return Err(RoundError::Failed(why)),
                 Err(why) => tracing::debug!(%owner, why, "an owner cannot vouch for anything"),
             }
         }
-        self.if_enough(there)
+        self.require_enough(there)
     }
 
     /// Has the owners among these nodes read their copies, if the round lets a move take a copy away.
-    async fn read_staying(&self, nodes: &[NodeId]) -> Result<(), Unready> {
+    async fn verify_remaining_copies(&self, nodes: &[NodeId]) -> Result<(), RoundError> {
         let known = self.map.move_of(self.work.shard).filter(|it| it.step != MoveStep::Filling);
         let Some(from) = known.and_then(|it| it.from).filter(|it| nodes.contains(it)) else {
             return Ok(());
         };
         let staying: Vec<NodeId> = nodes.iter().copied().filter(|it| *it != from).collect();
         let read = self.repairs.read_copies(self.work.shard, &staying).await;
-        read.map_err(|why| Unready::Failed(why.to_string()))
+        read.map_err(|why| RoundError::Failed(why.to_string()))
     }
 
     /// Fetches most of the missing rows. Returns the times at which the owners may still differ.
@@ -348,24 +358,24 @@ impl Round<'_> {
         &mut self,
         owners: Vec<NodeId>,
         times: &Range<i64>,
-    ) -> Result<Vec<NodeId>, Unready> {
+    ) -> Result<Vec<NodeId>, RoundError> {
         let mut gathered = vec![self.repairs.cx.node];
         for other in owners.into_iter().filter(|owner| *owner != self.repairs.cx.node) {
             let unheard = self.repairs.pull_missing(self.task(other, times), self.progress).await;
-            match unheard.map_err(|failure| Unready::Failed(failure.detail))?.pop() {
+            match unheard.map_err(|failure| RoundError::Failed(failure.detail))?.pop() {
                 None => gathered.push(other),
                 Some((_, why)) => self.disagrees(other, why)?,
             }
         }
-        self.if_enough(gathered)
+        self.require_enough(gathered)
     }
 
     /// Has the other owners pull from this node, so that all have the rows of each. Returns those that did.
-    async fn give(
+    async fn distribute(
         &mut self,
         owners: Vec<NodeId>,
         times: &Range<i64>,
-    ) -> Result<Vec<NodeId>, Unready> {
+    ) -> Result<Vec<NodeId>, RoundError> {
         let (node, former) = (self.repairs.cx.node, self.work.former);
         let (mut agreed, takers): (Vec<NodeId>, Vec<NodeId>) =
             owners.into_iter().partition(|owner| *owner == node || Some(*owner) == former);
@@ -378,19 +388,19 @@ impl Round<'_> {
                 Ok(Some((_, why))) | Err(why) => self.disagrees(other, why)?,
             }
         }
-        self.if_enough(agreed)
+        self.require_enough(agreed)
     }
 
     /// Marks the owners that count as complete but were not compared, so that they are compared when they return.
-    async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), Unready> {
+    async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), RoundError> {
         let snapshot = self.repairs.cx.routing.current();
-        let place = snapshot.shard(self.work.shard).ok_or(Unready::Changed)?;
+        let place = snapshot.shard(self.work.shard).ok_or(RoundError::Changed)?;
         let (shard, from, to) = (self.work.shard, place.start, place.end - 1);
         let others = self.work.others.iter().filter(|owner| !agreed.contains(owner));
         for owner in others.filter(|owner| !self.map.is_lacking(shard, **owner)) {
             let mark = Mark { shard, owner: *owner, reason: MarkReason::Asked, from, to };
             let added = self.repairs.marks.add(mark).await;
-            added.map_err(|error| Unready::Failed(error.to_string()))?;
+            added.map_err(|error| RoundError::Failed(error.to_string()))?;
         }
         Ok(())
     }
@@ -409,21 +419,21 @@ impl Round<'_> {
     }
 
     /// Returns these owners if enough of them are not lacking by the map.
-    fn if_enough(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
+    fn require_enough(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, RoundError> {
         let shard = &self.work.place;
         if self.map.is_enough(shard, &owners) || self.accepts {
             return Ok(owners);
         }
         let there = self.map.trusted(shard).filter(|owner| owners.contains(owner)).count();
         let needed = self.map.may_lack(shard) + 1;
-        Err(Unready::TooFew { there, needed, why: self.why.clone() })
+        Err(RoundError::TooFew { there, needed, why: self.why.clone() })
     }
 
     /// Records why a running owner does not agree. The copy of such an owner is never given up.
-    fn disagrees(&mut self, owner: NodeId, why: String) -> Result<(), Unready> {
+    fn disagrees(&mut self, owner: NodeId, why: String) -> Result<(), RoundError> {
         tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
         if self.accepts {
-            return Err(Unready::Unheard { owner: self.map.name_of(owner), why });
+            return Err(RoundError::Unheard { owner: self.map.name_of(owner), why });
         }
         self.why.get_or_insert_with(|| format!(" (node {}: {why})", self.map.name_of(owner)));
         Ok(())

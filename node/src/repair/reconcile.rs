@@ -1,9 +1,14 @@
-//! Compares this node's copy of a shard with that of one other owner, and fetches the differences.
+//! Range-based set reconciliation with one other owner: compares digests of both copies of a shard,
+//! narrows the ranges that differ ([`super::narrow`]), and fetches their rows ([`super::fetch`]).
 //!
-//! Invariants: writes in progress do no harm, because fetching a row twice changes nothing. Only the times that the
-//! other owner has at the beginning are compared, so later writes do not prolong a repair. Each fetched region is
-//! compared once more. Two copies have not agreed while they differ in rows that are ahead of this node's clock.
-//! [`super::narrow`] decides what to fetch, and [`super::fetch`] fetches it.
+//! Invariants:
+//!
+//! - Concurrent writes do no harm, because storing a row is idempotent.
+//! - Only the times that the other owner has at the beginning are compared, so later writes do not
+//!   prolong a repair.
+//! - Each fetched region is compared once more.
+//! - Two copies do not count as equal while they differ in rows that are ahead of this node's
+//!   clock.
 
 use std::{sync::Arc, time::Duration};
 

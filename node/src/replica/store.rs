@@ -1,8 +1,10 @@
-//! Appends a batch to the journal, for a shard that this node owns.
+//! A replica's side of a write: validates a batch for a shard that this node owns, and appends it
+//! to the journal, which is the write-ahead log.
 //!
-//! Invariants: a refused batch was not appended. The node answers `ShardGone` only if its map is at least as new as the
-//! batch. While a group is being truncated, a batch after its wanted end is refused, or this node's answer to the
-//! truncation includes it ([`super::latest_times`]).
+//! Invariants: a refused batch was not appended. The node answers `ShardGone` only if its map is at
+//! least as new as the batch's. While a shard group is being truncated, the node either refuses a
+//! batch that lies after the proposed end, or includes that batch in the latest time that it
+//! reports for the truncation ([`super::latest_times`]).
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -66,9 +68,9 @@ impl Replicas {
         {
             return Err(Code::StaleEpoch.into());
         }
-        self.own(snapshot, header)?;
+        self.check_ownership(snapshot, header)?;
         if let Origin::Live { refused, .. } = origin {
-            self.in_time(header)?;
+            self.check_not_ahead(header)?;
             if let Some(code) = refused {
                 return Err(code.into());
             }
@@ -91,8 +93,9 @@ impl Replicas {
         // The batch is a slice of a buffer that may be many times as large, and would keep all of it until its fold.
         let bytes = Bytes::copy_from_slice(batch.bytes());
         // This comes after all other checks, because a noted time counts as accepted.
-        self.accepted
-            .accept(part.shard, header.max_time, || self.own(&self.cx.routing.current(), header))?;
+        self.accepted.accept(part.shard, header.max_time, || {
+            self.check_ownership(&self.cx.routing.current(), header)
+        })?;
         // The version is raised before the record can be folded and released, because it must outlive the record.
         match origin {
             Origin::Live { .. } => self.saw_version(part.version),
@@ -133,7 +136,7 @@ impl Replicas {
     }
 
     /// Checks that neither the version nor the times of a live write are too far ahead of the cluster's clock.
-    fn in_time(&self, header: &BatchHeader) -> Result<(), Code> {
+    fn check_not_ahead(&self, header: &BatchHeader) -> Result<(), Code> {
         if !self.cx.admit_version(header.part.version) {
             return Err(Code::ClockSkew);
         }
@@ -144,7 +147,7 @@ impl Replicas {
     }
 
     /// Checks that this node owns the batch's shard, and that the batch belongs there.
-    fn own(&self, snapshot: &Snapshot, header: &BatchHeader) -> Result<(), Refusal> {
+    fn check_ownership(&self, snapshot: &Snapshot, header: &BatchHeader) -> Result<(), Refusal> {
         let part = header.part;
         let place = snapshot.shard(part.shard).ok_or_else(|| absent(snapshot, part.meta_index))?;
         if !place.owners.contains(&self.cx.node) {

@@ -1,9 +1,14 @@
-//! Has the leader forget the fields of a policy whose values have all expired.
+//! Garbage collection of field names, by mark and sweep: the leader removes the fields of a policy
+//! from the map once all their values have expired. Unlike in a tracing collector, a mark here
+//! means that the field seems unused.
 //!
-//! The leader asks the members twice. The first answers select the fields to mark, so that no write of a field in use has to
-//! take a mark away. The second answers follow the mark and a fence, and they alone decide.
+//! The leader asks the members twice which fields they have no value of. The first answers choose
+//! the fields to mark, so that writes to fields in use never have to remove a mark. The second
+//! answers follow the mark and a fence, which waits for the writes that older maps have admitted.
+//! Only they decide which fields go.
 //!
-//! Invariants: every member of the map that has the mark must answer. Nothing is proposed while all fields are in use.
+//! Invariants: every member of the map that has the marks must answer. Nothing is proposed while
+//! all fields are in use.
 
 pub(crate) mod search;
 
@@ -28,11 +33,11 @@ use super::Core;
 use crate::{meta::may_forget, repair::rebuild::propose};
 
 /// The time that a new field has to get its first value. A slower write costs one more command.
-const FIRST_VALUE: Duration = Duration::from_secs(5);
+const FIRST_VALUE_GRACE: Duration = Duration::from_secs(5);
 /// The most fields in a round, which bounds its commands and the change that every client applies.
 const ROUND_FIELDS: usize = 4_096;
 /// How long a member may search. The next attempt begins with the shard that it has not finished.
-const SEARCH: Duration = Duration::from_secs(900);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(core: Arc<Core>) {
@@ -52,9 +57,9 @@ pub(crate) async fn run(core: Arc<Core>) {
         }
         let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
         searched.retain(|policy, _| live.contains(policy));
-        let due = due(&map, &searched);
+        let due = policies_to_search(&map, &searched);
         if !due.is_empty() {
-            sleep(FIRST_VALUE).await;
+            sleep(FIRST_VALUE_GRACE).await;
         }
         let logged = std::mem::take(&mut obstacles);
         for (policy, expired) in due {
@@ -73,7 +78,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// The policies in which values may have expired since their last search, each with its last expired group.
-fn due(
+fn policies_to_search(
     map: &ClusterMap,
     searched: &BTreeMap<PolicyId, Option<GroupId>>,
 ) -> Vec<(PolicyId, Option<GroupId>)> {
@@ -152,7 +157,8 @@ impl Core {
             let connection =
                 self.cx.connection(node.id).ok_or_else(|| failed("it is down".to_owned()))?;
             let answer =
-                exchange_patiently(&connection, &request, self.encoded(&fields)?, SEARCH).await;
+                exchange_patiently(&connection, &request, self.encoded(&fields)?, SEARCH_TIMEOUT)
+                    .await;
             let (_, unused) = answer.map_err(|error| failed(error.to_string()))?;
             fields = postcard::from_bytes(&unused).map_err(|error| failed(error.to_string()))?;
         }

@@ -1,12 +1,19 @@
-//! Withdraws a node whose disk has failed or stalled, and brings it back.
+//! A disk watchdog, like CockroachDB's detection of disk stalls: takes this node out of service
+//! while its disk fails or stalls, and brings it back. The node then fails fast, so that callers go
+//! to other nodes instead of waiting.
 //!
-//! A sick node *resigns* if a majority of the voters is well without it, and is *withdrawn* if each of its shards also has a
-//! quorum of owners that are well. `diagnosis` says whether the disk is sick, `probe` tries a disk that gets no writes, and
-//! `slow_leader` hands over a lead that is merely slow.
+//! A sick node *resigns*, which means that it does not lead Raft, if a majority of the voters is
+//! well without it. It is *withdrawn*, and refuses requests that need the disk, if each of its
+//! shards also has a quorum of owners that are well. `diagnosis` says whether the disk is sick,
+//! `probe` tests a disk that gets no writes, and `slow_leader` hands over from a leader that is
+//! merely slow.
 //!
-//! Invariants: a node refuses only what the others can do without it, and keeps asking them for as long as it does. It refuses
-//! only while its disk fails or keeps a call waiting. Only the resignation outlasts a sickness. Otherwise, a node whose disk is
-//! well asks nobody and writes nothing for this. Every answer here comes from memory.
+//! Invariants:
+//!
+//! - The node refuses only requests that the others can serve, and keeps checking that they can.
+//! - It refuses only while its disk fails or keeps a call waiting. Only the resignation lasts for a
+//!   while longer. Apart from that, a healthy node sends and writes nothing for this module.
+//! - Every answer here comes from memory, so it cannot hang on the disk.
 
 mod diagnosis;
 pub(crate) mod probe;
@@ -38,14 +45,14 @@ use super::{Core, delete::meets_every_quorum};
 use crate::{context::Context, disk_watch::SUSPECT, notice::notice};
 
 /// The pause between two rounds while the disk is well, and otherwise.
-const REST: Duration = Duration::from_secs(1);
-const ROUND: Duration = Duration::from_millis(250);
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(1);
+const SICK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a member may take to report its vitals.
-const ANSWER: Duration = Duration::from_secs(1);
+const VITALS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member must have been well before this node relies on it. By then, its probe shows a store that they share.
-const PROOF: Duration = Duration::from_millis(1_500);
+const PROBATION: Duration = Duration::from_millis(1_500);
 /// The same for a member that was seen to be unwell, so that a shaky member does not make this node flap.
-const PROOF_AFTER_FAULT: Duration = Duration::from_secs(5);
+const PROBATION_AFTER_FAULT: Duration = Duration::from_secs(5);
 /// The pause after which a caller that needs this node should ask again.
 const RETRY_MS: u32 = 200;
 
@@ -81,7 +88,7 @@ impl Core {
     /// Answers `ReadVitals`.
     pub(super) fn vitals(&self, asker: NodeId) -> Vitals {
         if asker != NodeId(0) {
-            self.withdrawal.probe.note_comparison();
+            self.withdrawal.probe.request_for_peer();
         }
         let times = self.cx.disk.times();
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
@@ -168,7 +175,7 @@ impl Core {
     }
 
     /// Gives up as much of its work as the members that are `well` can do, or takes it back.
-    fn stand_back(&self, symptoms: Symptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
+    fn update_verdict(&self, symptoms: Symptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
         let (cx, map) = (Arc::clone(&self.cx), self.cx.meta.map());
         let is_spared = symptoms.cause().is_some() && is_majority(&cx, &well);
         let resigns = is_spared || stays_resigned;
@@ -205,24 +212,25 @@ pub(crate) async fn run(core: Arc<Core>) {
             is_well && diagnosis.is_shaky(Instant::now()) && core.cx.meta.has_resigned();
         if is_well && !is_calming && times.small.max(times.read) < SUSPECT {
             proved.clear();
-            core.stand_back(symptoms, false, BTreeSet::new());
-            sleep(REST).await;
+            core.update_verdict(symptoms, false, BTreeSet::new());
+            sleep(HEALTHY_INTERVAL).await;
             continue;
         }
-        let (answers, mut well) = (vitals_of_others(&core.cx, ANSWER).await, BTreeSet::new());
+        let (answers, mut well) =
+            (vitals_of_others(&core.cx, VITALS_TIMEOUT).await, BTreeSet::new());
         let (now, others) = (Instant::now(), answers.len());
         let needs_reads = symptoms.reads_stall || is_calming;
         for (node, vitals) in answers {
-            let from = proved.entry(node).or_insert(now + PROOF);
+            let from = proved.entry(node).or_insert(now + PROBATION);
             if !vitals.is_some_and(|vitals| can_stand_in(&vitals, needs_reads)) {
-                *from = now + PROOF_AFTER_FAULT;
+                *from = now + PROBATION_AFTER_FAULT;
             }
             well.extend((*from <= now).then_some(node));
         }
         // A fault of any other member ends the calm time. Otherwise, disks that stall in turn could leave no node that may lead.
         let stays_resigned = is_calming && well.len() == others;
-        core.stand_back(symptoms, stays_resigned, well);
-        sleep(ROUND).await;
+        core.update_verdict(symptoms, stays_resigned, well);
+        sleep(SICK_INTERVAL).await;
     }
 }
 

@@ -1,7 +1,8 @@
-//! Opens all stores of a node, and builds its other parts from them.
+//! Crash recovery and wiring: opens all stores of a node, replays the journal into the shards, and
+//! builds the node's other parts on top of them.
 //!
-//! Invariant: when [`open`] returns, the whole journal is visible in the shards, and everything that was found damaged
-//! or missing is noted as a loss.
+//! Invariant: when [`open`] returns, reads of the shards see the whole journal, and all data that
+//! was found damaged or missing is recorded as a loss, so that repair can fetch it.
 
 use std::{collections::BTreeSet, sync::Arc};
 

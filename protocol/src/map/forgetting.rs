@@ -1,7 +1,9 @@
-//! The state of forgetting the fields that have no values any more.
+//! The map's state for the garbage collection of field names: the fields that are marked as unused
+//! in the current round of mark and sweep.
 //!
-//! Invariant: a node accepts a value of a marked field only after [`ForgetStep::Keep`] has taken the mark away. So a field
-//! that no member held after it had seen the mark, and that is still marked, has no value anywhere.
+//! Invariant: a node accepts a value of a marked field only after [`ForgetStep::Keep`] has removed
+//! the mark, which acts as the collector's write barrier. So if no member held a value of a field
+//! after it had seen the mark, and the field is still marked, it has no value anywhere.
 
 use serde::{Deserialize, Serialize};
 

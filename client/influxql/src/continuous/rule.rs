@@ -1,7 +1,11 @@
-//! Decides whether one computed value is written.
+//! Conflict resolution for continuous queries: decides whether one computed value is written, given
+//! what the target already has in its place.
 //!
-//! Invariant: only a punctual run and [`Purpose::Overwrite`] replace a value that the query has not written. Only the latter
-//! replaces a finished result whose source is incomplete, or a result from between a backup and its restore.
+//! A *punctual* run is a scheduled run that executes for the first time, when it falls due.
+//!
+//! Invariants: only a punctual run and [`Purpose::Overwrite`] replace a value that the query has
+//! not written. Only the latter replaces a finished result whose source has lost points, or a
+//! result that was written between a backup and its restore.
 
 use quorate_protocol::{
     definition::Tally,

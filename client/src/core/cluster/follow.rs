@@ -1,9 +1,13 @@
-//! Keeps the cached cluster map up to date over one long stream from any node, and proposes changes of metadata.
+//! Keeps the cached cluster map up to date with a watch, as in etcd: one long stream on which any
+//! node sends the changes. This file also proposes changes of metadata.
 //!
-//! Invariants: a write waits for the stream only if it needs a newer map. An update that does not apply to the cached
-//! map is dropped and requested again. After the client's identity has changed, the client fetches the whole map again,
-//! because the new identity may see other databases. Updates count only from a node that continues the history of the map
-//! ([`Core::continues`]).
+//! Invariants:
+//!
+//! - A write waits for the stream only if it needs a newer map.
+//! - An update that does not apply to the cached map is dropped and requested again.
+//! - Updates count only from a node that continues the map's history ([`Core::continues`]).
+//! - After the client's identity has changed, the client fetches the whole map again, because the
+//!   new identity may see other databases.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long the watched node may lag behind a known map index before the client watches another node.
 const MAX_LAG: Duration = Duration::from_millis(500);
 /// After a stream has lasted this long, the nodes whose streams ended before it are worth another try.
-const LASTING: Duration = Duration::from_secs(5);
+const STABLE_STREAM: Duration = Duration::from_secs(5);
 
 /// Follows the map until the client is closed.
 pub(crate) async fn follow(core: Arc<Core>) {
@@ -45,7 +49,7 @@ pub(crate) async fn follow(core: Arc<Core>) {
             } else if let Some(connection) = next_to_watch(&core, offset, &mut tried) {
                 let begun = Instant::now();
                 listen(&core, &connection).await;
-                if begun.elapsed() >= LASTING {
+                if begun.elapsed() >= STABLE_STREAM {
                     tried.clear();
                 }
                 tried.push(connection.node());
@@ -124,13 +128,13 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
         received = receive(core, connection) => received.unwrap_or_else(|why| why.report()),
         () = behind => {}
         () = core.demoted(connection.node()) => {}
-        () = renewed(core, connection) => {}
+        () = certificate_renewed(core, connection) => {}
     }
 }
 
 /// Returns when most connections have the client's new certificate. Otherwise the map stream would keep the old
 /// connection open.
-async fn renewed(core: &Core, old: &Connection) {
+async fn certificate_renewed(core: &Core, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
     let is_renewed = |up: &[Arc<Connection>]| {

@@ -1,7 +1,8 @@
-//! The cached cluster map. [`super::follow`] keeps it up to date.
+//! Holds the client's cached copy of the cluster map, which [`super::follow`] keeps up to date.
 //!
-//! Invariants: the map goes back only if the cluster's history has ([`super::lineage`]), and belongs to the client's own
-//! cluster. The pool knows every node of the map.
+//! Invariants: the map belongs to the client's own cluster. An older map replaces a newer one only
+//! if the cluster's history has gone back ([`super::lineage`]). The pool of connections knows every
+//! node of the map.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 

@@ -1,6 +1,8 @@
-//! Marks fields that have no values, and forgets them; [`Forgetting`] has the rule.
+//! The state machine's commands for the garbage collection of field names: they mark the fields
+//! that seem to have no values, and later sweep them from the map. [`Forgetting`] has the rule.
 //!
-//! Invariants: a field is forgotten only if its mark has lasted for the whole round. No id is retired by that.
+//! Invariants: a field is removed only if its mark has lasted for the whole round. Unlike a drop,
+//! this retires no field id, so a late value with that id is still accepted.
 
 use std::{collections::BTreeSet, sync::Arc};
 

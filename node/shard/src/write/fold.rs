@@ -1,8 +1,10 @@
-//! Folds: writes a shard's oldest fresh batches as a sorted run.
+//! A *fold* is the memtable flush of a log-structured merge tree: it writes the oldest batches that
+//! a shard has in memory to its file, as a sorted run.
 //!
-//! Invariant: a crash may interrupt a fold at any point. The transaction that makes the run live also marks its journal
-//! records as applied ([`super::publish`]), and only then do the batches leave memory. So accepted data is always in
-//! memory or in a live run, and a scan that looks in this order misses nothing. Acknowledgements never wait for a fold.
+//! Invariants: a crash may interrupt a fold at any point. One transaction makes the run live and
+//! marks its journal records as applied ([`super::publish`]), and only then do the batches leave
+//! memory. Accepted data is therefore always in memory or in a live run, and a scan that looks in
+//! this order misses nothing. Acknowledgements never wait for a fold.
 
 use std::sync::{
     Arc, OnceLock,
@@ -65,7 +67,7 @@ fn write(
     let stripped = vec![OnceLock::new(); entries.len()];
     let threads = thread_count(work, entries, grant.bytes());
     let identifier = Identifier::new(&series, grant.bytes());
-    let (gathered, last) = take(work, (entries, &stripped), &identifier, threads)?;
+    let (gathered, last) = gather_rows(work, (entries, &stripped), &identifier, threads)?;
     let Some(last) = last else {
         drop(identifier);
         let Some(entry) = entries.first() else { return Ok(state.applied) };
@@ -118,7 +120,7 @@ fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory: u64) -> usize {
 
 /// Checks the first batches, as many as fit into the memory of the fold. Returns their rows, and the sequence of the
 /// last batch if there is one. `stripped` has a place for the rest of each batch that loses values to a deletion.
-fn take<'a>(
+fn gather_rows<'a>(
     work: Work<'_>,
     (entries, stripped): (&'a [Arc<Entry>], &'a [OnceLock<EncodedBatch>]),
     identifier: &Identifier<'a>,

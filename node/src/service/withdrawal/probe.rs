@@ -35,7 +35,7 @@ impl Probe {
 
     /// Probes when a member begins to compare its disk with this one. A disk without writes would otherwise look well,
     /// although it may be the same store.
-    pub(super) fn note_comparison(&self) {
+    pub(super) fn request_for_peer(&self) {
         let mut compared = self.compared.lock().unwrap_or_else(PoisonError::into_inner);
         if compared.replace(Instant::now()).is_none_or(|last| last.elapsed() >= COMPARISON) {
             self.request();
