@@ -98,7 +98,7 @@ impl Client {
         Ok(Self(Arc::new(Inner { client, runtime })))
     }
 
-    /// Connects to the cluster that `QUORATE_CONNECT` and `QUORATE_CERTS` name.
+    /// Connects to the cluster that the variables of [`crate::Client::from_env`] name.
     ///
     /// # Errors
     /// As [`crate::Client::from_env`].

@@ -74,6 +74,7 @@ impl Client {
     /// - `QUORATE_CONNECT`: the seeds, as `HOST:PORT[,HOST:PORT...]`. One seed that answers is enough.
     /// - `QUORATE_CERTS`: the directory that `quorate certs client` has made.
     /// - `QUORATE_INVITE` or `QUORATE_INVITE_FILE`, in place of both: the output of `quorate invite --client`, or its file.
+    /// - `QUORATE_TRANSLATE`, if nodes are behind a NAT: a [table of addresses](crate::config::Translation).
     ///
     /// # Errors
     /// [`Error::Setup`] if a variable is missing or wrong; otherwise as [`ClientBuilder::connect`].

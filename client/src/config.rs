@@ -10,7 +10,10 @@ use std::time::Duration;
 use quorate_protocol::{consistency::Level, hlc::MAX_CLOCK_SKEW_NS, id::Version};
 use tokio::{sync::Semaphore, time::Instant};
 
-pub use quorate_transport::config::{CertificatesConfig, TransportConfig};
+pub use quorate_transport::{
+    config::{CertificatesConfig, TransportConfig},
+    translation::Translation,
+};
 
 /// Longer than any process runs; unlike [`Duration::MAX`], it can be added to a time.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);

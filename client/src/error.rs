@@ -35,6 +35,8 @@ pub use quorate_protocol::{
     point::PointError,
 };
 use quorate_protocol::{code::Class, id::ShardId};
+#[doc(inline)]
+pub use quorate_transport::translation::TranslationError;
 
 use self::blocked::Reason;
 pub use self::{
@@ -133,6 +135,12 @@ pub enum Error {
     /// The sum of a window does not fit its type.
     #[error(transparent)]
     Sum(#[from] SumOverflow),
+}
+
+impl From<TranslationError> for Error {
+    fn from(error: TranslationError) -> Self {
+        Self::Setup(error.into())
+    }
 }
 
 impl fmt::Debug for Error {

@@ -46,6 +46,7 @@ pub fn isolated(program: impl AsRef<OsStr>) -> Command {
         .env_remove("QUORATE_CERTS")
         .env_remove("QUORATE_INVITE")
         .env_remove("QUORATE_INVITE_FILE")
+        .env_remove("QUORATE_TRANSLATE")
         .env_remove("QUORATE_DIR")
         .env_remove("CLICOLOR_FORCE")
         .kill_on_drop(true);

@@ -11,7 +11,7 @@ use tokio::{runtime::Handle, time::Instant};
 
 use super::{Client, early_clock};
 use crate::{
-    config::{ClientConfig, TransportConfig, WriteOptions},
+    config::{ClientConfig, Translation, TransportConfig, WriteOptions},
     core::{Core, cluster},
     error::{Error, SetupError},
 };
@@ -56,12 +56,19 @@ pub struct ClientBuilder {
     seeds: Vec<String>,
     identity: Option<CredentialSource>,
     config: ClientConfig,
+    translation: Translation,
     env: Option<Env>,
 }
 
 impl ClientBuilder {
     pub(crate) fn new() -> Self {
-        Self { seeds: Vec::new(), identity: None, config: ClientConfig::default(), env: None }
+        Self {
+            seeds: Vec::new(),
+            identity: None,
+            config: ClientConfig::default(),
+            translation: Translation::default(),
+            env: None,
+        }
     }
 
     /// Adds a seed: the address of a node, as `HOST:PORT`. One seed that answers is enough, because it names the other
@@ -107,6 +114,24 @@ impl ClientBuilder {
     pub fn invitation(mut self, invitation: Invitation) -> Self {
         self.seeds.extend_from_slice(&invitation.seeds);
         self.identity = Some(CredentialSource::Invited(invitation));
+        self
+    }
+
+    /// Sets where the client dials the nodes that it cannot reach at their advertised addresses, as behind a NAT or a
+    /// container's published ports. It replaces an earlier translation, also that of [`Self::from_env`].
+    ///
+    /// ```
+    /// use quorate_client::{Client, config::Translation};
+    ///
+    /// let table = Translation::table([("10.0.0.1:7100", "localhost:7101"), ("10.0.0.2:7100", "localhost:7102")])?;
+    /// let builder = Client::builder().seed("localhost:7101").translate(table);
+    ///
+    /// let public = Translation::function(|addr| Some(addr.replace(".internal:", ".example.org:")));
+    /// let builder = Client::builder().seed("n1.example.org:7100").translate(public);
+    /// # Ok::<(), quorate_client::Error>(())
+    /// ```
+    pub fn translate(mut self, translation: Translation) -> Self {
+        self.translation = translation;
         self
     }
 
@@ -201,7 +226,7 @@ impl ClientBuilder {
 
     /// Creates the client. If it `may_wait`, its certificates need not be valid yet.
     fn start(self, may_wait: bool) -> Result<Client, Error> {
-        let Self { seeds, identity, config, env } = self;
+        let Self { seeds, identity, config, translation, env } = self;
         let env = env.unwrap_or_else(Env::system);
         if seeds.is_empty() {
             return Err(SetupError::NoSeeds.into());
@@ -235,7 +260,7 @@ impl ClientBuilder {
         if Handle::try_current().is_err() {
             return Err(SetupError::NoRuntime.into());
         }
-        let client = open(seeds, credentials, config.bounded(), env)?;
+        let client = open(seeds, credentials, config.bounded(), translation, env)?;
         if let Some(loaded) = loaded {
             client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
         }
@@ -254,6 +279,7 @@ fn open(
     seeds: Vec<String>,
     credentials: Credentials,
     config: ClientConfig,
+    translation: Translation,
     env: Env,
 ) -> Result<Client, Error> {
     let unreachable = |reason: String| Error::Unreachable { seeds: seeds.join(","), reason };
@@ -262,7 +288,7 @@ fn open(
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let config = config.transport(dialer.config().clone());
-    let core = Core::new(dialer, seeds, config);
+    let core = Core::new(dialer.with_translation(translation), seeds, config);
     core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }

@@ -7,7 +7,7 @@ use std::{env, ffi::OsString, path::PathBuf};
 use quorate_certs::Invitation;
 
 use super::builder::ClientBuilder;
-use crate::error::SetupError;
+use crate::{config::Translation, error::SetupError};
 
 const CONNECT: &str = "QUORATE_CONNECT";
 const CERTS: &str = "QUORATE_CERTS";
@@ -18,8 +18,10 @@ impl ClientBuilder {
     /// [`Self::connect_lazy`].
     ///
     /// # Errors
-    /// [`SetupError::Variable`] if a variable is missing, and [`SetupError::Invitation`] if an invitation is unreadable.
+    /// [`SetupError::Variable`] if a variable is missing, [`SetupError::Invitation`] if an invitation is unreadable, and
+    /// [`SetupError::Translation`] if the table of addresses is mistyped.
     pub fn from_env() -> Result<Self, SetupError> {
+        let builder = Self::new().translate(Translation::from_env()?);
         let get = |name| env::var_os(name).filter(|value| !value.is_empty());
         if get(CERTS).is_none()
             && let Some(mut invitation) = Invitation::from_env()?
@@ -28,9 +30,9 @@ impl ClientBuilder {
                 invitation.seeds =
                     seeds.to_string_lossy().split(',').map(|it| it.trim().to_owned()).collect();
             }
-            return Ok(Self::new().invitation(invitation));
+            return Ok(builder.invitation(invitation));
         }
-        Self::new().variables(|name| env::var_os(name))
+        builder.variables(|name| env::var_os(name))
     }
 
     fn variables(self, get: impl Fn(&str) -> Option<OsString>) -> Result<Self, SetupError> {

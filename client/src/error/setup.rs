@@ -3,6 +3,7 @@
 //! Invariant: nothing has been dialled when this error is returned.
 
 use quorate_certs::LoadError;
+use quorate_transport::translation::TranslationError;
 
 /// Why a client cannot be created.
 #[derive(thiserror::Error)]
@@ -41,6 +42,9 @@ pub enum SetupError {
         /// What the variable should contain.
         wanted: &'static str,
     },
+    /// The table of translated addresses cannot be used.
+    #[error(transparent)]
+    Translation(#[from] TranslationError),
 }
 
 impl SetupError {

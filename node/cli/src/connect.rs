@@ -12,7 +12,9 @@ use std::{
 
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, UnixTime, invitation};
-use quorate_client::{Client, ClientBuilder, ClientConfig, Env};
+use quorate_client::{
+    Client, ClientBuilder, ClientConfig, Env, config::Translation, transport::translation,
+};
 use quorate_protocol::{
     consistency::Level,
     map::{ClusterMap, Database},
@@ -41,6 +43,9 @@ pub(crate) struct Seeds {
     /// File with the output of 'quorate invite --client', in place of --connect and --certs [env: QUORATE_INVITE_FILE]
     #[arg(long, value_name = "FILE")]
     invite: Option<PathBuf>,
+    /// Where to dial nodes that are behind a NAT or published ports; each side is HOST:PORT
+    #[arg(long, env = translation::VARIABLE, value_name = "ADVERTISED=REACHABLE,...")]
+    translate: Option<Translation>,
 }
 
 /// The flags of a command that talks to a cluster and prints a result.
@@ -61,6 +66,7 @@ struct Target {
     /// An invitation without its seeds.
     invitation: Option<Invitation>,
     credentials: Credentials,
+    translation: Translation,
 }
 
 impl Target {
@@ -68,6 +74,7 @@ impl Target {
         config.transport.plain_cubic |=
             std::env::var_os(CUBIC_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
         let client = Client::builder().seeds(self.seeds).config(config).env(env.clone());
+        let client = client.translate(self.translation);
         // A long command can outlive its certificate, so the client watches the directory or the file.
         match (self.certs, self.invitation) {
             (Some(certs), _) => client.certificates(certs),
@@ -178,6 +185,7 @@ impl Seeds {
     }
 
     fn target(&self, env: &Env) -> Result<Target, Fail> {
+        let translation = self.translate.clone().unwrap_or_default();
         let invitation = match (&self.invite, &self.certs) {
             (Some(file), _) => Invitation::read(file).map(Some),
             (None, None) => Invitation::from_env(),
@@ -187,11 +195,17 @@ impl Seeds {
             let credentials = invitation.credentials(unix_time(env)).map_err(Fail::failed)?;
             let own = std::mem::take(&mut invitation.seeds);
             let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
-            return Ok(Target { seeds, certs: None, invitation: Some(invitation), credentials });
+            return Ok(Target {
+                seeds,
+                certs: None,
+                invitation: Some(invitation),
+                credentials,
+                translation,
+            });
         }
         let (seeds, certs) = if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok(Target { seeds, certs: Some(certs), invitation: None, credentials })
+        Ok(Target { seeds, certs: Some(certs), invitation: None, credentials, translation })
     }
 
     fn given(&self) -> Result<(Vec<String>, PathBuf), Fail> {

@@ -4,7 +4,8 @@
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
 //! `direct` keeps the streams within one process in memory, `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
 //! [`certificates`] reloads a certificate directory, and [`config`] has the settings. Above them, [`image`] moves the file of
-//! a shard. [`patience`] fits waits to a slow link, and [`quiet`] spares a metered one. Applications use `quorate-client`, which re-exports the modules that they need.
+//! a shard. [`patience`] fits waits to a slow link, [`quiet`] spares a metered one, and [`translation`] leads through a NAT.
+//! Applications use `quorate-client`, which re-exports the modules that they need.
 
 pub mod backoff;
 pub mod certificates;
@@ -22,4 +23,5 @@ pub mod pool;
 pub mod quiet;
 pub mod rate_limit;
 mod rest;
+pub mod translation;
 pub mod usage;

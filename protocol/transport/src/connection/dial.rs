@@ -43,6 +43,7 @@ use crate::{
     pauses::Pauses,
     quiet,
     rest::Rest,
+    translation::Translation,
 };
 
 /// A hook that sees each new connection before any caller can use it.
@@ -108,6 +109,7 @@ pub struct Dialer {
     introduction: ArcSwap<Introduction>,
     /// A client's hook, which learns the highest version that each node has accepted.
     greeter: Option<Arc<dyn Greeter>>,
+    translation: Translation,
     /// Detects pauses of this process, if [`Self::redialling_after_pauses`] was called.
     pauses: Option<Arc<Pauses>>,
     /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
@@ -137,6 +139,7 @@ impl Dialer {
             local: ArcSwap::default(),
             introduction: ArcSwap::default(),
             greeter: None,
+            translation: Translation::default(),
             pauses: None,
             successor: watch::Sender::new(None),
             quickest_answer: Mutex::default(),
@@ -150,6 +153,20 @@ impl Dialer {
     #[must_use]
     pub fn with_greeter(self, greeter: Arc<dyn Greeter>) -> Self {
         Self { greeter: Some(greeter), ..self }
+    }
+
+    /// Translates every address before it is resolved.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_translation(self, translation: Translation) -> Self {
+        Self { translation, ..self }
+    }
+
+    /// The translation of the addresses that it dials.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn translation(&self) -> &Translation {
+        &self.translation
     }
 
     /// Makes pools dial all peers again after this side did not run for half of `idle_timeout`, without counting the
@@ -349,7 +366,8 @@ impl Dialer {
 
     /// Whether `addr` currently resolves to the socket address `to`.
     pub(crate) async fn resolves_to(&self, addr: &str, to: SocketAddr) -> bool {
-        let found = self.env.sockets.resolve(addr).await;
+        let translated = self.translation.of(addr);
+        let found = self.env.sockets.resolve(translated.as_deref().unwrap_or(addr)).await;
         found.is_ok_and(|found| found.into_iter().any(|addr| canonical(addr) == to))
     }
 

@@ -35,10 +35,13 @@ impl Dialer {
         node: (NodeId, Option<&str>),
     ) -> Result<Arc<Connection>, ConnectError> {
         let limit = self.config.connect_timeout;
-        let resolved = timeout(limit, self.env.sockets.resolve(addr)).await;
+        // The errors of a handshake keep `addr`, because the pool may dial the address in an error.
+        let translated = self.translation.of(addr);
+        let target = translated.as_deref().unwrap_or(addr);
+        let resolved = timeout(limit, self.env.sockets.resolve(target)).await;
         let mut found = resolved
             .unwrap_or_else(|late| Err(late.into()))
-            .map_err(|source| ConnectError::Resolve { addr: addr.into(), source })?;
+            .map_err(|source| ConnectError::Resolve { addr: target.into(), source })?;
         if self.endpoint.local_addr().is_ok_and(|local| local.is_ipv4()) {
             found.retain(SocketAddr::is_ipv4);
         }
