@@ -18,6 +18,7 @@ mod patience;
 mod probes;
 mod ranking;
 mod refusals;
+mod silence;
 mod subscribers;
 mod trusted_time;
 pub(crate) mod versions;
@@ -203,10 +204,8 @@ impl Core {
     }
 
     fn unreached(&self) -> Error {
-        let silent =
-            "no answer; is a node running there, and may its UDP port be reached from here?";
-        let reason =
-            self.lockout().or_else(|| self.last_failure()).unwrap_or_else(|| silent.to_owned());
+        let silent = || format!("no answer; {}", self.advice_for_all());
+        let reason = self.lockout().or_else(|| self.last_failure()).unwrap_or_else(silent);
         Error::Unreachable { seeds: self.seeds.join(","), reason }
     }
 

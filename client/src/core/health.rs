@@ -158,7 +158,7 @@ impl Core {
         }
         connection.ok_or_else(|| Error::Unreachable {
             seeds: format!("node {}", self.name_of(node)),
-            reason: "down".to_owned(),
+            reason: self.with_silent_nodes("down".to_owned()),
         })
     }
 
@@ -203,18 +203,8 @@ impl Core {
     /// The reason why one of these nodes and this client refuse each other permanently, such as a revoked or expired
     /// certificate.
     pub(crate) fn refusal(&self, nodes: &[NodeId]) -> Option<String> {
-        let peers = nodes.iter().filter_map(|node| self.pool.peer(*node));
-        peers.filter_map(|peer| refusal(&peer)).next()
-    }
-
-    /// The reason why a seed or node is down, for the error of a call that found no connection.
-    pub(crate) fn last_failure(&self) -> Option<String> {
-        let peers = self.pool.seeds().into_iter().chain(self.pool.peers());
-        let mut down = peers.filter_map(|peer| match peer.state() {
-            PeerState::Down { reason, .. } => Some(reason.to_string()),
-            _ => None,
-        });
-        down.next()
+        let mut peers = nodes.iter().filter_map(|node| self.pool.peer(*node));
+        peers.find_map(|peer| refusal(&peer).map(|why| self.with_translation(why, &peer.addr())))
     }
 }
 

@@ -99,7 +99,10 @@ impl<R: Paged> Owners<R> {
                     answered: self.sources.len(),
                     required: self.shard.required(),
                     code: if self.has_old_owner { Code::Unsupported } else { last.code },
-                    reason: last.reason,
+                    reason: match last.code {
+                        Code::Unavailable => self.shard.core.with_silent_nodes(last.reason),
+                        _ => last.reason,
+                    },
                 });
             }
             let (source, why) = match self.fill().await.and_then(|()| self.take(combine)) {

@@ -245,16 +245,17 @@ impl Collector {
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
         if !self.can_reach_level(&live, &up) {
             let down = up.iter().filter(|up| !**up).count();
-            let mut detail = format!(
+            let detail = format!(
                 "{down} of {} owners of shard {} are down, consistency {}",
                 up.len(),
                 self.part.shard,
                 self.goal.level
             );
             // The owners may be up and refuse only this client.
-            if let Some(why) = self.core.refusal(&self.part.owners) {
-                detail = format!("shard {}: {why}", self.part.shard);
-            }
+            let detail = match self.core.refusal(&self.part.owners) {
+                Some(why) => format!("shard {}: {why}", self.part.shard),
+                None => self.core.with_silent_nodes(detail),
+            };
             self.failure = Some((Code::Unavailable, detail));
             self.states.fill(CopyState::Refused);
             for owner in 0..self.states.len() {

@@ -53,9 +53,15 @@ impl Survey {
         }
         let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
             diallers.cold_sort();
+            let is_only_this_client = diallers == [Dialler::Client] && reason.is_none();
             let diallers = Vec::from_iter(diallers.into_iter().map(|it| self.dialler(it)));
             let addr = self.map.node(node).map_or("", |node| &node.addr);
-            cannot_reach(&diallers, &self.name(node), addr, reason)
+            let sentence = cannot_reach(&diallers, &self.name(node), addr, reason);
+            if is_only_this_client {
+                format!("{sentence}; behind a NAT, give or correct --translate {addr}=HOST:PORT")
+            } else {
+                sentence
+            }
         });
         sentences.collect()
     }
