@@ -1,6 +1,7 @@
 //! The Rust client of Quorate, a replicated store for time series.
 //!
-//! The client sends each point directly to the nodes that own it, and returns when enough of them have it on disk.
+//! The client sends each point directly to the nodes that own it, and returns when enough of them have it on disk. It speaks
+//! QUIC, so it must reach the UDP port of every node. Behind a NAT, [translate](ClientBuilder::translate) their addresses.
 //!
 //! ```no_run
 //! use std::time::SystemTime;
@@ -99,8 +100,12 @@ pub use quorate_derive::{FromRow, ToPoint};
 pub use quorate_protocol::{batch::Batch, consistency::Level, point::Point};
 #[doc(hidden)]
 pub use quorate_transport::{backoff, connection, env, lane, pool};
-#[doc(hidden)]
-pub use rustls;
+// The items of other crates that appear in signatures, so that an application needs no dependency of its own for them.
+#[doc(no_inline)]
+pub use {
+    bytes::Bytes, futures_core::Stream, quorate_certs::Credentials, quorate_transport::env::Env,
+    rustls, tokio::sync::watch,
+};
 #[doc(no_inline)]
 pub use {quorate_certs as certs, quorate_protocol as protocol, quorate_transport as transport};
 

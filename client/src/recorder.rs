@@ -56,9 +56,9 @@ mod series;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use metrics::{
-    Counter, Gauge, Histogram, Key, KeyName, Metadata, SetRecorderError, SharedString, Unit,
-};
+#[doc(no_inline)]
+pub use metrics::SetRecorderError;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 use quorate_protocol::boxed;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 

@@ -5,11 +5,7 @@
 //! Each re-export is hidden by itself, because rustdoc would otherwise list the items of other crates on the front page.
 
 #[doc(hidden)]
-pub use bytes::Bytes;
-#[doc(hidden)]
-pub use quorate_certs::{Credentials, Identity, Role, Roles};
-#[doc(hidden)]
-pub use quorate_transport::env::Env;
+pub use quorate_certs::{Identity, Role, Roles};
 
 #[doc(hidden)]
 pub use crate::{

@@ -81,6 +81,16 @@ mod show;
 pub mod source;
 mod syntax;
 
+// The items of other crates that appear in signatures, so that an application needs no dependency of its own for them.
+#[doc(no_inline)]
+pub use {
+    bytes::Bytes,
+    chrono_tz::Tz,
+    futures_util::{Stream, stream::BoxStream},
+    quorate_client as client,
+    regex::Regex,
+};
+
 #[doc(hidden)]
 pub use self::memory::Memory;
 #[cfg(feature = "blocking")]
