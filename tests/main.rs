@@ -94,6 +94,7 @@ mod library {
     mod metrics;
     mod slow_links;
     mod spool;
+    mod translation;
     mod typed_influxql;
     mod typed_reads;
     mod typed_writes;

@@ -7,6 +7,7 @@
 //! [`super::limit::real`].
 
 mod programs;
+mod published;
 mod sockets;
 
 use std::{
@@ -303,7 +304,7 @@ impl Hosts {
         let roles = [Role::Admin, Role::Write, Role::Read].into_iter().collect();
         let now = UnixTime::now();
         let credentials = self.authority.issue_client_in_memory("tester", roles, now).unwrap();
-        let env = sockets::env_on(&self.host(CLIENT));
+        let env = self.client_env();
         let seeds: Vec<String> = self.ids().into_iter().map(|id| self.addr(id)).collect();
         let client = Client::builder().seeds(seeds).credentials(credentials).config(config);
         client.env(env).connect().await.unwrap()

@@ -79,7 +79,7 @@ impl Translation {
     /// The address that is dialled in place of `addr`, if there is one.
     #[must_use]
     pub fn of(&self, addr: &str) -> Option<String> {
-        self.0.as_ref().and_then(|translate| translate(addr))
+        self.0.as_ref().and_then(|translate| translate(addr)).filter(|to| to != addr)
     }
 }
 
