@@ -63,7 +63,7 @@ use crate::{
 ///
 /// Each method has the guarantees of the method with the same name on [`crate::Client`].
 #[derive(Clone)]
-pub struct Client(Arc<Inner>);
+pub struct Client(Arc<Inner>, crate::Client);
 
 /// Invariant: the runtime outlives the closing of the client, so no accepted point is dropped with the runtime.
 struct Inner {
@@ -85,7 +85,7 @@ impl Client {
     pub fn connect(builder: ClientBuilder) -> Result<Self, Error> {
         let runtime = Runtime::start()?;
         let client = runtime.block_on(builder.connect())?;
-        Ok(Self(Arc::new(Inner { client, runtime })))
+        Ok(Self(Arc::new(Inner { client: client.clone(), runtime }), client))
     }
 
     /// Returns at once and connects in the background, so that a program can start while its cluster is down.
@@ -95,7 +95,7 @@ impl Client {
     pub fn connect_lazy(builder: ClientBuilder) -> Result<Self, Error> {
         let runtime = Runtime::start()?;
         let client = runtime.enter(|| builder.connect_lazy())?;
-        Ok(Self(Arc::new(Inner { client, runtime })))
+        Ok(Self(Arc::new(Inner { client: client.clone(), runtime }), client))
     }
 
     /// Connects to the cluster that the variables of [`crate::Client::from_env`] name.
@@ -189,6 +189,12 @@ impl Client {
         Ok(Writer::new(writer, self.clone()))
     }
 
+    /// Returns a clone whose reads each have `timeout` for their whole run; see [`crate::Client::with_read_timeout`].
+    #[must_use]
+    pub fn with_read_timeout(&self, timeout: Duration) -> Self {
+        Self(Arc::clone(&self.0), self.1.with_read_timeout(timeout))
+    }
+
     /// Reads rows. The iterator yields each series key with its rows.
     ///
     /// # Errors
@@ -241,7 +247,7 @@ impl Client {
     /// clone of the async client is closed together with this client.
     #[must_use]
     pub fn as_async(&self) -> &crate::Client {
-        &self.0.client
+        &self.1
     }
 
     /// Runs a future with this client's runtime, and waits for its result.

@@ -27,6 +27,7 @@
 //!
 //! Results come in order of series key, and then of time. A stream that ends without an error is complete. The memory
 //! of a query is bounded however large its result is, and dropping the stream stops the query.
+//! [`Client::with_read_timeout`](crate::Client::with_read_timeout) limits its time.
 //!
 //! The nodes filter, pick and aggregate the rows, at every consistency level. Stored rows travel only for the series in
 //! which the owners differ.
@@ -41,7 +42,7 @@
 // Reading order: `prepare` brings the map up to date, `plan` finds the shards, and `owners` reads the owners of one shard.
 // `scan` merges their rows, and `select` has them evaluate a query. `series` merges the shards into an `outlet`, for
 // `rows`, `aggregate`, `reduce` and `names`. `gather` and `outline` save requests when there are many shards, and
-// `sweep` takes the place of `series` when they are too many to be open at once.
+// `sweep` takes the place of `series` when they are too many to be open at once. `run` has the deadline and the span.
 
 mod aggregate;
 mod deletion_checks;
@@ -58,6 +59,7 @@ mod query;
 mod reduce;
 mod row;
 mod rows;
+pub(crate) mod run;
 mod scan;
 mod select;
 mod series;
@@ -81,6 +83,8 @@ pub use quorate_protocol::{
     select::{Comparison, Condition, FieldCells, Grid, Grouping, Listed, Pick, Selector, Table},
 };
 
+#[doc(hidden)]
+pub use self::run::Deadline;
 pub use self::{
     aggregate::{SeriesWindows, WindowStream},
     from_row::FromRow,
@@ -95,7 +99,7 @@ pub use self::{
     typed::TypedStream,
     value::FromValue,
 };
-use self::{owners::budget::Budget, prepare::prepared, query::compile};
+use self::{owners::budget::Budget, prepare::prepared, query::compile, run::TimeLimit};
 pub(crate) use self::{preview::preview_delete, reduce::reduce};
 use crate::{
     core::Core,
@@ -128,6 +132,7 @@ pub(crate) async fn query(
     query: &Query,
     bytes: Option<usize>,
     keys: &Keys,
+    time: &TimeLimit,
 ) -> Result<RowStream, Error> {
     let evaluator = match query.check_rows()? {
         _ if !keys.series.is_empty() => Some(keys.compile(query, query.output())?),
@@ -135,17 +140,21 @@ pub(crate) async fn query(
         None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
         evaluator => evaluator,
     };
-    let start = |unconfirmed| rows::start(core, query, evaluator.as_ref(), bytes, unconfirmed);
-    prepared(core, query, "rows", start).await
+    let start = |outset| rows::start(core, query, evaluator.as_ref(), bytes, outset);
+    prepared(core, query, "rows", (time, bytes), start).await
 }
 
-pub(crate) async fn query_versions(core: &Arc<Core>, query: &Query) -> Result<RowStream, Error> {
+pub(crate) async fn query_versions(
+    core: &Arc<Core>,
+    query: &Query,
+    time: &TimeLimit,
+) -> Result<RowStream, Error> {
     if query.check_rows()?.is_some() {
         let detail = "versions are read only by measurement, tags, fields and times";
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
-    let start = |unconfirmed| rows::scanned(core, query, scan::Scanned::versioned, unconfirmed);
-    prepared(core, query, "rows", start).await
+    let start = |outset| rows::scanned(core, query, scan::Scanned::versioned, outset);
+    prepared(core, query, "rows", (time, None), start).await
 }
 
 pub(crate) async fn aggregate(
@@ -154,11 +163,12 @@ pub(crate) async fn aggregate(
     grid: Grid,
     bytes: Option<usize>,
     keys: &Keys,
+    time: &TimeLimit,
 ) -> Result<WindowStream, Error> {
     query.check_without_rows()?;
     let evaluator = keys.compile(query, Output::Windows(grid))?;
-    let start = |unconfirmed| aggregate::start(core, query, &evaluator, bytes, unconfirmed);
-    prepared(core, query, "windows", start).await
+    let start = |outset| aggregate::start(core, query, &evaluator, bytes, outset);
+    prepared(core, query, "windows", (time, bytes), start).await
 }
 
 pub(crate) async fn list(
@@ -167,6 +177,7 @@ pub(crate) async fn list(
     listed: &Listed,
     bytes: Option<usize>,
     keys: &Keys,
+    time: &TimeLimit,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
     // The index knows neither times nor fields, and a scan in its place must give the same names.
@@ -174,6 +185,6 @@ pub(crate) async fn list(
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
     let listed = (listed, keys.names_after.as_ref());
-    let start = |unconfirmed| names::start(core, query, &evaluator, listed, bytes, unconfirmed);
-    prepared(core, query, "names", start).await
+    let start = |outset| names::start(core, query, &evaluator, listed, bytes, outset);
+    prepared(core, query, "names", (time, bytes), start).await
 }

@@ -94,6 +94,8 @@ pub struct Engine {
     source: Arc<dyn Source>,
     /// The cluster behind the source, if there is one.
     client: Option<Client>,
+    /// Whether that client is the source itself.
+    reads_from_client: bool,
     governor: Governor,
     /// Whether deletions keep to the policy of their context.
     deletes_in_policy: bool,
@@ -110,7 +112,11 @@ impl Engine {
     /// An engine for the cluster of this client.
     #[must_use]
     pub fn new(client: Client, limits: Limits) -> Self {
-        Self { client: Some(client.clone()), ..Self::over(Arc::new(client), limits) }
+        Self {
+            client: Some(client.clone()),
+            reads_from_client: true,
+            ..Self::over(Arc::new(client), limits)
+        }
     }
 
     /// An engine for any source. It cannot create, alter, drop or delete anything.
@@ -121,6 +127,7 @@ impl Engine {
         Self {
             source,
             client: None,
+            reads_from_client: false,
             governor,
             deletes_in_policy: false,
             parsing,
@@ -134,7 +141,16 @@ impl Engine {
     /// The same engine, whose statements read and write through another source of the same cluster.
     #[must_use]
     pub fn through(&self, source: Arc<dyn Source>) -> Self {
-        Self { source, ..self.clone() }
+        Self { source, reads_from_client: false, ..self.clone() }
+    }
+
+    /// The same engine, whose reads tell a deadline what they wait for.
+    pub(crate) fn until(mut self, deadline: quorate_client::read::Deadline) -> Self {
+        self.client = self.client.map(|client| client.with_deadline(deadline));
+        if let Some(client) = self.client.as_ref().filter(|_| self.reads_from_client) {
+            self.source = Arc::new(client.clone());
+        }
+        self
     }
 
     /// Says that the callers need no credentials. The first user then need not be an admin.

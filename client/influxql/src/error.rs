@@ -66,18 +66,13 @@ impl From<ParseError> for quorate_client::Error {
 impl From<Error> for quorate_client::Error {
     /// Keeps whether the error is retryable.
     fn from(error: Error) -> Self {
-        let (code, detail) = match error {
+        let code = error.code();
+        let detail = match error {
             Error::Cluster(error) => return error,
             Error::Write(error) => return error.into(),
             Error::Row(error) => return error.into(),
-            Error::DatabaseNotFound(name) => (Code::DatabaseNotFound, name),
-            Error::PolicyNotFound(name) => (Code::PolicyNotFound, name),
-            Error::Limit { .. } if error.retryable() => (Code::Busy, error.to_string()),
-            Error::Limit { .. } => (Code::LimitExceeded, error.to_string()),
-            Error::Interrupted => (Code::Cancelled, error.to_string()),
-            Error::Statement(_) | Error::NoDatabase | Error::BeyondRetention(_) => {
-                (Code::Invalid, error.to_string())
-            }
+            Error::DatabaseNotFound(name) | Error::PolicyNotFound(name) => name,
+            other => other.to_string(),
         };
         Self::Refused { code, detail }
     }
@@ -87,6 +82,22 @@ impl Error {
     /// An error in the statement itself.
     pub fn statement(text: impl Into<String>) -> Self {
         Self::Statement(text.into())
+    }
+
+    /// The code of the client's error into which this one converts.
+    pub(crate) fn code(&self) -> Code {
+        match self {
+            Self::Cluster(error) => error.code(),
+            Self::Write(error) => error.code(),
+            Self::DatabaseNotFound(_) => Code::DatabaseNotFound,
+            Self::PolicyNotFound(_) => Code::PolicyNotFound,
+            Self::Limit { .. } if self.retryable() => Code::Busy,
+            Self::Limit { .. } => Code::LimitExceeded,
+            Self::Interrupted => Code::Cancelled,
+            Self::Statement(_) | Self::NoDatabase | Self::BeyondRetention(_) | Self::Row(_) => {
+                Code::Invalid
+            }
+        }
     }
 
     /// Whether other queries have the memory that the statement needs.

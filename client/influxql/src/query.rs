@@ -6,11 +6,12 @@
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod rows;
+mod watch;
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use quorate_client::{Client, FromRow, Level};
+use quorate_client::{Client, FromRow, Level, read::Deadline};
 use quorate_protocol::boxed;
 
 pub use self::rows::RowStream;
@@ -19,7 +20,7 @@ use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_comm
 /// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an [`Engine`].
 ///
 /// A client runs each query within the default [`Limits`], so a query has two minutes, including the time that its reader
-/// takes. To choose other limits, or to have all queries share them, keep an [`Engine`] and call the method on that.
+/// takes, unless it has a [`timeout`](Query::timeout). To choose other limits, or to have all queries share them, keep an [`Engine`] and call the method on that.
 pub trait InfluxQl {
     /// [`Query`], or its blocking form.
     type Query;
@@ -33,7 +34,8 @@ impl InfluxQl for Client {
     type Query = Query;
 
     fn influxql(&self, database: impl Into<String>, text: impl Into<String>) -> Query {
-        Engine::new(self.clone(), Limits::default()).influxql(database, text)
+        let query = Engine::new(self.clone(), Limits::default()).influxql(database, text);
+        Query { shares_engine: false, ..query }
     }
 }
 
@@ -42,7 +44,15 @@ impl InfluxQl for Engine {
 
     fn influxql(&self, database: impl Into<String>, text: impl Into<String>) -> Query {
         let context = Context { database: Some(database.into()), ..Context::default() };
-        Query { engine: self.clone(), text: text.into(), bound: Bound::default(), context }
+        let timeout = self.cluster().ok().and_then(Client::read_timeout);
+        Query {
+            engine: self.clone(),
+            shares_engine: true,
+            text: text.into(),
+            bound: Bound::default(),
+            context,
+            timeout,
+        }
     }
 }
 
@@ -66,9 +76,12 @@ impl InfluxQl for Engine {
 #[must_use = "a query runs only when it is fetched or executed"]
 pub struct Query {
     engine: Engine,
+    /// Whether the application has chosen the limits of the engine.
+    shares_engine: bool,
     text: String,
     bound: Bound,
     context: Context,
+    timeout: Option<Duration>,
 }
 
 impl Query {
@@ -87,6 +100,17 @@ impl Query {
     /// Sets the consistency level of reads, and of the writes of `INTO`. Default quorum.
     pub const fn level(mut self, level: Level) -> Self {
         self.context.level = level;
+        self
+    }
+
+    /// Limits the whole run of all statements, from the moment when the query is fetched or executed until its last row
+    /// was taken. Default: the client's [`read_timeout`](Client::read_timeout). This replaces the two minutes that a
+    /// client allows, but the [`Limits`] of your own [`Engine`] still apply.
+    ///
+    /// A query that is late fails with [`Error::Cluster`], which has the code `DeadlineExceeded` and says what the query
+    /// was waiting for. A statement that changes something may still take effect, in whole or in part.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
         self
     }
 
@@ -126,17 +150,31 @@ impl Query {
 
     /// The answers of all statements. The caller must stop at the first error.
     fn chunks(self) -> Chunks {
-        let Self { engine, text, bound, mut context } = self;
+        let Self { mut engine, shares_engine, text, bound, mut context, timeout } = self;
+        if let Some(timeout) = timeout
+            && !shares_engine
+            && let Ok(client) = engine.cluster().cloned()
+        {
+            // The engine's own limit comes later, and frees the memory of a query that is no longer read.
+            let timeout_ms = u64::try_from(timeout.as_millis() + 1_000).unwrap_or(u64::MAX);
+            engine = Engine::new(client, Limits { timeout_ms, ..Limits::default() });
+        }
+        let deadline = timeout.map(Deadline::after);
+        if let Some(deadline) = &deadline {
+            engine = engine.until(deadline.clone());
+        }
+        let span = watch::span(&context);
         context.now = match engine.cluster() {
             Ok(client) => i64::try_from(client.env().clock.wall_ns()).unwrap_or(i64::MAX),
             Err(_) => Context::default().now,
         };
-        match parse_commands(&text, &bound) {
+        let chunks = match parse_commands(&text, &bound) {
             Ok(commands) => {
                 stream::iter(commands).flat_map(move |it| engine.execute(&it, &context)).boxed()
             }
             Err(error) => stream::iter([Err(error.into())]).boxed(),
-        }
+        };
+        watch::watched(chunks, span, deadline)
     }
 }
 

@@ -19,6 +19,7 @@ use quorate_protocol::{
 
 use super::{
     outlet::{Items, Join},
+    prepare::Outset,
     query::Query,
     select,
     series::merged,
@@ -48,10 +49,10 @@ pub(super) fn start(
     query: &Query,
     evaluator: &Evaluator,
     bytes: Option<usize>,
-    unconfirmed: Option<Error>,
+    outset: Outset,
 ) -> Result<WindowStream, Error> {
     let reading = select::reading(core, query, evaluator, bytes)?;
-    Ok(WindowStream { items: merged(core, query, reading, OpenWindows::default(), unconfirmed) })
+    Ok(WindowStream { items: merged(core, query, reading, OpenWindows::default(), outset) })
 }
 
 impl WindowStream {

@@ -16,10 +16,12 @@ use quorate_protocol::{
 };
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
 
 use super::{
     owners::pages::{STREAM_TIMEOUT, joined, piece},
     plan::{OtherOwners, Shard},
+    run::Run,
 };
 use crate::core::Core;
 
@@ -38,6 +40,7 @@ type Wanted = ((ShardId, Option<Epoch>), oneshot::Sender<Section>);
 /// The requests for one question. Dropping this cancels them.
 pub(super) struct Gathering {
     core: Arc<Core>,
+    run: Run,
     meta_index: MetaIndex,
     question: Question,
     limit: u32,
@@ -51,6 +54,7 @@ impl Gathering {
     pub(super) fn new(shard: &Shard, question: Question) -> Self {
         Self {
             core: Arc::clone(&shard.core),
+            run: shard.run.clone(),
             meta_index: shard.index,
             question,
             limit: shard.budget.first(),
@@ -78,13 +82,22 @@ impl Gathering {
                 let Self { meta_index, limit, .. } = *self;
                 let request = Gather { meta_index, shards, question: self.question.clone(), limit };
                 let (core, others, cut) = (Arc::clone(&self.core), others.clone(), self.cut);
+                let (run, span, count) =
+                    (self.run.clone(), self.run.page_span(node), request.shards.len());
+                let outer = span.record("shards", count).clone();
                 let fetch = async move {
-                    tokio::select! {
+                    let _wait = run.wait(|| {
+                        format!("node {} to answer for {count} of its shards", core.name_of(node))
+                    });
+                    let done: Option<()> = tokio::select! {
                         biased;
                         () = core.stalled(node, || others.iter().any(|it| it.suffice(&core))) => None,
                         done = fetch(&core, node, (request, cut), senders) => done,
-                    }
+                    };
+                    span.record("outcome", if done.is_some() { "ok" } else { "failed" });
+                    done
                 };
+                let fetch = fetch.instrument(outer);
                 self.requests.push(AbortOnDropHandle::new(self.core.tasks.spawn(fetch)));
             }
         }

@@ -30,6 +30,7 @@ use super::{
         pages::{Paged, piece},
     },
     plan::plan,
+    prepare::Outset,
     query::Query,
     scan,
     series::{Paging, Reader, Reading, merged},
@@ -65,7 +66,7 @@ pub(super) fn start(
     evaluator: &Evaluator,
     (listed, after): (&Listed, Option<&Bytes>),
     bytes: Option<usize>,
-    unconfirmed: Option<Error>,
+    outset: Outset,
 ) -> Result<NameStream, Error> {
     let budget = |owners| {
         Budget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
@@ -95,7 +96,7 @@ pub(super) fn start(
         scan: None,
     };
     let reading = Reading { shards, outline: None, first_pages, open };
-    Ok(NameStream { items: merged(core, query, reading, Distinct, unconfirmed) })
+    Ok(NameStream { items: merged(core, query, reading, Distinct, outset) })
 }
 
 /// Reads the names of one shard.

@@ -23,7 +23,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::query::Query;
+use super::{query::Query, run::Run};
 use crate::error::Error;
 
 /// The memory of the series after which a batch is sent, in bytes.
@@ -73,12 +73,25 @@ pub(crate) struct Items<T> {
     ended: bool,
     /// When the application resumed after its last yield; `None` until the next poll.
     running_since: Option<Instant>,
+    run: Run,
 }
 
 impl<T> Items<T> {
     fn new(receiver: mpsc::Receiver<Message<T>>) -> Self {
         let batch = Vec::new().into_iter();
-        Self { receiver, merge: None, batch, ended: false, running_since: None }
+        Self {
+            receiver,
+            merge: None,
+            batch,
+            ended: false,
+            running_since: None,
+            run: Run::default(),
+        }
+    }
+
+    /// Tells `run` how this stream ends.
+    pub(super) fn report_to(&mut self, run: Run) {
+        self.run = run;
     }
 
     /// Makes this stream poll the merge whenever it has no series left. The first requests are sent at once.
@@ -120,7 +133,7 @@ impl<T> Items<T> {
             return Poll::Ready(None);
         }
         ready!(self.poll_yield(context));
-        let last = loop {
+        let last: Option<Result<(Bytes, T), Error>> = loop {
             if let Some(series) = self.batch.next() {
                 return Poll::Ready(Some(Ok(series)));
             }
@@ -135,6 +148,7 @@ impl<T> Items<T> {
             }
         };
         self.ended = true;
+        take(&mut self.run).end(last.as_ref().and_then(|it| it.as_ref().err()));
         Poll::Ready(last)
     }
 }

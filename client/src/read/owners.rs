@@ -163,6 +163,9 @@ impl<R: Paged> Owners<R> {
             if self.has_old_owner {
                 return false;
             }
+            let shard = self.shard.id;
+            let _wait =
+                self.shard.run.wait(|| format!("an owner of shard {shard} to become readable"));
             let Some(node) = self.retries.next(&self.shard.core).await else { return false };
             self.unused.push(node);
         }
@@ -240,6 +243,7 @@ impl<R: Paged> Owners<R> {
     async fn restart_with_newer_map(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
+        let _wait = self.shard.run.wait(|| "a newer cluster map".to_owned());
         let map = core.topology.reach(index, deadline).await;
         map.is_some_and(|map| self.restart(&map))
     }

@@ -12,7 +12,7 @@ use quorate_protocol::{
     map::{ClusterMap, Group, Node, Policy},
 };
 
-use super::{owners::budget::Budget, query::Query};
+use super::{owners::budget::Budget, query::Query, run::Run};
 use crate::{
     core::{Core, Rank},
     error::Error,
@@ -24,6 +24,8 @@ use crate::{
 pub(super) struct Shard {
     pub(super) core: Arc<Core>,
     pub(super) budget: Budget,
+    /// The read that the shard is a part of, once that has started.
+    pub(super) run: Run,
     pub(super) id: ShardId,
     /// The index of the map that names these owners.
     pub(super) index: MetaIndex,
@@ -88,6 +90,7 @@ pub(super) fn plan(
     planned.extend(shards.map(|(shard, has_ended)| Shard {
         core: Arc::clone(core),
         budget: budget.clone(),
+        run: Run::default(),
         id: shard.id,
         index: map.index,
         owners: query.node.map_or_else(|| shard.owners.clone(), |node| vec![node]),

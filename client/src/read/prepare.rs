@@ -4,15 +4,20 @@
 //! majority, it uses the cached map only if the known groups cover all its times, since every time lies in one group
 //! only. The read begins while the map is being confirmed, but counts only if the map has not changed by then.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use quorate_protocol::{
     consistency::Level,
     map::{ClusterMap, Group},
 };
 use tokio::time::Instant;
+use tracing::Instrument;
 
-use super::{plan::is_connected, query::Query};
+use super::{
+    plan::is_connected,
+    query::Query,
+    run::{CONFIRMATION, CONNECTION, Run, TimeLimit},
+};
 use crate::{
     core::{
         Core,
@@ -21,36 +26,51 @@ use crate::{
     error::Error,
 };
 
-/// Starts a read with a map that is up to date. `start` plans with the map at hand, and gets the result of [`prepare`].
+/// What a read begins with.
+pub(super) struct Outset {
+    pub(super) run: Run,
+    /// Why the map may lack shards of the query. The read then fails.
+    pub(super) unconfirmed: Option<Error>,
+}
+
+/// Starts a read with a map that is up to date. `start` plans with the map at hand.
 pub(super) async fn prepared<S>(
     core: &Core,
     query: &Query,
     kind: &'static str,
-    start: impl Fn(Option<Error>) -> Result<S, Error>,
+    (time, bytes): (&TimeLimit, Option<usize>),
+    start: impl Fn(Outset) -> Result<S, Error>,
 ) -> Result<S, Error> {
+    let run = time.begin(query, kind, bytes);
+    let outset = |unconfirmed| Outset { run: run.clone(), unconfirmed };
     let (map, mut connections) = (core.topology.map(), core.pool.changes());
     connections.mark_unchanged();
     // Without all connections, the read could fail for want of a node that the confirmation waits for.
-    let early = if is_connected(core, &map, query) { start(None).ok() } else { None };
-    let unconfirmed = prepare(core, query).await?;
+    let early = if is_connected(core, &map, query) { start(outset(None)).ok() } else { None };
+    let preparing = pin!(prepare(core, query, &run).instrument(run.span()));
+    let unconfirmed = run.bound(preparing).await.inspect_err(|error| run.end(Some(error)))?;
     metrics::counter!("quorate_client_queries_total", "kind" => kind).increment(1);
     let holds = unconfirmed.is_none()
         && Arc::ptr_eq(&map, &core.topology.map())
         && connections.has_changed().is_ok_and(|has_changed| !has_changed);
-    early.filter(|_| holds).map_or_else(|| start(unconfirmed), Ok)
+    let started = early.filter(|_| holds).map_or_else(|| start(outset(unconfirmed)), Ok);
+    started.inspect_err(|error| run.end(Some(error)))
 }
 
 /// Brings the map up to date for a read. Returns `Some(error)` if the map may lack shards of the query; the read must
 /// then end with that error.
-async fn prepare(core: &Core, query: &Query) -> Result<Option<Error>, Error> {
+async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>, Error> {
     let timeout = core.config.connect_timeout;
     let deadline = Instant::now() + timeout;
+    let connecting = run.wait(|| CONNECTION.to_owned());
     core.reached(deadline).await?;
     if query.node.is_some() || matches!(query.level, Level::Any | Level::One) {
         cluster::refresh(core, deadline).await;
         core.first_dials(deadline).await;
         return Ok(None);
     }
+    drop(connecting);
+    let _confirming = run.wait(|| CONFIRMATION.to_owned());
     let confirmed =
         confirm(core, timeout, core.config.meta_timeout, |map| covers(map, query)).await;
     let advice =

@@ -3,7 +3,7 @@
 //! Invariant: the count is a read at quorum with the selection of the deletion, so it is complete or fails. The nodes
 //! count the values, and memory grows only with the number of measurements.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -11,7 +11,10 @@ use quorate_protocol::{
     select::Grid,
 };
 
-use super::Query;
+use super::{
+    Query,
+    run::{CONFIRMATION, TimeLimit},
+};
 use crate::{
     admin::DeleteQuery,
     core::{Core, cluster::current::current_map},
@@ -36,10 +39,15 @@ pub struct Affected {
 pub(crate) async fn preview_delete(
     core: &Arc<Core>,
     deletion: &DeleteQuery,
+    time: &TimeLimit,
 ) -> Result<Vec<Affected>, Error> {
+    let time = time.shared();
+    let (run, confirming) = (time.begin_quietly(), time.wait(CONFIRMATION));
+    let reads = run.bound(pin!(queries(core, deletion))).await?;
+    drop(confirming);
     let mut affected = Vec::new();
-    for query in queries(core, deletion).await? {
-        for (measurement, (series, values)) in count(core, &query).await? {
+    for query in reads {
+        for (measurement, (series, values)) in count(core, &query, &time).await? {
             let policy = query.policy.clone().unwrap_or_default();
             affected.push(Affected { policy, measurement, series, values });
         }
@@ -68,10 +76,14 @@ pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<
 }
 
 /// The series and the values of a query, by measurement.
-async fn count(core: &Arc<Core>, query: &Query) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
+async fn count(
+    core: &Arc<Core>,
+    query: &Query,
+    time: &TimeLimit,
+) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
     let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
     let mut stream =
-        super::aggregate(core, query, Grid::WHOLE, None, &super::Keys::default()).await?;
+        super::aggregate(core, query, Grid::WHOLE, None, &super::Keys::default(), time).await?;
     // With a single window, each series comes in one item.
     while let Some(found) = stream.next().await.transpose()? {
         let name = unescape_measurement(measurement_of(&found.key));

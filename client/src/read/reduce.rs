@@ -23,6 +23,7 @@ use super::{
     outlet::{Items, Join},
     prepare::prepared,
     query::{Query, compile},
+    run::TimeLimit,
     select::groups,
     series::merged,
 };
@@ -52,6 +53,7 @@ pub(crate) async fn reduce(
     query: Query,
     grouping: Grouping,
     bytes: Option<usize>,
+    time: &TimeLimit,
 ) -> Result<ReducedStream, Error> {
     let by_series =
         if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) };
@@ -60,18 +62,18 @@ pub(crate) async fn reduce(
     let query = Query { pick: None, limit: None, limit_per_series: None, ..query };
     query.check_without_rows()?;
     let by_series = compile(query.selection(by_series), 0)?;
-    let start = |unconfirmed| {
+    let start = |outset| {
         let reading = groups::reading(core, &query, (&grouping, &by_series), bytes)?;
         // A sweep may stop and go on at any series, which would cut through a table.
         if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
             let reading = super::select::reading(core, &query, &by_series, bytes)?;
-            let items = merged(core, &query, reading, Unjoined(groups::piece), unconfirmed);
+            let items = merged(core, &query, reading, Unjoined(groups::piece), outset);
             return Ok(ReducedStream { items });
         }
         let join = Unjoined(|_, piece| Some(piece));
-        Ok(ReducedStream { items: merged(core, &query, reading, join, unconfirmed) })
+        Ok(ReducedStream { items: merged(core, &query, reading, join, outset) })
     };
-    prepared(core, &query, "windows", start).await
+    prepared(core, &query, "windows", (time, bytes), start).await
 }
 
 impl ReducedStream {

@@ -25,6 +25,7 @@ use super::{
     outline,
     owners::{Owners, budget::Budget},
     plan::plan,
+    prepare::Outset,
     query::Query,
     scan, select,
     series::{Reader, Reading, merged},
@@ -63,20 +64,19 @@ impl Stream for RowStream {
     }
 }
 
-/// Starts a query. Without an `evaluator`, the query is a plain scan. `unconfirmed` says why the map may lack shards of
-/// the query; the query then fails.
+/// Starts a query. Without an `evaluator`, the query is a plain scan.
 pub(super) fn start(
     core: &Arc<Core>,
     query: &Query,
     evaluator: Option<&Evaluator>,
     bytes: Option<usize>,
-    unconfirmed: Option<Error>,
+    outset: Outset,
 ) -> Result<RowStream, Error> {
     let Some(evaluator) = evaluator else {
-        return scanned(core, query, scan::Scanned::collapsed, unconfirmed);
+        return scanned(core, query, scan::Scanned::collapsed, outset);
     };
     let (join, reading) = (JoinRows::new(query)?, select::reading(core, query, evaluator, bytes)?);
-    Ok(RowStream { items: merged(core, query, reading, join, unconfirmed) })
+    Ok(RowStream { items: merged(core, query, reading, join, outset) })
 }
 
 /// Starts a plain scan, whose shards are read by what `reader` makes of them.
@@ -84,13 +84,13 @@ pub(super) fn scanned<R: Reader<Piece = Content>>(
     core: &Arc<Core>,
     query: &Query,
     reader: fn(Owners<Scan>) -> R,
-    unconfirmed: Option<Error>,
+    outset: Outset,
 ) -> Result<RowStream, Error> {
     let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;
     let (outline, scanned) = (outline::question(query, &shards), query.clone());
     let open = move |shard| reader(scan::of_query(shard, &scanned));
     let reading = Reading { shards, outline, first_pages: None, open };
-    Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, unconfirmed) })
+    Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, outset) })
 }
 
 /// Passes rows on. If the query has a pick, it picks again from the rows that each shard has picked, because a window may

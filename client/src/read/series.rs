@@ -12,12 +12,14 @@ use std::{cmp::Reverse, collections::BinaryHeap, pin::pin, sync::Arc};
 use bytes::Bytes;
 use quorate_protocol::message::Question;
 use tokio::task::coop::consume_budget;
+use tracing::Instrument;
 
 use super::{
     gather::{Gathering, MANY},
     outlet::{BATCH_BYTES, Items, Join, Outlet},
     outline,
     plan::Shard,
+    prepare::Outset,
     query::Query,
     sweep,
 };
@@ -80,34 +82,25 @@ pub(super) struct Reading<F> {
 pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
     core: &Arc<Core>,
     query: &Query,
-    reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
+    mut reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
     join: J,
-    unconfirmed: Option<Error>,
+    Outset { run, unconfirmed }: Outset,
 ) -> Items<J::Item> {
+    let span = run.span();
+    span.record("shards", reading.shards.len());
+    reading.shards.iter_mut().for_each(|shard| shard.run = run.clone());
     let own = reading.shards.first().and_then(|shard| shard.budget.read_ahead());
     let read_ahead = own.map_or(core.config.read_ahead_bytes, |bytes| bytes.min(BATCH_BYTES));
     let (mut outlet, mut items) = Outlet::new(join, query, read_ahead);
+    items.report_to(run.clone());
     if unconfirmed.is_some() {
         outlet.close();
     }
     let (cancel, abandoned) = (core.cancel.clone(), outlet.abandoned());
     let limit = query.limit;
     let work = async move {
-        let Reading { mut shards, outline, first_pages, mut open } = reading;
-        let sweeping = shards.first().and_then(|it| it.budget.sweeping());
-        let way = if sweeping.is_some() { "sweeps" } else { "merge" };
-        metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
-        let result = if let Some(size) = sweeping {
-            Box::pin(sweep::run(shards, (first_pages, open), (size, limit), &mut outlet)).await
-        } else {
-            if let Some(question) = outline {
-                shards = outline::refine(shards, question).await;
-            }
-            let gathering =
-                shards.first().zip(first_pages).map(|(it, ask)| Gathering::new(it, ask));
-            let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
-            Merge::new(readers.collect(), gathering).run(&mut outlet).await
-        };
+        // The merge ends with this statement, so a read that is late holds nothing while its error waits for the application.
+        let result = run.bound(pin!(read_all(reading, limit, &mut outlet))).await;
         outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
     let work = async move {
@@ -118,6 +111,7 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
             () = work => {}
         }
     };
+    let work = work.instrument(span);
     // A read with a size of its own is one of many in a server. It gains more from staying in one processor's cache than
     // from a second thread.
     match own {
@@ -125,6 +119,27 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
         None => drop(core.tasks.spawn(work)),
     }
     items
+}
+
+/// Reads all shards into an outlet: together, or in sweeps if they are too many.
+async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
+    reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
+    limit: Option<usize>,
+    outlet: &mut Outlet<J>,
+) -> Result<(), Error> {
+    let Reading { mut shards, outline, first_pages, mut open } = reading;
+    let sweeping = shards.first().and_then(|it| it.budget.sweeping());
+    let way = if sweeping.is_some() { "sweeps" } else { "merge" };
+    metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
+    if let Some(size) = sweeping {
+        return Box::pin(sweep::run(shards, (first_pages, open), (size, limit), outlet)).await;
+    }
+    if let Some(question) = outline {
+        shards = outline::refine(shards, question).await;
+    }
+    let gathering = shards.first().zip(first_pages).map(|(it, ask)| Gathering::new(it, ask));
+    let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
+    Merge::new(readers.collect(), gathering).run(outlet).await
 }
 
 /// The shards that will need another page, ordered by the series key at which they need it.

@@ -3,15 +3,18 @@
 //! Invariant: the rows are merged from a quorum of the owners of one epoch, so they include every write that was
 //! acknowledged at quorum before the read began.
 
-use std::{fmt, ops::Range, sync::Arc};
+use std::{fmt, future::pending, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::{boxed, code::Code, consistency::Level, id::ShardId, rows::Rows};
+use tokio_util::sync::ReusableBoxFuture;
 
 use super::{
     owners::budget::Budget,
     plan::Shard,
     query::Query,
+    run::{Run, TimeLimit},
     scan::{Scanned, of_query},
     series::Paging,
 };
@@ -21,10 +24,31 @@ use crate::{core::Core, error::Error};
 const PAGE_BYTES: usize = 8 << 20;
 
 /// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
-pub struct StoredRows(Scanned);
+pub struct StoredRows {
+    shard: ShardId,
+    run: Run,
+    /// The scan between two series.
+    idle: Option<Scanned>,
+    /// Has the scan until a series has arrived. It outlives a cancelled call, which would otherwise use up the retries of
+    /// the owners that it waited for.
+    step: ReusableBoxFuture<'static, Step>,
+}
+
+type Step = (Scanned, Result<Option<(Bytes, Rows)>, Error>);
+
+async fn step(mut scanned: Scanned) -> Step {
+    scanned.owners.ask_ahead();
+    let next = scanned.next().await;
+    (scanned, next)
+}
 
 impl StoredRows {
-    pub(crate) fn new(core: &Arc<Core>, id: ShardId, times: Range<i64>) -> Result<Self, Error> {
+    pub(crate) fn new(
+        core: &Arc<Core>,
+        id: ShardId,
+        times: Range<i64>,
+        time: &TimeLimit,
+    ) -> Result<Self, Error> {
         let map = core.topology.map();
         let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
         let place = core.topology.shards.find(&map, id).ok_or_else(gone)?;
@@ -33,9 +57,12 @@ impl StoredRows {
         // Different shards begin with different owners, so that all nodes share the work.
         let first = (id.0 as usize).checked_rem(owners.len()).unwrap_or(0);
         owners.rotate_left(first);
+        let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
+        let run = time.begin(&query, "stored", Some(PAGE_BYTES));
         let shard = Shard {
             core: Arc::clone(core),
             budget,
+            run: run.clone(),
             id,
             index: map.index,
             owners,
@@ -47,15 +74,15 @@ impl StoredRows {
             is_pinned: false,
             has_equal_copies: false,
         };
-        let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
-        Ok(Self(Scanned::versioned(of_query(shard, &query))))
+        let idle = Some(Scanned::versioned(of_query(shard, &query)));
+        Ok(Self { shard: id, run, idle, step: ReusableBoxFuture::new(pending()) })
     }
 
     /// Lets a sparse series come in pieces with different fields, whose times overlap. They cost only what their values cost.
     #[doc(hidden)]
     #[must_use]
     pub fn in_bundles(self) -> Self {
-        Self(self.0.in_bundles())
+        Self { idle: self.idle.map(Scanned::in_bundles), ..self }
     }
 
     /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. Only a series whose
@@ -65,15 +92,23 @@ impl StoredRows {
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
-        self.0.owners.ask_ahead();
-        self.0.next().await
+        if let Some(scanned) = self.idle.take() {
+            self.step.set(step(scanned));
+        }
+        let stepped = self.run.bound((&mut self.step).map(Ok)).await;
+        let next = stepped.and_then(|(scanned, next)| {
+            self.idle = Some(scanned);
+            next
+        });
+        if !matches!(next, Ok(Some(_))) {
+            self.run.end(next.as_ref().err());
+        }
+        next
     }
 }
 
 impl fmt::Debug for StoredRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredRows")
-            .field("shard", &self.0.owners.shard().id)
-            .finish_non_exhaustive()
+        f.debug_struct("StoredRows").field("shard", &self.shard).finish_non_exhaustive()
     }
 }

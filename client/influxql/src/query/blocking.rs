@@ -55,6 +55,11 @@ impl Query {
         Self { query: self.query.level(level), ..self }
     }
 
+    /// Limits the whole run of the query; see [`crate::Query::timeout`].
+    pub fn timeout(self, timeout: std::time::Duration) -> Self {
+        Self { query: self.query.timeout(timeout), ..self }
+    }
+
     /// Returns the rows as an iterator, which holds only a part of a large answer at a time. All errors come through it.
     pub fn fetch<T: FromRow + Send>(self) -> Iter<RowStream<T>> {
         self.client.block_on_stream(self.query.fetch())

@@ -11,6 +11,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use quorate_protocol::{id::NodeId, message::Request};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::{Instrument, field::display};
 
 use super::{
     budget::Budget,
@@ -22,6 +23,7 @@ use crate::{
     read::{
         gather::Section,
         plan::{OtherOwners, Shard},
+        run::Run,
     },
 };
 
@@ -128,6 +130,7 @@ enum State<E> {
 pub(in crate::read) struct Pages<R: Paged> {
     core: Arc<Core>,
     budget: Budget,
+    run: Run,
     request: Arc<R>,
     /// The page to ask for next, with the sizes of the page before.
     page: Page,
@@ -168,6 +171,7 @@ impl<R: Paged> Pages<R> {
         Self {
             core: Arc::clone(&shard.core),
             budget: shard.budget.clone(),
+            run: shard.run.clone(),
             request,
             page,
             others: shard.without(node),
@@ -277,8 +281,12 @@ impl<R: Paged> Pages<R> {
         let (request, page) = (Arc::clone(&self.request), self.page.clone());
         let (node, others, grace) = (page.node, self.others.clone(), self.grace);
         let (sender, parts) = mpsc::unbounded_channel();
-        let task = self.core.tasks.spawn(async move {
+        let (run, span, shard) = (self.run.clone(), self.run.page_span(node), page.shard);
+        let outer = span.record("shard", display(shard)).clone();
+        let work = async move {
             let _permit = budget.permit().await;
+            let _wait =
+                run.wait(|| format!("node {} to answer for shard {shard}", core.name_of(node)));
             let stalled = async {
                 if !grace.is_zero() {
                     tokio::time::sleep(grace).await;
@@ -286,13 +294,15 @@ impl<R: Paged> Pages<R> {
                 core.stalled(node, || others.suffice(&core)).await;
             };
             // The page gives up by itself, because the reader may be waiting for another shard that needs its permit.
-            let last = tokio::select! {
+            let last: Arrival<R::Entry> = tokio::select! {
                 biased;
                 () = stalled => Err(OwnerFailure::stalled(&core, node)),
                 last = fetch(&core, &*request, page, &sender) => last,
             };
+            span.record("outcome", last.as_ref().map_or_else(|why| why.code.name(), |_| "ok"));
             let _ = sender.send(last);
-        });
+        };
+        let task = self.core.tasks.spawn(work.instrument(outer));
         Fetch { parts, _task: AbortOnDropHandle::new(task) }
     }
 

@@ -1,0 +1,238 @@
+//! The methods of [`Client`] that read. Each hands its work to `read` or `subscribe`.
+//!
+//! Invariant: the settings of a clone apply to its own reads, and to those of no other handle.
+
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+
+use quorate_protocol::{aggregate::Windows, boxed};
+
+use super::Client;
+use crate::{
+    admin::DeleteQuery,
+    error::Error,
+    read::{
+        self, Affected, FromRow, Grid, Grouping, Listed, NameStream, Query, ReducedStream,
+        RowStream, TypedStream, WindowStream, run::TimeLimit,
+    },
+    subscribe::{self, SubscribeOptions, Subscription},
+};
+
+/// # Reading
+impl Client {
+    /// Reads rows, as columns for each series. [`Query::builder`] creates a query, and [`Self::query_as`] returns
+    /// single rows instead.
+    ///
+    /// At quorum and all, the result includes every write that was acknowledged at quorum before this call. Without a
+    /// majority of the voting nodes, such a read fails unless all its times lie in shard groups that the client knows.
+    ///
+    /// # Errors
+    /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
+    /// node does not exist. Failures to read come through the stream.
+    #[boxed]
+    pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
+        read::query(&self.core, &query, self.read_bytes, &self.keys, &self.read_time).await
+    }
+
+    /// Like [`Self::query`], but each value has its own version, so one time may have several rows.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. The query may select only by measurement, tags, fields and times.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn query_versions(&self, query: Query) -> Result<RowStream, Error> {
+        read::query_versions(&self.core, &query, &self.read_time).await
+    }
+
+    /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
+    /// measurement is read. With [`Row`](read::Row) as the type, tags and fields are looked up by name instead.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
+    pub async fn query_as<T: FromRow>(&self, mut query: Query) -> Result<TypedStream<T>, Error> {
+        let measurement = T::MEASUREMENT.map(|name| bytes::Bytes::from_static(name.as_bytes()));
+        query.measurement = query.measurement.or(measurement);
+        let newest_first = query.newest_first;
+        Ok(TypedStream::new(self.query(query).await?, newest_first))
+    }
+
+    /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
+    /// zero gives one window over all times. The time of a window is its start, even if the query begins within it.
+    ///
+    /// # Errors
+    /// As [`Self::aggregate_by`].
+    #[boxed]
+    pub async fn aggregate_every(
+        &self,
+        query: Query,
+        every: Duration,
+    ) -> Result<WindowStream, Error> {
+        self.aggregate(query, u64::try_from(every.as_nanos()).unwrap_or(u64::MAX)).await
+    }
+
+    /// Like [`Self::aggregate_every`], with the length of a window in nanoseconds.
+    ///
+    /// # Errors
+    /// As [`Self::aggregate_by`].
+    #[boxed]
+    pub async fn aggregate(&self, query: Query, every: u64) -> Result<WindowStream, Error> {
+        self.aggregate_by(query, Windows::new(every).into()).await
+    }
+
+    /// Aggregates the rows of a query over the windows of a grid, which may have an offset and a time zone.
+    ///
+    /// The nodes compute the windows. At quorum and all, this client merges the rows of a series itself if the owners
+    /// differ in it.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
+    #[boxed]
+    pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
+        read::aggregate(&self.core, &query, grid, self.read_bytes, &self.keys, &self.read_time)
+            .await
+    }
+
+    /// Aggregates the rows of a query by group of series and by window. For many series this costs far less than
+    /// [`Self::aggregate_by`], but the caller has to merge the shares of different shards and series.
+    ///
+    /// The nodes answer in tables. What the owners cannot answer that way, or differ in, comes by series: as the rows of the
+    /// query's pick, which must then have the same windows, or else as windows. With a pick, only the selected values of
+    /// a table have a meaning. The limits of the query are ignored.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
+    #[boxed]
+    pub async fn reduce(&self, query: Query, grouping: Grouping) -> Result<ReducedStream, Error> {
+        read::reduce(&self.core, query, grouping, self.read_bytes, &self.read_time).await
+    }
+
+    /// Lists the keys of the series that a query selects. This is [`Self::list`] with [`Listed::Series`].
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    #[boxed]
+    pub async fn series(&self, query: Query) -> Result<NameStream, Error> {
+        self.list(query, Listed::Series).await
+    }
+
+    /// Lists the keys, measurements, tag keys or tag values of the series that a query selects.
+    ///
+    /// The nodes answer from their index and read no values. So a series counts if it has rows in a shard group that
+    /// overlaps the query's times, and if its tags do not rule it out. Fields play no part. The limit counts names.
+    ///
+    /// # Errors
+    /// As [`Self::aggregate_by`].
+    #[boxed]
+    pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
+        read::list(&self.core, &query, &listed, self.read_bytes, &self.keys, &self.read_time).await
+    }
+
+    /// Returns a clone whose reads each have `timeout` for their whole run, from the call until their last results have
+    /// arrived. That includes the time for which a read waits for the application to take earlier results. It covers
+    /// queries, aggregates, lists, previews of deletions, stored rows and InfluxQL, but no subscriptions.
+    ///
+    /// A read that is late stops, also on the nodes. The call or the stream then fails with
+    /// [`Code::DeadlineExceeded`](crate::error::Code::DeadlineExceeded), and the error says what the read was waiting for.
+    /// Results that came before the error are right, but they are not all.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let impatient = client.with_read_timeout(std::time::Duration::from_secs(2));
+    /// let rows = impatient.query(quorate_client::Query::all("metrics")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_read_timeout(&self, timeout: Duration) -> Self {
+        Self { read_time: TimeLimit::Each(timeout), ..self.clone() }
+    }
+
+    /// The time that [`Self::with_read_timeout`] has given each read, if any.
+    #[must_use]
+    pub const fn read_timeout(&self) -> Option<Duration> {
+        match &self.read_time {
+            TimeLimit::Each(timeout) => Some(*timeout),
+            TimeLimit::None | TimeLimit::Shared(_) => None,
+        }
+    }
+
+    /// Returns a clone whose reads are the steps of one query, and share its deadline.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_deadline(&self, deadline: read::Deadline) -> Self {
+        Self { read_time: TimeLimit::Shared(deadline), ..self.clone() }
+    }
+
+    /// Returns a clone whose queries, aggregates and lists each keep all their buffers within `bytes`, in place of
+    /// [`query_bytes`](crate::config::ClientConfig::query_bytes) and
+    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). [`Self::read_bytes`] tells which sizes make sense.
+    ///
+    /// A long series then always comes in pieces, and rows have no versions. A read takes more than `bytes` only if a single
+    /// row or window is larger than its share, or if a node speaks a protocol before 1.4 and so sends pieces of 1 MiB.
+    #[must_use]
+    pub fn with_read_bytes(&self, bytes: usize) -> Self {
+        Self { read_bytes: Some(bytes), ..self.clone() }
+    }
+
+    /// Returns a clone whose queries and aggregates read only the series with these canonical keys, which may be of many
+    /// measurements. The keys must ascend, and count towards the size of a query. An empty list stands for all series.
+    /// Rows of listed series have no versions.
+    #[must_use]
+    pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
+        let keys = read::Keys { series, names_after: self.keys.names_after.clone() };
+        Self { keys: Arc::new(keys), ..self.clone() }
+    }
+
+    /// Returns a clone whose lists have only the names that sort after these bytes.
+    #[must_use]
+    pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
+        let keys = read::Keys { series: self.keys.series.clone(), names_after: Some(after) };
+        Self { keys: Arc::new(keys), ..self.clone() }
+    }
+
+    /// The sizes for [`Self::with_read_bytes`] that suit a query: from the least that it can keep to, to the size above
+    /// which it gets no faster. The least is 48 KiB for each replica that is read, or about 4 MiB and 256 bytes for each if
+    /// there are more than 128. Such a read visits its shards a few at a time.
+    #[must_use]
+    pub fn read_bytes(&self, query: &Query) -> RangeInclusive<usize> {
+        read::useful_bytes(&self.core, query)
+    }
+
+    /// The dry run of [`Admin::delete`](crate::admin::Admin::delete): counts the series and values that it would remove now, for each policy and
+    /// measurement that has any. This reads at quorum, and needs only the role `read`.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. [`Code::Invalid`](crate::error::Code::Invalid) if the query tests a field or has no times.
+    #[boxed]
+    pub async fn preview_delete(&self, query: &DeleteQuery) -> Result<Vec<Affected>, Error> {
+        read::preview_delete(&self.core, query, &self.read_time).await
+    }
+
+    /// Follows the writes to a policy; `None` is the database's default policy. From now on, every batch that an owner
+    /// has synced arrives at least once, or a gap is reported. See [`subscribe`].
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have
+    /// too many followers (`Busy`), or if no owner of a shard is up (`Unavailable`).
+    #[boxed]
+    pub async fn subscribe(
+        &self,
+        database: &str,
+        policy: Option<&str>,
+    ) -> Result<Subscription, Error> {
+        self.subscribe_with(database, policy, SubscribeOptions::default()).await
+    }
+
+    /// Like [`Self::subscribe`], with a filter or other limits.
+    ///
+    /// # Errors
+    /// As [`Self::subscribe`].
+    #[boxed]
+    pub async fn subscribe_with(
+        &self,
+        database: &str,
+        policy: Option<&str>,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, Error> {
+        subscribe::Group::new(self, options).subscribe(database, policy).await
+    }
+}

@@ -1,0 +1,243 @@
+//! Keeps the deadline and the span of one read.
+//!
+//! Invariants: a read without a deadline, whose span is disabled, allocates nothing here and reads no clock. All reads that
+//! share a deadline fail with the same text, which names the oldest wait.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_core::future::BoxFuture;
+use quorate_protocol::{code::Code, id::NodeId};
+use tokio::time::{Instant, sleep_until};
+use tracing::{Level, Span, field::Empty};
+
+use super::query::Query;
+use crate::{config::deadline_in, error::Error};
+
+/// What a read waits for while it brings the map up to date.
+pub(crate) const CONNECTION: &str = "a connection to the cluster";
+pub(crate) const CONFIRMATION: &str = "a majority of the voting nodes to confirm the cluster map";
+
+/// How long the reads of a client may take.
+#[derive(Clone, Default)]
+pub(crate) enum TimeLimit {
+    #[default]
+    None,
+    /// Each read has this long.
+    Each(Duration),
+    /// The reads are steps of one query.
+    Shared(Deadline),
+}
+
+impl TimeLimit {
+    /// The limit for the steps of one query that begins now.
+    pub(super) fn shared(&self) -> Self {
+        self.deadline().map_or(Self::None, Self::Shared)
+    }
+
+    /// Notes what the query that shares this limit waits for.
+    pub(crate) fn wait(&self, what: &str) -> Option<Wait> {
+        let Self::Shared(deadline) = self else { return None };
+        Some(deadline.wait(what.to_owned()))
+    }
+
+    fn deadline(&self) -> Option<Deadline> {
+        match self {
+            Self::None => None,
+            Self::Each(timeout) => Some(Deadline::after(*timeout)),
+            Self::Shared(deadline) => Some(deadline.clone()),
+        }
+    }
+
+    /// Begins a read. A read with a size of its own is one of many steps of a query, so its span has a lower level.
+    pub(super) fn begin(&self, query: &Query, kind: &'static str, bytes: Option<usize>) -> Run {
+        macro_rules! read_span {
+            ($level:expr) => {
+                tracing::span!(
+                    $level,
+                    "read",
+                    db = query.database.as_str(),
+                    kind,
+                    level = query.level.name(),
+                    shards = Empty,
+                    outcome = Empty,
+                    duration_us = Empty
+                )
+            };
+        }
+        let span = if bytes.is_some() { read_span!(Level::DEBUG) } else { read_span!(Level::INFO) };
+        Run::new(span, self.deadline())
+    }
+
+    /// Begins work that has no span of its own.
+    pub(super) fn begin_quietly(&self) -> Run {
+        Run::new(Span::none(), self.deadline())
+    }
+}
+
+/// The end of the time of a query, and what the query is waiting for. Clones share both.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Deadline(Arc<Timed>);
+
+#[derive(Debug)]
+struct Timed {
+    timeout: Duration,
+    at: Instant,
+    waits: Mutex<Waits>,
+    /// Set by the first read that fails, because its waits end with it.
+    reason: OnceLock<String>,
+}
+
+#[derive(Debug, Default)]
+struct Waits {
+    begun: u64,
+    /// What is waited for and since when, oldest first.
+    open: BTreeMap<u64, (String, Instant)>,
+}
+
+/// A wait that a deadline knows of, until this is dropped.
+pub(crate) struct Wait(Deadline, u64);
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        self.0.waits().open.remove(&self.1);
+    }
+}
+
+impl Deadline {
+    /// The deadline of a query that begins now.
+    #[must_use]
+    pub fn after(timeout: Duration) -> Self {
+        let at = deadline_in(timeout);
+        Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), reason: OnceLock::new() }))
+    }
+
+    /// Returns the error of the query when its time is over.
+    pub fn passed(self) -> BoxFuture<'static, Error> {
+        Box::pin(async move {
+            if Instant::now() < self.0.at {
+                sleep_until(self.0.at).await;
+            }
+            let reason = self.0.reason.get_or_init(|| self.explain()).clone();
+            Error::refused(Code::DeadlineExceeded, reason)
+        })
+    }
+
+    fn explain(&self) -> String {
+        let late = format!("the query has not ended within its timeout of {:?}", self.0.timeout);
+        let oldest = self.waits().open.values().next().cloned();
+        match oldest {
+            Some((what, since)) => {
+                format!("{late}; it had waited {} ms for {what}", since.elapsed().as_millis())
+            }
+            None => format!(
+                "{late}; no read was waiting for a node, so it was waiting for the application to take its \
+                 results, or was doing other work"
+            ),
+        }
+    }
+
+    fn waits(&self) -> MutexGuard<'_, Waits> {
+        self.0.waits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait(&self, what: String) -> Wait {
+        let mut waits = self.waits();
+        waits.begun += 1;
+        let number = waits.begun;
+        waits.open.insert(number, (what, Instant::now()));
+        Wait(self.clone(), number)
+    }
+}
+
+/// One read, from the call to the end of its stream. Everything that works for the read has a clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Run(Option<Arc<Running>>);
+
+#[derive(Debug)]
+struct Running {
+    span: Span,
+    deadline: Option<Deadline>,
+    began: Instant,
+    has_ended: AtomicBool,
+}
+
+impl Running {
+    fn end(&self, outcome: &'static str) {
+        if !self.has_ended.swap(true, Relaxed) {
+            let took = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+            self.span.record("outcome", outcome).record("duration_us", took);
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.end("dropped");
+    }
+}
+
+impl Run {
+    fn new(span: Span, deadline: Option<Deadline>) -> Self {
+        if span.is_disabled() && deadline.is_none() {
+            return Self(None);
+        }
+        let (began, has_ended) = (Instant::now(), AtomicBool::new(false));
+        Self(Some(Arc::new(Running { span, deadline, began, has_ended })))
+    }
+
+    fn deadline(&self) -> Option<&Deadline> {
+        self.0.as_ref()?.deadline.as_ref()
+    }
+
+    pub(super) fn span(&self) -> Span {
+        self.0.as_ref().map_or_else(Span::none, |running| running.span.clone())
+    }
+
+    /// The span of one request to a node. Its caller records `shard` or `shards`, and `outcome`.
+    pub(super) fn page_span(&self, node: NodeId) -> Span {
+        match &self.0 {
+            Some(running) if !running.span.is_disabled() => tracing::debug_span!(
+                parent: &running.span,
+                "page",
+                owner = %node,
+                shard = Empty,
+                shards = Empty,
+                outcome = Empty
+            ),
+            _ => Span::none(),
+        }
+    }
+
+    /// Notes what the read waits for. The text is made only if there is a deadline.
+    pub(super) fn wait(&self, what: impl FnOnce() -> String) -> Option<Wait> {
+        self.deadline().map(|deadline| deadline.wait(what()))
+    }
+
+    /// Awaits `work` until the deadline.
+    pub(super) async fn bound<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>> + Unpin,
+    ) -> Result<T, Error> {
+        let Some(deadline) = self.deadline() else { return work.await };
+        tokio::select! {
+            biased;
+            late = deadline.clone().passed() => Err(late),
+            result = work => result,
+        }
+    }
+
+    /// Records how the read has ended.
+    pub(super) fn end(&self, error: Option<&Error>) {
+        if let Some(running) = &self.0 {
+            running.end(error.map_or("ok", |error| error.code().name()));
+        }
+    }
+}
