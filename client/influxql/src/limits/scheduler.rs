@@ -22,9 +22,9 @@ use std::{
 use futures_util::{Stream, StreamExt, stream};
 use tokio::{
     runtime::Handle,
-    sync::Semaphore,
+    sync::{Semaphore, oneshot},
     task::JoinSet,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep},
 };
 
 use super::lock;
@@ -123,13 +123,15 @@ impl Scheduler {
                 return item;
             }
             (*lock(awaited), lease.keeper) = (Limit::Running, JoinSet::new());
-            let place = Arc::clone(&self.0.places).acquire_owned().await;
-            let end = Instant::now() + LEASE;
-            (*lock(awaited), lease.end) = (Limit::Time, end);
+            // The keeper also waits for the place, because a reader that cancels this call may not poll again for long.
+            let (places, (granted, grant)) = (Arc::clone(&self.0.places), oneshot::channel());
             lease.keeper.spawn(async move {
-                sleep_until(end).await;
-                drop(place);
+                let _place = places.acquire_owned().await;
+                let _ = granted.send(());
+                sleep(LEASE).await;
             });
+            let _ = grant.await;
+            (*lock(awaited), lease.end) = (Limit::Time, Instant::now() + LEASE);
         }
     }
 }
@@ -138,9 +140,24 @@ impl Scheduler {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-    use tokio::task::yield_now;
+    use futures_util::FutureExt;
+    use tokio::{task::yield_now, time::timeout};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_query_that_is_no_longer_polled_while_it_waits_for_a_place_does_not_keep_it() {
+        let (scheduler, awaited) = (Scheduler::new(1), Mutex::new(Limit::Time));
+        let [mut first, mut second, mut third] = [(); 3].map(|()| Lease::new());
+        let (mut items, mut unread) = (stream::repeat(()), stream::repeat(()));
+        sleep(YOUNG).await;
+        assert!(scheduler.next(&mut items, &mut first, &awaited).await.is_some());
+        let mut cancelled = pin!(scheduler.next(&mut unread, &mut second, &awaited));
+        assert!(cancelled.as_mut().now_or_never().is_none());
+        let next = timeout(3 * LEASE, scheduler.next(&mut items, &mut third, &awaited)).await;
+        assert_eq!(next, Ok(Some(())));
+        assert!(cancelled.await.is_some());
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn queries_leave_a_thread_free_and_one_that_waits_holds_up_no_other() {
