@@ -92,6 +92,7 @@ mod library {
     mod loader;
     mod long_pause;
     mod metrics;
+    mod serialized;
     mod slow_links;
     mod spool;
     mod translation;

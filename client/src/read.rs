@@ -62,6 +62,7 @@ mod rows;
 pub(crate) mod run;
 mod scan;
 mod select;
+mod serialize;
 mod series;
 mod stored;
 mod sweep;
@@ -83,8 +84,6 @@ pub use quorate_protocol::{
     select::{Comparison, Condition, FieldCells, Grid, Grouping, Listed, Pick, Selector, Table},
 };
 
-#[doc(hidden)]
-pub use self::run::Deadline;
 pub use self::{
     aggregate::{SeriesWindows, WindowStream},
     from_row::FromRow,
@@ -101,6 +100,8 @@ pub use self::{
 };
 use self::{owners::budget::Budget, prepare::prepared, query::compile, run::TimeLimit};
 pub(crate) use self::{preview::preview_delete, reduce::reduce};
+#[doc(hidden)]
+pub use self::{run::Deadline, serialize::PlainValue};
 use crate::{
     core::Core,
     error::{Error, QueryError},

@@ -76,6 +76,7 @@ mod result;
 mod rights;
 mod running;
 mod schedule;
+mod serialize;
 mod series_filter;
 mod show;
 pub mod source;

@@ -31,6 +31,8 @@ struct SeriesRows {
 ///
 /// A row keeps the other rows of its series and shard group in memory. To keep only a few rows of a large result, copy
 /// their values, for example into a [`FromRow`](trait@crate::FromRow) type.
+///
+/// A row implements [`Serialize`](#impl-Serialize-for-Row), so that a web service can pass it on.
 #[derive(Clone)]
 pub struct Row {
     series: Arc<SeriesRows>,
@@ -177,6 +179,14 @@ impl Row {
         columns.filter_map(|column| {
             Some((String::from_utf8_lossy(&column.name), column.get(self.index)?))
         })
+    }
+
+    /// The names of the columns that are null in this row of an answer of InfluxQL. Other rows have none.
+    pub(super) fn nulls(&self) -> impl Iterator<Item = Cow<'_, str>> {
+        let columns = self.series.rows.columns.iter();
+        let nulls =
+            columns.filter(|column| self.series.is_mixed && column.get(self.index).is_none());
+        nulls.map(|column| String::from_utf8_lossy(&column.name))
     }
 
     /// The value of a field, if this row has that field.

@@ -1,0 +1,102 @@
+//! Rows, chunks and errors become JSON in their documented form.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use quorate_client::{
+    Query,
+    read::{Column, Row, Rows},
+    write::LineOptions,
+};
+use quorate_influxql::{Bound, Context, Engine, InfluxQl, Limits, format::write_time, parse};
+use quorate_protocol::{
+    batch::{Presence, Values},
+    id::FieldId,
+};
+use quorate_tests::harness::{
+    cluster::Cluster, dice::Dice, limit::simulated, observe::create_database,
+};
+use serde_json::{json, to_string, to_value};
+
+#[test]
+fn rows_chunks_and_errors_have_their_documented_form() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 9_101).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let text = "cpu,host=a\\ b usage=12.5,least=-9223372036854775807i,most=18446744073709551615u,on=t,state=\"idle\" \
+                    1600000020500000000\ncpu,host=a\\ b usage=1 1600000140000000000\n";
+        let written = client.write_lines("db", text, &LineOptions::default()).await.unwrap();
+        assert!(written.rejected.is_empty(), "{:?}", written.rejected);
+
+        let rows = client.query_as::<Row>(Query::all("db")).await.unwrap();
+        let rows: Vec<Row> = rows.try_collect().await.unwrap();
+        let expected = concat!(
+            r#"[{"measurement":"cpu","time":"2020-09-13T12:27:00.5Z","tags":{"host":"a b"},"fields":"#,
+            r#"{"least":-9223372036854775807,"most":18446744073709551615,"on":true,"state":"idle","usage":12.5}},"#,
+            r#"{"measurement":"cpu","time":"2020-09-13T12:29:00Z","tags":{"host":"a b"},"fields":{"usage":1.0}}]"#,
+        );
+        assert_eq!(to_string(&rows).unwrap(), expected);
+
+        let text = "SELECT mean(usage) FROM cpu WHERE time >= '2020-09-13T12:27:00Z' AND time < '2020-09-13T12:29:00Z' \
+                    GROUP BY time(1m), host";
+        let rows = client.influxql("db", text).fetch_all::<Row>().await.unwrap();
+        let expected = json!([
+            {"measurement": "cpu", "time": "2020-09-13T12:27:00Z", "tags": {"host": "a b"}, "fields": {"mean": 12.5}},
+            {"measurement": "cpu", "time": "2020-09-13T12:28:00Z", "tags": {"host": "a b"}, "fields": {"mean": null}},
+        ]);
+        assert_eq!(to_value(&rows).unwrap(), expected);
+
+        let statements = parse(&format!("{text} tz('Europe/Berlin')"), &Bound::default()).unwrap();
+        let context = Context { database: Some("db".into()), ..Context::default() };
+        let answer = Engine::new(client.clone(), Limits::default()).run(&statements[0], &context);
+        let chunks: Vec<_> = answer.try_collect().await.unwrap();
+        let expected = json!([{
+            "name": "cpu",
+            "tags": {"host": "a b"},
+            "columns": ["time", "mean"],
+            "values": [["2020-09-13T14:27:00+02:00", 12.5], ["2020-09-13T14:28:00+02:00", null]],
+            "continues": false,
+        }]);
+        assert_eq!(to_value(&chunks).unwrap(), expected);
+
+        let error = client.query(Query::all("")).await.unwrap_err();
+        let expected = json!({"code": "Invalid", "message": error.to_string(), "retryable": false});
+        assert_eq!(to_value(&error).unwrap(), expected);
+        let error = client.influxql("db", "SELECT").execute().await.unwrap_err();
+        let expected = json!({"code": "Invalid", "message": error.to_string(), "retryable": false});
+        assert_eq!(to_value(&error).unwrap(), expected);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn every_time_and_value_can_be_serialised() {
+    let dice = Dice::new(9_102);
+    // The last two lie on both sides of the end of a leap day.
+    let edges = [i64::MIN, -1, 0, i64::MAX, 951_868_799_999_999_999, 951_868_800_000_000_000];
+    let random = (0..1_000).map(|_| dice.below(u64::MAX) as i64);
+    let times = Vec::from_iter(edges.into_iter().chain(random));
+    let rows = Rows { times, versions: Vec::new(), columns: Vec::new() };
+    for row in Row::split(Bytes::from_static(b"m"), rows) {
+        let mut expected = Vec::new();
+        write_time(&mut expected, row.time(), None);
+        assert_eq!(to_value(&row).unwrap()["time"], String::from_utf8(expected).unwrap());
+    }
+
+    let column = |name: &'static str, values| Column {
+        field: FieldId(0),
+        name: Bytes::from(name),
+        present: Presence::all(1),
+        values,
+    };
+    let columns = vec![
+        column("nan", Values::Float(vec![f64::NAN])),
+        column("infinite", Values::Float(vec![f64::NEG_INFINITY])),
+        column("twice", Values::String(vec![Bytes::from_static(b"a\xff")])),
+        column("twice", Values::Integer(vec![1])),
+    ];
+    let rows = Rows { times: vec![0], versions: Vec::new(), columns };
+    let row = Row::split(Bytes::from_static(b"m"), rows).next().unwrap();
+    let expected = json!({"infinite": null, "nan": null, "twice": "a\u{fffd}"});
+    assert_eq!(to_value(&row).unwrap()["fields"], expected);
+}
