@@ -108,6 +108,9 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// [`Error::Refused`] with the code of the refusal, or with the code of the last failure if there was no leader
     /// within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn change_metadata(self, change: Change) -> Result<Outcome, Error> {
         let deadline = Instant::now() + self.core.config.meta_timeout;

@@ -84,6 +84,9 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Setup`] if a variable is missing or wrong; otherwise as [`ClientBuilder::connect`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call drops the unfinished client.
     #[boxed]
     pub async fn from_env() -> Result<Self, Error> {
         ClientBuilder::from_env()?.connect().await
@@ -93,6 +96,9 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Unreachable`] after `timeout`, with the seeds and a reason.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
     #[boxed]
     pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
         let _wait = self.read_time.wait(CONNECTION);
@@ -118,6 +124,9 @@ impl Client {
     /// Returns true only if nothing was given up: every copy was stored, hinted or marked for repair, no point of a
     /// writer failed during this call, and none failed earlier after its [`Pending`](crate::writer::Pending) was
     /// dropped. Points in a spool are not given up: the next writer that opens its directory sends them.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the writers stay closed, and the client may be closed. Call it again to finish closing.
     #[boxed]
     pub async fn close(&self) -> bool {
         let deadline = deadline_in(self.core.config.close_timeout);
@@ -153,12 +162,14 @@ impl Client {
         &self.core.config.write
     }
 
-    /// Writes a batch, and waits until every shard that it touches has reached the consistency level. Dropping the
-    /// future does not stop the parts that were already sent.
+    /// Writes a batch, and waits until every shard that it touches has reached the consistency level.
     ///
     /// # Errors
     /// [`WriteError`] names the rows that did not reach the level, and says whether they can still be stored.
     /// [`Self::resend`] sends them again. Rows beyond retention are not an error: the receipt reports them.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
     #[boxed]
     pub async fn write(
         &self,
@@ -173,6 +184,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::write`]. Rows for which there is no room fail with [`Code::Busy`](crate::error::Code::Busy).
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
     #[boxed]
     pub async fn try_write(
         &self,
@@ -191,6 +205,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::write`]. The error has the batch of the valid lines, so that its rows can be sent again.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
     pub async fn write_lines(
         &self,
         database: &str,
@@ -207,6 +224,9 @@ impl Client {
     /// Rows whose shard has just been replaced fail with a code that allows another attempt. So do all rows of a part of
     /// which a deletion covers some; [`Self::resend`] then names the covered rows. A series beyond the limit or a time too
     /// far in the future fails its whole part too, and [`Self::resend`] then stores the other rows.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
     #[boxed]
     pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
         write::send(&self.core, database, batch, options).await
@@ -219,6 +239,9 @@ impl Client {
     /// As [`Self::write`]. Rows that were refused permanently are refused again while the cause lasts, and always if
     /// another row of their series and time was not refused.
     /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, all, some or none of the rows may be stored. What was sent is finished in the background.
     #[boxed]
     pub async fn resend(
         &self,
@@ -239,6 +262,9 @@ impl Client {
     /// [`NotConverged`] at once if a copy will not arrive by itself: its hint was quarantined, was discarded or has
     /// expired, or the copy was only marked for repair, refused or given up. Otherwise after `timeout`, with the last
     /// known state. [`Lacking::pending`](crate::error::Lacking::pending) tells the two cases apart.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
     #[boxed]
     pub async fn converged(
         &self,
@@ -249,6 +275,9 @@ impl Client {
     }
 
     /// Waits until the background work of earlier writes has ended. Returns false if that takes longer than `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
     #[boxed]
     pub async fn settle(&self, timeout: Duration) -> bool {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
@@ -376,6 +405,9 @@ impl Client {
     /// # Errors
     /// [`Code::Unavailable`](crate::error::Code::Unavailable) if no majority of the voting nodes confirms a map within
     /// about `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
         let _wait = self.read_time.wait(CONFIRMATION);

@@ -140,6 +140,9 @@ impl Recorder {
     ///
     /// # Errors
     /// The error of one lost point, if any point of the report was lost. The other points are still written.
+    ///
+    /// # Cancel safety
+    /// Cancelling the call loses the result, but the points of the report are still written.
     #[boxed]
     pub async fn report(&self, writer: &Writer) -> Result<(), PushError> {
         self.push_report(writer).await

@@ -204,6 +204,9 @@ impl Group {
     ///
     /// # Errors
     /// As [`Client::subscribe`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call ends the subscription.
     #[boxed]
     pub async fn subscribe(
         &self,
@@ -216,6 +219,9 @@ impl Group {
 
 /// A running subscription, which is a [`Stream`] of events. Dropping it unsubscribes at once. It keeps its client
 /// alive, and ends when [`Client::close`](crate::Client::close) is called.
+///
+/// # Cancel safety
+/// Cancel safe. No event is lost or repeated if a wait for it is cancelled.
 #[derive(Debug)]
 pub struct Subscription {
     shared: Arc<Shared>,
@@ -224,12 +230,14 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for the next event. Returns `None` after the client was closed, or after an error. This method is cancel
-    /// safe.
+    /// Waits for the next event. Returns `None` after the client was closed, or after an error.
     ///
     /// # Errors
     /// [`Error::Refused`] with [`Code::DatabaseNotFound`] or [`Code::PolicyNotFound`] if the database or policy was
     /// dropped, or with a code such as [`Code::Unauthorised`] if all owners of a shard refuse permanently.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -269,6 +277,9 @@ impl Subscription {
     /// # Errors
     /// [`Code::DeadlineExceeded`] after `timeout`, [`Code::Unavailable`] if no owner of a shard answers, and otherwise as
     /// [`Self::next`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
     #[inline(never)]
     pub fn catch_up(
         &self,

@@ -120,6 +120,9 @@ pub enum Pushed {
 }
 
 /// A future for the result of a pushed point. Dropping it does not cancel the write.
+///
+/// # Cancel safety
+/// Cancel safe. If a wait for `&mut pending` is cancelled, a later one gets the result.
 #[derive(Debug)]
 #[must_use = "await this to learn the result of the push"]
 pub struct Pending(oneshot::Receiver<Result<Pushed, PushError>>);
@@ -209,11 +212,14 @@ impl Writers {
 
 impl Writer {
     /// Queues a point, or a value that converts into one, and returns a [`Pending`] for its result. Waits only if the
-    /// memory budget is full. If this future is dropped during that wait, the point is not written.
+    /// memory budget is full.
     ///
     /// # Errors
     /// [`Code::Invalid`] if the value is not a valid point. [`Code::Busy`] if the budget stays full for the write
     /// `timeout`. [`Code::ShuttingDown`] after [`Self::close`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. If the call is cancelled, the point is not written.
     pub async fn push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
         let point = &*self.point(value)?;
         let begun = Instant::now();
@@ -245,6 +251,9 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Self::push`], or the reason why the point did not reach its consistency level.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the point may still be written. To know which, call [`Self::push`] and keep its [`Pending`].
     pub async fn write<Via>(&self, value: &impl Writable<Via>) -> Result<Pushed, PushError> {
         self.push(value).await?.await
     }
@@ -266,6 +275,9 @@ impl Writer {
     }
 
     /// Sends all queued points, and waits until every point pushed so far has a result.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait, and the points are still sent.
     #[boxed]
     pub async fn flush(&self) {
         let ends = self.shared.lock().ends();

@@ -5,6 +5,8 @@
 
 mod attributes;
 mod boxed;
+#[cfg(test)]
+mod cancel_safety;
 mod from_row;
 mod input;
 mod to_point;

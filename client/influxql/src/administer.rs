@@ -26,6 +26,9 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::loss`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn loss_of(
         &self,

@@ -193,6 +193,9 @@ impl Engine {
     ///
     /// # Errors
     /// [`Error::Statement`] if a text is invalid or too large, and [`Error::Limit`] if other queries keep the memory.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn parse(
         &self,
@@ -207,6 +210,9 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::parse`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn parse_commands(
         &self,
@@ -329,6 +335,9 @@ impl Engine {
     ///
     /// # Errors
     /// The statement is a deletion that would be refused, or the cluster cannot say what it has.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn loss(
         &self,

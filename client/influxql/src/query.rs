@@ -125,6 +125,10 @@ impl Query {
     /// # Errors
     /// [`Error::Statement`] if the text is invalid or a parameter has no value, [`Error::Row`] if a row does not fit `T`,
     /// and any other [`Error`] of a statement.
+    ///
+    /// # Cancel safety
+    /// Cancelling the call ends the query, and loses the rows so far. A statement that changes something may have taken effect
+    /// in whole or in part, and later statements do not run.
     pub async fn fetch_all<T: FromRow>(self) -> Result<Vec<T>, Error> {
         self.fetch().try_collect().await
     }
@@ -133,6 +137,10 @@ impl Query {
     ///
     /// # Errors
     /// As [`Self::fetch_all`].
+    ///
+    /// # Cancel safety
+    /// Cancelling the call ends the query, and loses the rows so far. A statement that changes something may have taken effect
+    /// in whole or in part, and later statements do not run.
     pub async fn fetch_optional<T: FromRow>(self) -> Result<Option<T>, Error> {
         self.fetch().next().await.transpose()
     }
@@ -141,6 +149,10 @@ impl Query {
     ///
     /// # Errors
     /// As [`Self::fetch_all`].
+    ///
+    /// # Cancel safety
+    /// Cancelling the call ends the query, and loses the rows so far. A statement that changes something may have taken effect
+    /// in whole or in part, and later statements do not run.
     #[boxed]
     pub async fn execute(self) -> Result<(), Error> {
         let mut chunks = self.chunks();

@@ -21,6 +21,10 @@ pub(crate) const CHUNK_ROWS: usize = 10_000;
 pub(crate) const DESTINATIONS: &str = "destinations";
 
 /// The answer to one statement. It has no chunks if there are no series.
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream ends the query; a statement
+/// that changes something may then have taken effect in whole or in part.
 pub type Chunks = BoxStream<'static, Result<Chunk, Error>>;
 
 /// What all chunks of a series have in common.

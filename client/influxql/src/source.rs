@@ -27,6 +27,9 @@ const AUTOGEN: &str = "autogen";
 const CONFIRM: Duration = Duration::from_secs(5);
 
 /// The answer to a read. The read begins when the stream is first polled, and ends when it is dropped.
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 pub type Items<T> = BoxStream<'static, Result<T, Error>>;
 
 /// A part of the keys of a policy, whatever their measurements.

@@ -131,6 +131,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::create_database_with`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn create_database(self, name: &str) -> Result<(), Error> {
         self.create_database_with(name, &PolicyOptions::default()).await
@@ -157,6 +160,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::AlreadyExists`] if the database exists with other settings; it stays as it is, and
     /// [`Self::alter_policy`] changes it. [`Code::Unauthorised`], [`Code::Invalid`]; [`Error::Unreachable`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn create_database_with(
         self,
@@ -171,6 +177,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::create_database_with`]; [`Code::DatabaseNotFound`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn create_policy(
         self,
@@ -189,6 +198,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::PolicyNotFound`], [`Code::Invalid`], [`Code::Unauthorised`]; as
     /// [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn alter_policy(
         self,
@@ -205,6 +217,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::alter_policy`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn set_default_policy(self, database: &str, name: &str) -> Result<(), Error> {
         let (database, name) = (database.to_owned(), name.to_owned());
@@ -215,6 +230,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::alter_policy`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn drop_policy(self, database: &str, name: &str) -> Result<(), Error> {
         let (database, name) = (database.to_owned(), name.to_owned());
@@ -225,6 +243,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn drop_database(self, name: &str) -> Result<(), Error> {
         self.change_metadata(Change::DropDatabase { name: name.to_owned() }).await.map(drop)
@@ -235,6 +256,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the client has never reached a node.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn databases(self) -> Result<Vec<String>, Error> {
         let map = self.fresh_map().await?;

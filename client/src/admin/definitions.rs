@@ -76,6 +76,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn define(self, edit: Edit) -> Result<(), Error> {
         self.change_metadata(Change::Define { edit }).await.map(drop).map_err(explain_old_node)
@@ -85,6 +88,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::update_definitions`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn definitions(self) -> Result<Definitions, Error> {
         self.fresh_map().await?;
@@ -99,6 +105,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call leaves the list in `known` as it was.
     #[boxed]
     pub async fn update_definitions(
         self,
@@ -133,6 +142,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the password is empty or longer than 1,024 bytes.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn hash_password(self, password: &str) -> Result<PasswordHash, Error> {
         if !(1..=MAX_PASSWORD).contains(&password.len()) {
@@ -154,6 +166,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last failure, if no node has answered in time.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn check_password(
         self,

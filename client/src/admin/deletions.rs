@@ -118,6 +118,9 @@ impl Admin<'_> {
     /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
     /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a member runs an earlier version.
     /// After a [retryable](Error::retryable) error the deletion may or may not take effect, so repeat the call.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the deletion may still take effect. Reads may then show its values for a moment longer.
     #[boxed]
     pub async fn delete(self, query: &DeleteQuery) -> Result<Deleted, Error> {
         self.send_deletion(query, false).await
@@ -128,6 +131,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::delete`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the deletion may still take effect. Reads may then show its values for a moment longer.
     pub async fn drop_field(
         self,
         database: &str,
@@ -143,6 +149,9 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.5, and [`Code::Invalid`]
     /// while the policies of the database still share their fields after an upgrade.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the deletion may still take effect. Reads may then show its values for a moment longer.
     pub async fn drop_field_in_policy(
         self,
         database: &str,
@@ -158,6 +167,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::delete`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the deletion may still take effect. Reads may then show its values for a moment longer.
     pub async fn drop_measurement(
         self,
         database: &str,
@@ -171,6 +183,9 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.4, and
     /// [`Code::TooLarge`] if the names take about 1 MiB or more.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the deletion may still take effect. Reads may then show its values for a moment longer.
     #[boxed]
     pub async fn drop_measurements(
         self,
@@ -187,6 +202,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`], [`Code::Unsupported`]; the code of the last failure if no
     /// node has answered within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn deletions(self, database: &str) -> Result<Vec<Deletion>, Error> {
         let database = lookup::database(&*self.fresh_map().await?, database)?.id;

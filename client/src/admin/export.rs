@@ -15,6 +15,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and [`Code::Unsupported`] if all nodes run
     /// an earlier version.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn export_metadata(self, timeout: Duration) -> Result<Metadata, Error> {
         current_map(self.core, timeout).await?;

@@ -21,6 +21,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the version of one is not known.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn check_shard_format(self, format: u32, node: Option<NodeId>) -> Result<(), Error> {
         let (request, timeout) = (CheckFormat { format }, self.core.config.meta_timeout);
@@ -40,6 +43,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`] and [`Self::check_shard_format`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn convert_shard(
         self,

@@ -17,6 +17,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none
     /// is up within `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn grants(self, timeout: Duration) -> Result<Vec<ClientGrants>, Error> {
         let request = |meta_index| Grants { meta_index };

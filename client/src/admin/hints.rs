@@ -37,6 +37,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down. Later failures come through the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn hints(
         self,
@@ -58,6 +61,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the node's code; the work before the failure stays done. [`Error::Unreachable`] if the
     /// node is down or does not answer in time; it may then still do the work.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn retry_or_drop_hints(
         self,
@@ -72,6 +78,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down. Damage is not an error, but part of the report.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn verify_hints(
         self,
@@ -87,6 +96,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the holder is down.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn hint_fate(
         self,
@@ -105,6 +117,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn transfer_hints(self, node: NodeId, timeout: Duration) -> Result<HandedOn, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
@@ -115,6 +130,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn repair_marks(
         self,
@@ -135,6 +153,9 @@ async fn next_frame(mut reply: ReplyStream<Hints>) -> NextFrame {
 }
 
 /// The hints of one node, as they arrive. It is a [`Stream`].
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 #[derive(Debug)]
 pub struct HintStream {
     /// The name of the node.
@@ -157,6 +178,9 @@ impl HintStream {
     ///
     /// # Errors
     /// The node's refusal, or the loss of the connection. An error ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<(HintInfo, Bytes), Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

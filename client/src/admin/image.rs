@@ -50,6 +50,9 @@ impl ImageDownload {
     ///
     /// # Errors
     /// [`Code::NotReady`] if the file has changed since the download began. [`Error::Unreachable`] if the node is lost.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         self.download.next().await.map_err(|error| node_error(&self.node, error))
@@ -68,6 +71,9 @@ impl ImageUpload {
     ///
     /// # Errors
     /// The node is lost, or has refused an earlier piece. The upload must begin again.
+    ///
+    /// # Cancel safety
+    /// Not cancel safe. A cancelled call may have sent a part of the bytes, so begin the upload again.
     #[boxed]
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         self.upload.write(bytes).await.map_err(|error| node_error(&self.node, error))
@@ -78,6 +84,9 @@ impl ImageUpload {
     /// # Errors
     /// [`Code::Corrupt`] if the file is damaged or does not belong into the shard, [`Code::ClockSkew`] if it has versions
     /// from the future, and [`Code::AlreadyExists`] if the shard has stored rows meanwhile.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may still install the file. It installs all of it or nothing.
     #[boxed]
     pub async fn finish(self) -> Result<(), Error> {
         self.upload.finish().await.map_err(|error| node_error(&self.node, error))
@@ -90,6 +99,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn download_image(
         self,
@@ -109,6 +121,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`], and [`Code::DiskFull`] if the node has no room for the file.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The shard does not change before the upload is finished.
     #[boxed]
     pub async fn upload_image(
         self,
@@ -128,6 +143,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`], or the rows do not belong into the shard.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn ingest_rows(
         self,

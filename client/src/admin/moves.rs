@@ -40,6 +40,9 @@ impl Admin<'_> {
     /// [`Code::Invalid`] with the reason if the wish can never be fulfilled, because the other
     /// nodes are too few or too full. [`Code::Unsupported`] while a member runs an earlier
     /// version. After a [retryable](Error::retryable) error, repeat the call.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn wish(self, wish: Wish) -> Result<MovePlan, Error> {
         self.send_wish(wish, false).await
@@ -49,6 +52,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::wish`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn preview_wish(self, wish: Wish) -> Result<MovePlan, Error> {
         self.send_wish(wish, true).await
@@ -59,6 +65,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unsupported`] if all nodes run an earlier version, and the code of the last
     /// failure if no node has answered within `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);

@@ -50,6 +50,9 @@ pub struct Direction {
 impl Admin<'_> {
     /// Has this client, each of these nodes and each of their gateways try to reach all of these nodes, and returns the
     /// directions that fail. Each attempt gets `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn failing_directions(self, nodes: &[NodeId], timeout: Duration) -> Vec<Direction> {
         let mut asked = Vec::new();
@@ -104,6 +107,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if the member runs an earlier
     /// version.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn dial_back(
         self,

@@ -30,6 +30,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node is up; [`Error::Refused`] with the node's code.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn recovery_status(
         self,
@@ -52,6 +55,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::recovery_status`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn recover(self, node: NodeId, timeout: Duration) -> Result<Recovery, Error> {
         self.core.reached(deadline_in(timeout)).await?;

@@ -94,6 +94,9 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::shard_digest`], and [`Code::Unsupported`] from nodes of the first release. Owners that are down are
     /// not an error; the report names them.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     pub async fn repair_shard(
         self,
         shard: ShardId,

@@ -74,6 +74,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::AlreadyExists`] if a database or another restore has the name. Otherwise as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do the rest.
     #[boxed]
     pub async fn begin_restore(
         self,
@@ -91,6 +94,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::begin_restore`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do the rest.
     #[boxed]
     pub async fn begin_restores(
         self,
@@ -198,6 +204,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do the rest.
     #[boxed]
     pub async fn mark_loaded(self, shards: &[ShardId]) -> Result<(), Error> {
         self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
@@ -209,6 +218,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Unavailable`] with the reason if all of these shards wait, for example for owners that are down.
     /// [`Code::ShardGone`] if a shard has lost its only copy, so that it has to be loaded again.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn unreplicated_shards(
         self,
@@ -273,6 +285,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do the rest.
     #[boxed]
     pub async fn restore_definitions(
         self,
@@ -336,6 +351,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] while a shard is not loaded. Otherwise as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do the rest.
     #[boxed]
     pub async fn finish_restores(
         self,
@@ -543,49 +561,4 @@ fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_shard_is_filled_when_it_can_be_read_and_nothing_is_left_to_copy() {
-        let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
-        let judge = |epoch: u32, owners: &[u64], lacking: &[u64], up: &[u64]| {
-            let shard = Shard { id: ShardId(1), epoch: epoch.into(), owners: ids(owners) };
-            is_filled(&shard, &ids(lacking), &ids(up))
-        };
-        assert!(judge(2, &[1], &[], &[1]), "the cluster has one node");
-        assert!(judge(4, &[1, 2, 3], &[3], &[1, 2, 4]), "the last owner is filled when it returns");
-        assert!(!judge(1, &[1], &[], &[1]), "the shard is not loaded");
-        assert!(!judge(3, &[1, 2], &[2], &[1]), "a read at quorum needs node 2");
-        assert!(!judge(4, &[1, 2, 3], &[3], &[1, 3]), "node 3 is not filled");
-    }
-
-    #[test]
-    fn a_drop_of_many_fields_is_restored_in_records_that_fit_a_command() {
-        use quorate_protocol::deletion::{DeletionRequest, Predicate};
-
-        let (database, predicate) = (DatabaseId(1), Predicate::default());
-        let whole = Deletion {
-            id: 1.into(),
-            request: DeletionRequest { nonce: 7, database, predicate, drops: false },
-            version: 1.into(),
-            retired: (0..=2 * RETIRED_AT_ONCE as u32).map(FieldId).collect(),
-            index: 1.into(),
-            at_ns: 0,
-            next_group: 1.into(),
-        };
-        let parts = split_retired(whole.clone());
-        assert_eq!(BTreeSet::from_iter(parts.iter().map(|it| it.request.nonce)).len(), 3);
-        assert!(parts.iter().flat_map(|it| &it.retired).eq(&whole.retired));
-    }
-
-    #[test]
-    fn a_long_list_is_split_by_size_and_keeps_its_order() {
-        let sizes = [100_000, 100_000, 100_000, 2 * COMMAND_BYTES, 1, 1];
-        let items = Vec::from(sizes.map(|bytes| "x".repeat(bytes)));
-        let lists = split(items.clone());
-        assert_eq!(lists.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
-        assert_eq!(lists.concat(), items);
-        assert!(split(Vec::<u8>::new()).is_empty());
-    }
-}
+mod tests;

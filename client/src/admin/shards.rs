@@ -95,6 +95,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the node's code, such as `NotOwner`, or `Io` if stored data is damaged.
     /// [`Error::Unreachable`] if the node is down or does not answer in time.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn shard_digest(
         self,
@@ -113,6 +116,9 @@ impl Admin<'_> {
     /// # Errors
     /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, `StaleEpoch` if this client's map is out
     /// of date, and `Unsupported` if the node runs an earlier version.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn quorum_digest(
         self,
@@ -136,6 +142,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. Nodes of earlier versions answer only other nodes.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn shard_span(
         self,
@@ -162,6 +171,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn shard_states(
         self,
@@ -176,6 +188,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::shard_digest`]. Damage is not an error, but part of the report.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn verify_shard(
         self,

@@ -41,6 +41,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node answers at all. [`Error::Refused`] if the last node that was asked refuses.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn cluster_status(self, timeout: Duration) -> Result<ClusterReport, Error> {
         let begun = Instant::now();
@@ -58,6 +61,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Unreachable`] if the node is down.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn node_status(self, node: NodeId, timeout: Duration) -> Result<NodeStatus, Error> {
         self.request(node, &Status {}, timeout).await

@@ -37,6 +37,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// The failure of a member, unless more than half of them answer. The call needs the role `admin`.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the node may have done all, some or none of the work. It is safe to ask again.
     #[boxed]
     pub async fn cluster_time(self) -> Result<ClusterTime, Error> {
         self.confirm_up_to(0).await
@@ -48,6 +51,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with [`Code::Invalid`] if the clocks have jumped to more than an hour after `now_ns`. Otherwise
     /// as [`Self::cluster_time`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn confirm_time(self, now_ns: u64) -> Result<ClusterTime, Error> {
         let time = self.confirm_up_to(now_ns.saturating_add(LEEWAY_NS)).await?;
@@ -72,6 +78,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// The node does not answer, or a member runs an earlier release. The call needs the role `admin`.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn accept_versions(self, node: NodeId) -> Result<Option<Version>, Error> {
         let timeout = self.core.config.meta_timeout;

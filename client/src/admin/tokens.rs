@@ -112,6 +112,9 @@ impl Admin<'_> {
     /// the token; its secret is lost, so revoke it. Also [`Code::DatabaseNotFound`], [`Code::Invalid`] and
     /// [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier version; and the errors of
     /// [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the token may still be created. Its secret is then lost, so revoke it.
     #[boxed]
     pub async fn create_token(
         self,
@@ -133,6 +136,9 @@ impl Admin<'_> {
     /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new token can be an
     /// admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier
     /// version; as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn grant_token(self, name: &str, rights: &TokenRights) -> Result<(), Error> {
         let TokenRights { admin, all, databases } = rights.clone();
@@ -148,6 +154,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
         // Nodes create the lock themselves, except for those of earlier releases.
@@ -164,6 +173,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] while the cluster has a token; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn open_gateways(self) -> Result<(), Error> {
         let timeout = self.core.config.meta_timeout;
@@ -189,6 +201,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
     /// `timeout`, [`Code::Unsupported`] if all run an earlier version.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn tokens(self, timeout: Duration) -> Result<Vec<Token>, Error> {
         self.core.pool.wake();
@@ -200,6 +215,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::tokens`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn tokens_if_changed(
         self,

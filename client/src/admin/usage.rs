@@ -98,6 +98,9 @@ impl Admin<'_> {
     /// # Errors
     /// [`Error::Refused`] with `DatabaseNotFound` or `Unauthorised`. [`Error::Unreachable`] if no node answers. Shards
     /// without an owner that answers are no error; see [`DatabaseUsage::unmeasured`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn database_usage(self, database: &str) -> Result<DatabaseUsage, Error> {
         self.database_usage_with(database, |_, _| {}).await
@@ -107,6 +110,9 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::database_usage`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     pub async fn database_usage_with(
         self,
         database: &str,

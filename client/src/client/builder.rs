@@ -189,6 +189,9 @@ impl ClientBuilder {
     /// # Errors
     /// [`Error::Setup`] if a setting is wrong; nothing is dialled then. [`Error::Unreachable`] if no seed has
     /// sent a map within [`ClientConfig::connect_timeout`], with the reason of the last seed that failed.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call drops the unfinished client.
     #[boxed]
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.start(false)?;

@@ -28,6 +28,9 @@ impl Client {
     /// # Errors
     /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
     /// node does not exist. Failures to read come through the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
         read::query(&self.core, &query, self.read_bytes, &self.keys, &self.read_time).await
@@ -48,6 +51,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     pub async fn query_as<T: FromRow>(&self, mut query: Query) -> Result<TypedStream<T>, Error> {
         let measurement = T::MEASUREMENT.map(|name| bytes::Bytes::from_static(name.as_bytes()));
         query.measurement = query.measurement.or(measurement);
@@ -60,6 +66,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn aggregate_every(
         &self,
@@ -73,6 +82,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn aggregate(&self, query: Query, every: u64) -> Result<WindowStream, Error> {
         self.aggregate_by(query, Windows::new(every).into()).await
@@ -85,6 +97,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
         read::aggregate(&self.core, &query, grid, self.read_bytes, &self.keys, &self.read_time)
@@ -100,6 +115,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query reads newest first.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn reduce(&self, query: Query, grouping: Grouping) -> Result<ReducedStream, Error> {
         read::reduce(&self.core, query, grouping, self.read_bytes, &self.read_time).await
@@ -109,6 +127,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::list`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn series(&self, query: Query) -> Result<NameStream, Error> {
         self.list(query, Listed::Series).await
@@ -121,6 +142,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::aggregate_by`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
         read::list(&self.core, &query, &listed, self.read_bytes, &self.keys, &self.read_time).await
@@ -202,6 +226,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::query`]. [`Code::Invalid`](crate::error::Code::Invalid) if the query tests a field or has no times.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn preview_delete(&self, query: &DeleteQuery) -> Result<Vec<Affected>, Error> {
         read::preview_delete(&self.core, query, &self.read_time).await
@@ -213,6 +240,9 @@ impl Client {
     /// # Errors
     /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have
     /// too many followers (`Busy`), or if no owner of a shard is up (`Unavailable`).
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call ends the subscription.
     #[boxed]
     pub async fn subscribe(
         &self,
@@ -226,6 +256,9 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::subscribe`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call ends the subscription.
     #[boxed]
     pub async fn subscribe_with(
         &self,

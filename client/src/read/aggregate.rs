@@ -28,6 +28,9 @@ use super::{
 use crate::{core::Core, error::Error};
 
 /// The result of an aggregate: windows, in order of series key and time. It is a [`Stream`].
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 #[derive(Debug)]
 pub struct WindowStream {
     items: Items<Vec<FieldWindows>>,
@@ -57,6 +60,9 @@ pub(super) fn start(
 
 impl WindowStream {
     /// Returns the next windows of a series, or `None` at the end. An error ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<SeriesWindows, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

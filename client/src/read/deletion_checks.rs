@@ -35,6 +35,9 @@ impl DeleteQuery {
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn reaches_from_epoch_beyond_1970(&self, client: &Client) -> Result<bool, Error> {
         if !Self::is_near_epoch(self.from) || self.to <= AFTER_1970 {
@@ -47,6 +50,9 @@ impl DeleteQuery {
     ///
     /// # Errors
     /// As [`Client::preview_delete`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn selects_values(&self, client: &Client) -> Result<bool, Error> {
         for query in self.first_of_each_policy(client).await? {
@@ -63,6 +69,9 @@ impl DeleteQuery {
     /// # Errors
     /// [`Code::Invalid`] if a key is a field. The same if no series has a key, and the query selects series for that reason.
     /// Otherwise as [`Client::preview_delete`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn check_tag_keys(&self, client: &Client) -> Result<(), Error> {
         let mut keys = BTreeMap::new();

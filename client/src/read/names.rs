@@ -39,6 +39,9 @@ use crate::{core::Core, error::Error};
 
 /// The result of [`Client::series`](crate::Client::series) or [`Client::list`](crate::Client::list): names in ascending
 /// order of their bytes, each once. It is a [`Stream`]. [`Tags`](super::Tags) parses a name.
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 #[derive(Debug)]
 pub struct NameStream {
     items: Items<()>,
@@ -46,6 +49,9 @@ pub struct NameStream {
 
 impl NameStream {
     /// Returns the next name, or `None` at the end. An error ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<Bytes, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -32,6 +32,9 @@ use crate::{core::Core, error::Error};
 /// The result of [`Client::reduce`](crate::Client::reduce). It is a [`Stream`].
 ///
 /// Each item comes with a key. These keys never descend, and all series before a key have been delivered whole.
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 #[derive(Debug)]
 pub struct ReducedStream {
     items: Items<Reduced>,
@@ -78,6 +81,9 @@ pub(crate) async fn reduce(
 
 impl ReducedStream {
     /// Returns the next share, or `None` at the end. An error ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<(Bytes, Reduced), Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -38,6 +38,9 @@ use crate::{
 /// The result of a query, in columns. Each item is a series key with consecutive rows of that series, one row per time,
 /// in ascending order. It is a [`Stream`]. [`Row::split`](super::Row::split) turns an item into single rows, and
 /// [`Tags`](super::Tags) parses its key.
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 #[derive(Debug)]
 pub struct RowStream {
     items: Items<Rows>,
@@ -46,6 +49,9 @@ pub struct RowStream {
 impl RowStream {
     /// Returns the next series key with its rows, or `None` at the end. A long series comes in several pieces, which
     /// follow each other in order of time, or newest first if the query says so. An error ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<(Bytes, Rows), Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

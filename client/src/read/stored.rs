@@ -90,6 +90,9 @@ impl StoredRows {
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
         if let Some(scanned) = self.idle.take() {

@@ -21,6 +21,9 @@ use crate::error::Error;
 
 /// The result of [`Client::query_as`](crate::Client::query_as): one `T` for each row, in order of series key and time.
 /// It is a [`Stream`].
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream stops the read.
 pub struct TypedStream<T> {
     series: RowStream,
     /// The remaining rows of the current series.
@@ -39,6 +42,9 @@ impl<T: FromRow> TypedStream<T> {
     /// # Errors
     /// [`Error::Row`] for a row that does not fit `T`; the stream then continues with the next row. Any other error is
     /// a failure to read, and ends the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

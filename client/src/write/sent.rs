@@ -67,6 +67,9 @@ impl Sent {
     /// # Errors
     /// As [`Client::write`](crate::Client::write). The error identifies rows by their positions in the batch, so
     /// [`Client::resend`](crate::Client::resend) needs a batch that was filled in the same way.
+    ///
+    /// # Cancel safety
+    /// Cancelling the call loses the outcome, but does not stop the write.
     #[boxed]
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;

@@ -24,6 +24,9 @@ impl Writer {
     /// Use this in a process that must end soon. From now on, points are retried for at most the write `timeout`
     /// (default 10 s), even if more of their `retry_for` is left; [`Self::finish`] allows the full time. A spooled
     /// writer then sends its spooled points, for at most [`Spool::close_timeout`](crate::spool::Spool::close_timeout).
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the writer stays closed and goes on sending its points. Call it again to finish closing.
     #[boxed]
     pub async fn close(&self) {
         // A second call does not extend the deadline.
@@ -37,6 +40,9 @@ impl Writer {
     /// # Errors
     /// [`GivenUp`] if any point has failed since the writer was created. Points that remain in the spool have not
     /// failed; [`Self::spool`] counts them.
+    ///
+    /// # Cancel safety
+    /// As for [`Self::close`].
     #[boxed]
     pub async fn finish(&self) -> Result<(), GivenUp> {
         self.end().await;

@@ -101,6 +101,9 @@ impl Engine {
     ///
     /// # Errors
     /// The query could never write, another one has its name, or the cluster does not answer.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn create_continuous_query(
         &self,

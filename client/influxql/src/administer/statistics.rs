@@ -49,6 +49,9 @@ impl Engine {
     ///
     /// # Errors
     /// No node answers.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn statistics(&self) -> Result<Vec<Statistic>, Error> {
         let client = self.cluster()?;

@@ -36,6 +36,9 @@ impl Overwrite {
     ///
     /// # Errors
     /// The query cannot be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn new(
         client: &Client,
@@ -54,6 +57,9 @@ impl Overwrite {
     ///
     /// # Errors
     /// The query cannot be read.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn by_the_rule(
         client: &Client,
@@ -98,6 +104,9 @@ impl Overwrite {
     ///
     /// # Errors
     /// A run has failed as a whole. The windows before it are done.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, some of the results may be written. It is safe to compute them again.
     pub async fn run(&self, writes: bool, mut progress: impl FnMut(u64)) -> Result<Outcome, Error> {
         let (Range { start, end }, mut all) = (self.times.clone(), Outcome::default());
         self.client.read_version_floor().await;

@@ -233,6 +233,9 @@ impl Executor {
     ///
     /// # Errors
     /// The run has failed as a whole. It may have written some results.
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, some of the results may be written. It is safe to compute them again.
     #[boxed]
     pub async fn run(
         self: &Arc<Self>,
@@ -253,6 +256,9 @@ impl Executor {
     ///
     /// # Errors
     /// As [`Self::run`].
+    ///
+    /// # Cancel safety
+    /// If the call is cancelled, some of the results may be written. It is safe to compute them again.
     #[boxed]
     pub async fn repeat(
         self: &Arc<Self>,

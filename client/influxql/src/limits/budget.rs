@@ -77,6 +77,9 @@ impl Budget {
     ///
     /// # Errors
     /// As for [`Held::reserve`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call reserves nothing more.
     pub async fn reserve(&self, bytes: usize) -> Result<Held, Error> {
         let mut held = self.hold();
         held.reserve(bytes).await?;
@@ -95,6 +98,9 @@ impl Budget {
 
     /// Lets other tasks run if the query has computed for a whole step. Every long loop calls this, because a query can only
     /// be timed out or dropped while it waits.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
     pub async fn pause(&self) {
         if self.age().as_micros() as u64 >= self.0.step_end.load(Relaxed) {
             yield_now().await;
@@ -202,6 +208,9 @@ impl Held {
     ///
     /// # Errors
     /// The query would hold too much, or waiting does not help.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call reserves nothing more.
     pub async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
         self.reserve_with(bytes, PATIENCE).await
     }

@@ -76,11 +76,18 @@ impl Scheduler {
     }
 
     /// Runs `work` step by step. A server runs all work of a request in this way, including the encoding of its answer.
+    ///
+    /// # Cancel safety
+    /// Cancelling the call drops `work`, so it is as cancel safe as that is.
     pub async fn run<F: Future>(&self, work: F) -> F::Output {
         self.continue_after(&mut Duration::default(), work).await
     }
 
     /// Computes the items of a stream step by step.
+    ///
+    /// # Cancel safety
+    /// No item is lost if a wait for it is cancelled. But the stream may then hold a turn that other queries need, so poll it
+    /// again soon, or drop it.
     pub fn stream<S: Stream + Unpin>(self, items: S) -> impl Stream<Item = S::Item> {
         stream::unfold((self, items, Duration::ZERO), |(own, mut items, mut spent)| async move {
             let item = own.continue_after(&mut spent, items.next()).await?;

@@ -23,6 +23,10 @@ use quorate_protocol::{
 use crate::{Chunk, Chunks, Error, Series};
 
 /// The result of [`Query::fetch`](crate::Query::fetch): one `T` for each row of the answer. It is a [`Stream`].
+///
+/// # Cancel safety
+/// Cancel safe. No item is lost or repeated if a wait for it is cancelled. Dropping the stream ends the query; a statement
+/// that changes something may then have taken effect in whole or in part.
 #[must_use = "a query runs only while its rows are read"]
 pub struct RowStream<T> {
     /// `None` after the end.
@@ -37,11 +41,14 @@ impl<T: FromRow> RowStream<T> {
         Self { chunks: Some(chunks), rows: None, _item: PhantomData }
     }
 
-    /// Returns the next row, or `None` at the end. This method is cancel safe.
+    /// Returns the next row, or `None` at the end.
     ///
     /// # Errors
     /// [`Error::Row`] for a row that does not fit `T`; the stream then continues with the next row. Any other error ends
     /// the stream.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. A cancelled call takes nothing, so the next call returns what this one would have returned.
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         StreamExt::next(self).await
     }
