@@ -373,6 +373,13 @@ impl Node {
         self.core.feeds.kept_bytes()
     }
 
+    /// Bytes of the seats that reads have taken; for tests that none is left behind.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn seated_bytes(&self) -> usize {
+        self.core.shards.seated_bytes()
+    }
+
     /// Folds all fresh batches into LMDB now; for tests of stored data.
     #[boxed]
     pub async fn fold(&self) {

@@ -1,6 +1,8 @@
 //! Every call of a client may be cancelled at any await, one by one or many at once, also while nodes fail. Afterwards
 //! the client holds no request, slot, credit, stream or byte of its budget, and has one connection to each node.
 
+mod reads;
+
 use std::{
     collections::BTreeSet,
     future::Future,
@@ -248,22 +250,7 @@ impl Scene {
     async fn at_rest(&self, what: &str) {
         self.writer.flush().await;
         assert!(self.client.settle(TIME_LIMIT).await, "{what}: the budget does not come back");
-        wait_for(&format!("{what}: nothing is held"), TIME_LIMIT, async || {
-            let usage = self.client.usage();
-            let mut streams = 0;
-            for peer in &usage.peers {
-                let held = peer.connection.ok_or(format!("{peer:?}"))?;
-                streams += held.streams;
-                let rest = ConnectionUsage { streams: held.streams, ..ConnectionUsage::default() };
-                if held != rest {
-                    return Err(format!("{peer:?}"));
-                }
-            }
-            // The map is followed by one task over one stream of one connection.
-            let all = (usage.budget_bytes, usage.tasks, usage.connections, usage.peers.len());
-            if (streams, all) == (1, (0, 1, 3, 3)) { Ok(()) } else { Err(format!("{usage:?}")) }
-        })
-        .await;
+        holds_nothing(&self.client, what).await;
         assert_eq!(self.writer.waiting_bytes(), 0, "{what}");
     }
 
@@ -287,6 +274,26 @@ impl Scene {
             );
         }
     }
+}
+
+/// Waits until a client of three nodes holds only what it needs while it is idle.
+async fn holds_nothing(client: &Client, what: &str) {
+    wait_for(&format!("{what}: nothing is held"), TIME_LIMIT, async || {
+        let usage = client.usage();
+        let mut streams = 0;
+        for peer in &usage.peers {
+            let held = peer.connection.ok_or(format!("{peer:?}"))?;
+            streams += held.streams;
+            let rest = ConnectionUsage { streams: held.streams, ..ConnectionUsage::default() };
+            if held != rest {
+                return Err(format!("{peer:?}"));
+            }
+        }
+        // The map is followed by one task over one stream of one connection.
+        let all = (usage.budget_bytes, usage.tasks, usage.connections, usage.peers.len());
+        if (streams, all) == (1, (0, 1, 3, 3)) { Ok(()) } else { Err(format!("{usage:?}")) }
+    })
+    .await;
 }
 
 /// A cluster whose clients have small limits, so that operations wait for each of them.

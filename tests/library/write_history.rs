@@ -1,4 +1,4 @@
-//! What a write tells of itself: its history step by step, and its spans.
+//! What a write tells of itself: its history step by step, and its spans. Reads have spans too.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::{
-    Client, ClientConfig, WriteHistory, WriteOptions,
+    Client, ClientConfig, Query, WriteHistory, WriteOptions,
     error::Certainty,
     history::{HistoryEntry, Step},
 };
@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{large, sample, write},
-    observe::{TIME_LIMIT, create_database},
+    observe::{TIME_LIMIT, create_database, wait_until},
     process::Processes,
     shard::no_room,
 };
@@ -291,6 +291,41 @@ fn a_write_is_a_span_with_its_parts_and_copies_below_it() {
         let all = spans.0.lock().unwrap().clone();
         let mut failed = all.values().filter(|span| span.name == "write");
         assert!(failed.any(|span| span.fields["outcome"] == "definite"), "{all:#?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_read_is_a_span_with_its_pages_below_it() {
+    let spans = Spans::default();
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _guard =
+        tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
+    simulated(async {
+        let (cluster, client) = one_down(Plan::of(3), 805).await;
+        write(&client, "db", &[sample(1, 0)], client.options(), &Ledger::new()).await.unwrap();
+        let mut rows = client.query(Query::all("db")).await.unwrap();
+        while rows.next().await.transpose().unwrap().is_some() {}
+        let all = spans.0.lock().unwrap().clone();
+        let (id, read) = all.iter().find(|(_, span)| span.name == "read").unwrap();
+        let fields = ["db", "kind", "level", "outcome"].map(|name| &read.fields[name][..]);
+        assert_eq!(fields, ["db", "rows", "quorum", "ok"]);
+        assert!(read.fields.contains_key("duration_us") && read.fields.contains_key("shards"));
+        for owner in ["1", "2"] {
+            let mut pages =
+                all.values().filter(|span| span.name == "page" && span.parent == Some(*id));
+            assert!(pages.any(|page| page.fields["owner"] == owner), "{all:#?}");
+        }
+
+        let has_ended = |outcome: &str| {
+            let all = spans.0.lock().unwrap();
+            let reads = all.values().filter(|span| span.name == "read");
+            reads.filter_map(|span| span.fields.get("outcome")).any(|it| it == outcome)
+        };
+        client.query(Query::all("absent")).await.unwrap_err();
+        assert!(has_ended("DatabaseNotFound") && !has_ended("dropped"));
+        drop(client.query(Query::all("db")).await.unwrap());
+        wait_until("the end of the span", async || has_ended("dropped")).await;
         cluster.finish().await;
     });
 }

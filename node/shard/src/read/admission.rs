@@ -114,6 +114,14 @@ pub struct Seat {
 }
 
 impl ShardStore {
+    /// The bytes of all seats that are taken.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn seated_bytes(&self) -> usize {
+        let seats = &self.inner.reads().seats;
+        seats.rows.iter().map(|row| (seats.units - row.free.available_permits()) * UNIT).sum()
+    }
+
     /// The claim of a read with pages of `page_bytes`, whose condition and answers take `more_bytes`. It has no seat yet.
     pub fn seat(&self, least: Class, page_bytes: usize, more_bytes: usize) -> Seat {
         Seat {
