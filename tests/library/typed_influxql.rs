@@ -182,7 +182,14 @@ fn the_blocking_client_has_the_same_calls() {
             let both = [Count { count: 1 }, Count { count: 2 }];
             assert_eq!(query.clone().fetch_all::<Count>()?, both);
             assert_eq!(query.clone().bind("n", 1).fetch_optional()?, Some(Count { count: 2 }));
-            drop(client);
+            let hurried = client.with_read_timeout(Duration::ZERO);
+            let late = [
+                hurried.query(quorate_client::Query::all("db")).unwrap_err(),
+                hurried.influxql("db", "SELECT * FROM m").execute().unwrap_err().into(),
+                query.clone().timeout(Duration::ZERO).execute().unwrap_err().into(),
+            ];
+            assert_eq!(late.map(|error| error.code()), [Code::DeadlineExceeded; 3]);
+            drop((client, hurried));
             assert_eq!(query.fetch::<Count>().collect::<Result<Vec<_>, _>>()?, both);
             Ok(())
         };
