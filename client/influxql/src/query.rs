@@ -20,7 +20,8 @@ use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_comm
 /// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an [`Engine`].
 ///
 /// A client runs each query within the default [`Limits`], so a query has two minutes, including the time that its reader
-/// takes, unless it has a [`timeout`](Query::timeout). To choose other limits, or to have all queries share them, keep an [`Engine`] and call the method on that.
+/// takes, unless it has a [`timeout`](Query::timeout). To choose other limits, or to have all queries share them,
+/// keep an [`Engine`] and call the method on that.
 pub trait InfluxQl {
     /// [`Query`], or its blocking form.
     type Query;
