@@ -99,6 +99,10 @@ impl StoredRows {
             self.step.set(step(scanned));
         }
         let stepped = self.run.bound((&mut self.step).map(Ok)).await;
+        if stepped.is_err() {
+            // A late read stops its requests and frees its pages, even if the application keeps this value.
+            self.step.set(pending());
+        }
         let next = stepped.and_then(|(scanned, next)| {
             self.idle = Some(scanned);
             next
