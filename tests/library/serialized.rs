@@ -1,16 +1,20 @@
-//! Rows, chunks and errors become JSON in their documented form.
+//! The results of reads, and errors, become JSON in their documented form.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{
     Query,
-    read::{Column, Row, Rows},
+    admin::DeleteQuery,
+    read::{Column, Row, Rows, Tags},
+    subscribe::{Event, Gap, GapReason},
     write::LineOptions,
 };
 use quorate_influxql::{Bound, Context, Engine, InfluxQl, Limits, format::write_time, parse};
 use quorate_protocol::{
     batch::{Presence, Values},
-    id::FieldId,
+    id::{FieldId, ShardId},
 };
 use quorate_tests::harness::{
     cluster::Cluster, dice::Dice, limit::simulated, observe::create_database,
@@ -65,6 +69,59 @@ fn rows_chunks_and_errors_have_their_documented_form() {
         let error = client.influxql("db", "SELECT").execute().await.unwrap_err();
         let expected = json!({"code": "Invalid", "message": error.to_string(), "retryable": false});
         assert_eq!(to_value(&error).unwrap(), expected);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn columns_series_windows_and_events_have_their_documented_form() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 9_103).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let mut events = client.subscribe("db", None).await.unwrap();
+        let text = "cpu,host=a n=8i,state=\"idle\" 1600000020000000000\ncpu,host=a n=9223372036854775807i 1600000021000000000\n";
+        client.write_lines("db", text, &LineOptions::default()).await.unwrap();
+        let (all, tags) = (|| Query::all("db"), json!({"host": "a"}));
+        let (start, next) = ("2020-09-13T12:27:00Z", "2020-09-13T12:27:01Z");
+
+        let expected = json!([
+            {"measurement": "cpu", "time": start, "tags": tags, "fields": {"n": 8, "state": "idle"}},
+            {"measurement": "cpu", "time": next, "tags": tags, "fields": {"n": i64::MAX}},
+        ]);
+        let (key, rows) = client.query(all()).await.unwrap().next().await.unwrap().unwrap();
+        assert_eq!(to_value(Row::split(key, rows)).unwrap(), expected);
+        let event = events.next().await.unwrap().unwrap();
+        assert_eq!(to_value(&event).unwrap(), json!({"batch": expected}));
+        let gap = Event::Gap(Gap { shard: ShardId(7), reason: GapReason::Slow, missed: Some(3) });
+        assert_eq!(to_string(&gap).unwrap(), r#"{"gap":{"shard":7,"reason":"slow","missed":3}}"#);
+
+        let key = client.series(all()).await.unwrap().next().await.unwrap().unwrap();
+        let expected = json!({"measurement": "cpu", "tags": tags});
+        assert_eq!(to_value(Tags::parse(&key)).unwrap(), expected);
+
+        let mut windows = client.aggregate_every(all(), Duration::from_secs(60)).await.unwrap();
+        let mut series = windows.next().await.unwrap().unwrap();
+        series.fields.sort_by(|one, other| one.name.cmp(&other.name));
+        // The sum of the numbers exceeds their type, and text has none.
+        let numbers = json!({
+            "time": start, "count": 2, "sum": null, "min": 8, "max": i64::MAX, "mean": i64::MAX as f64 / 2.0,
+            "first": 8, "last": i64::MAX,
+        });
+        let words = json!({
+            "time": start, "count": 1, "sum": null, "min": null, "max": null, "mean": null,
+            "first": "idle", "last": "idle",
+        });
+        let fields =
+            json!([{"name": "n", "windows": [numbers]}, {"name": "state", "windows": [words]}]);
+        let expected = json!({"measurement": "cpu", "tags": tags, "fields": fields});
+        assert_eq!(to_value(&series).unwrap(), expected);
+
+        let affected = client.preview_delete(&DeleteQuery::all("db")).await.unwrap();
+        let expected =
+            json!([{"policy": "default", "measurement": "cpu", "series": 1, "values": 3}]);
+        assert_eq!(to_value(&affected).unwrap(), expected);
+        drop((events, windows));
         cluster.finish().await;
     });
 }

@@ -1,14 +1,23 @@
-//! `Serialize` for rows and errors, in the form that a web service can pass on.
+//! `Serialize` for the results of reads and for errors, in the form that a web service can pass on.
 //!
 //! Invariants: every row can be serialised, whatever it holds. Maps state their length, and have no key twice.
 
 use std::borrow::Cow;
 
-use quorate_protocol::point::ValueRef;
-use serde::{Serialize, Serializer, ser::SerializeStruct};
+use quorate_protocol::{
+    aggregate::{FieldWindows, Function, Partial},
+    point::{Value, ValueRef},
+};
+use serde::{
+    Serialize, Serializer,
+    ser::{Error as _, SerializeStruct},
+};
 
-use super::row::Row;
-use crate::error::Error;
+use super::{Affected, Row, RowIter, SeriesWindows, Tags};
+use crate::{
+    error::Error,
+    subscribe::{Event, Gap, GapReason, StoredBatch},
+};
 
 /// Serialises a value without its type, and `None` as a null.
 #[doc(hidden)]
@@ -48,6 +57,10 @@ impl<V: Serialize> Serialize for Map<'_, V> {
     }
 }
 
+fn tag_map(tags: &Tags) -> Map<'_, &str> {
+    Map::sorted(tags.iter().map(|(name, value)| (Cow::Borrowed(name), value)).collect())
+}
+
 /// A row has four members, and its tags and fields are sorted by name. In JSON:
 ///
 /// ```json
@@ -62,15 +75,144 @@ impl<V: Serialize> Serialize for Map<'_, V> {
 /// - Bytes that are not UTF-8 become U+FFFD.
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let tags = self.tags().iter().map(|(name, value)| (Cow::Borrowed(name), value));
         let values = self.fields().map(|(name, value)| (name, PlainValue(Some(value))));
         let fields = values.chain(self.nulls().map(|name| (name, PlainValue(None))));
         let mut row = serializer.serialize_struct("Row", 4)?;
         row.serialize_field("measurement", self.measurement())?;
         row.serialize_field("time", &rfc3339(self.time()))?;
-        row.serialize_field("tags", &Map::sorted(tags.collect()))?;
+        row.serialize_field("tags", &tag_map(self.tags()))?;
         row.serialize_field("fields", &Map::sorted(fields.collect()))?;
         row.end()
+    }
+}
+
+/// The rows that are left form a list. So `Row::split(key, rows)` serialises a series that came in columns.
+impl Serialize for RowIter {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.clone())
+    }
+}
+
+/// The name of a series has the same two members as in a [`Row`]. In JSON:
+///
+/// ```json
+/// {"measurement": "cpu", "tags": {"host": "a"}}
+/// ```
+impl Serialize for Tags {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut series = serializer.serialize_struct("Tags", 2)?;
+        series.serialize_field("measurement", self.measurement())?;
+        series.serialize_field("tags", &tag_map(self))?;
+        series.end()
+    }
+}
+
+/// Each window has its start and all aggregates. Times and values have the form that they have in a [`Row`]. In JSON:
+///
+/// ```json
+/// {"measurement": "cpu", "tags": {"host": "a"}, "fields": [{"name": "cores", "windows": [
+///   {"time": "2024-05-01T12:00:00Z", "count": 2, "sum": 12, "min": 4, "max": 8, "mean": 6.0, "first": 8, "last": 4}
+/// ]}]}
+/// ```
+///
+/// An aggregate is null if the field's type has none, or if it exceeds that type. The fields form a list, because a name
+/// occurs once for each type that it has.
+impl Serialize for SeriesWindows {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let tags = Tags::parse(&self.key);
+        let mut series = serializer.serialize_struct("SeriesWindows", 3)?;
+        series.serialize_field("measurement", tags.measurement())?;
+        series.serialize_field("tags", &tag_map(&tags))?;
+        series.serialize_field("fields", &Vec::from_iter(self.fields.iter().map(Field)))?;
+        series.end()
+    }
+}
+
+struct Field<'a>(&'a FieldWindows);
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut field = serializer.serialize_struct("Field", 2)?;
+        field.serialize_field("name", &String::from_utf8_lossy(&self.0.name))?;
+        field.serialize_field("windows", &Vec::from_iter(self.0.windows.iter().map(Window)))?;
+        field.end()
+    }
+}
+
+struct Window<'a>(&'a (i64, Partial));
+
+impl Serialize for Window<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        const FUNCTIONS: [(&str, Function); 7] = [
+            ("count", Function::Count),
+            ("sum", Function::Sum),
+            ("min", Function::Min),
+            ("max", Function::Max),
+            ("mean", Function::Mean),
+            ("first", Function::First),
+            ("last", Function::Last),
+        ];
+        let (start, partial) = self.0;
+        let mut window = serializer.serialize_struct("Window", 1 + FUNCTIONS.len())?;
+        window.serialize_field("time", &rfc3339(*start))?;
+        for (name, function) in FUNCTIONS {
+            let value = partial.result(function).ok().flatten();
+            window.serialize_field(name, &PlainValue(value.as_ref().map(Value::as_ref)))?;
+        }
+        window.end()
+    }
+}
+
+/// In JSON:
+///
+/// ```json
+/// {"policy": "default", "measurement": "cpu", "series": 1, "values": 6}
+/// ```
+impl Serialize for Affected {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut affected = serializer.serialize_struct("Affected", 4)?;
+        affected.serialize_field("policy", &self.policy)?;
+        affected.serialize_field("measurement", &String::from_utf8_lossy(&self.measurement))?;
+        affected.serialize_field("series", &self.series)?;
+        affected.serialize_field("values", &self.values)?;
+        affected.end()
+    }
+}
+
+/// An event has one member, which names its kind: `{"batch": ...}` with a [`StoredBatch`], or `{"gap": ...}` with a [`Gap`].
+impl Serialize for Event {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Batch(batch) => serializer.serialize_newtype_variant("Event", 0, "batch", batch),
+            Self::Gap(gap) => serializer.serialize_newtype_variant("Event", 1, "gap", gap),
+        }
+    }
+}
+
+/// A batch is a list of each [`Row`] that passes the subscription's filter. A malformed batch cannot be serialised.
+impl Serialize for StoredBatch {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let series = self.series().map_err(S::Error::custom)?;
+        Vec::from_iter(series.flat_map(|(key, rows)| Row::split(key, rows))).serialize(serializer)
+    }
+}
+
+/// The reason is `slow` or `unknown`, and `missed` is null if the number is not known. In JSON:
+///
+/// ```json
+/// {"shard": 7, "reason": "slow", "missed": 3}
+/// ```
+impl Serialize for Gap {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let reason = match self.reason {
+            GapReason::Slow => "slow",
+            GapReason::Unknown => "unknown",
+        };
+        let mut gap = serializer.serialize_struct("Gap", 3)?;
+        gap.serialize_field("shard", &self.shard.0)?;
+        gap.serialize_field("reason", reason)?;
+        gap.serialize_field("missed", &self.missed)?;
+        gap.end()
     }
 }
 
