@@ -1,6 +1,7 @@
 //! Every call of a client may be cancelled at any await, one by one or many at once, also while nodes fail. Afterwards
 //! the client holds no request, slot, credit, stream or byte of its budget, and has one connection to each node.
 
+mod calls;
 mod reads;
 
 use std::{
@@ -18,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{
     Batch, Client, ConnectionUsage, Level, Query, Receipt, WriteOptions, Writer, WriterConfig,
-    pool::PeerState,
+    pool::PeerState, write::LineOptions,
 };
 use quorate_node::disk::Keep;
 use quorate_protocol::{
@@ -80,6 +81,9 @@ impl<F: Future> Future for GivenUp<F> {
 enum Op {
     Write(Level),
     TryWrite,
+    Lines,
+    Send,
+    Resend,
     NewGroup,
     Query,
     Aggregate,
@@ -92,15 +96,19 @@ enum Op {
     Change,
     Push,
     PushWrite,
+    PushTogether,
     Flush,
 }
 
-const OPS: [Op; 18] = [
+const OPS: [Op; 22] = [
     Op::Write(Level::Any),
     Op::Write(Level::One),
     Op::Write(Level::Quorum),
     Op::Write(Level::All),
     Op::TryWrite,
+    Op::Lines,
+    Op::Send,
+    Op::Resend,
     Op::NewGroup,
     Op::Query,
     Op::Aggregate,
@@ -113,6 +121,7 @@ const OPS: [Op; 18] = [
     Op::Change,
     Op::Push,
     Op::PushWrite,
+    Op::PushTogether,
     Op::Flush,
 ];
 
@@ -181,6 +190,28 @@ impl Scene {
                     self.ack(point.time());
                 }
             }
+            Op::Lines => {
+                let text = format!("cpu,host=lines usage=0.5 {}", point.time());
+                let options = LineOptions::from(&options(Level::Quorum));
+                if client.write_lines("db", text, &options).await.is_ok() {
+                    self.ack(point.time());
+                }
+            }
+            Op::Send => {
+                let sent = client.send("db", &batch, &options(Level::Quorum)).await;
+                if sent.outcome().await.is_ok() {
+                    self.ack(point.time());
+                }
+            }
+            Op::Resend => {
+                let options = options(Level::Quorum);
+                let astray =
+                    WriteOptions { retention_policy: Some("none".into()), ..options.clone() };
+                let failed = client.write("db", &batch, &astray).await.unwrap_err();
+                if client.resend("db", &batch, &failed, &options).await.is_ok() {
+                    self.ack(point.time());
+                }
+            }
             Op::NewGroup => {
                 if client.write("db", &batch, &options(Level::Quorum)).await.is_ok() {
                     self.ack(point.time());
@@ -237,6 +268,14 @@ impl Scene {
             Op::PushWrite => {
                 if self.writer.write(&point).await.is_ok() {
                     self.ack(point.time());
+                }
+            }
+            Op::PushTogether => {
+                let pushed = self.writer.push_together(std::slice::from_ref(&point)).await;
+                for pending in pushed.unwrap_or_default() {
+                    if pending.await.is_ok() {
+                        self.ack(point.time());
+                    }
                 }
             }
             Op::Flush => {
