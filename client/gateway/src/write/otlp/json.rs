@@ -183,7 +183,7 @@ impl Content<'_, '_> {
                 self.to.key(number, 1, 8)?;
                 self.to.bytes.extend(integer.to_le_bytes());
             }
-            (Kind::Varint, Some(integer)) => {
+            (Kind::Varint | Kind::Enum(_), Some(integer)) => {
                 self.to.key(number, 0, 10)?;
                 self.to.varint(integer);
             }
@@ -239,6 +239,11 @@ impl<'de> Visitor<'de> for Content<'_, '_> {
             self.to.varint(value.len() as u64);
             self.to.bytes.extend(value.as_bytes());
             return Ok(());
+        }
+        if let Kind::Enum(names) = self.field.kind
+            && let Some(number) = names.iter().position(|name| *name == value)
+        {
+            return self.visit_u64(number as u64);
         }
         let integer = value.parse::<i64>().map(i64::cast_unsigned).or_else(|_| value.parse());
         // `NaN`, `Infinity` and `-Infinity` are numbers too.

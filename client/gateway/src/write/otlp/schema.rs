@@ -7,8 +7,10 @@
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     Text,
-    /// A boolean, an enum, or an integer that travels in few bytes if it is small.
+    /// A boolean, or an integer that travels in few bytes if it is small.
     Varint,
+    /// An enum, with the names of its values from 0 on. JSON may have the number or the name.
+    Enum(&'static [&'static str]),
     /// An integer of eight bytes.
     Fixed,
     Double,
@@ -56,14 +58,25 @@ static METRIC: [Field; 6] = [
     field("summary", 11, Kind::Message(&SUMMARY)),
 ];
 
+const TEMPORALITY: Field = field(
+    "aggregationTemporality",
+    2,
+    Kind::Enum(&[
+        "AGGREGATION_TEMPORALITY_UNSPECIFIED",
+        "AGGREGATION_TEMPORALITY_DELTA",
+        "AGGREGATION_TEMPORALITY_CUMULATIVE",
+    ]),
+);
+
 /// `Gauge`, which has the first field, and `Sum`.
 static NUMBERS: [Field; 3] = [
     field("dataPoints", 1, Kind::Message(&NUMBER_POINT)),
-    field("aggregationTemporality", 2, Kind::Varint),
+    TEMPORALITY,
     field("isMonotonic", 3, Kind::Varint),
 ];
 
-static HISTOGRAM: [Field; 1] = [field("dataPoints", 1, Kind::Message(&HISTOGRAM_POINT))];
+static HISTOGRAM: [Field; 2] =
+    [field("dataPoints", 1, Kind::Message(&HISTOGRAM_POINT)), TEMPORALITY];
 
 /// Its points are counted and not read.
 static EXPONENTIAL: [Field; 1] = [field("dataPoints", 1, Kind::Message(&[]))];

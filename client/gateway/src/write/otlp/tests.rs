@@ -57,7 +57,7 @@ fn gauge(name: &str, point: NumberPoint) -> Metric {
 }
 
 fn histogram(name: &str, point: HistogramPoint) -> Metric {
-    let histogram = Some(Histogram { data_points: vec![point] });
+    let histogram = Some(Histogram { data_points: vec![point], ..Default::default() });
     Metric { name: name.to_owned(), histogram, ..Default::default() }
 }
 

@@ -77,12 +77,63 @@ fn what_is_no_otlp_is_refused_with_its_place() {
 fn json_may_have_the_names_of_the_proto_file() {
     let camel = r#"{"resourceMetrics": [{"scopeMetrics": [{"metrics": [{"name": "m", "gauge":
         {"dataPoints": [{"timeUnixNano": "5", "asDouble": 1.5}]}}]}]}]}"#;
+    assert_ne!(map_json(camel), Ok(Outcome::default()));
+    assert_eq!(map_json(&snake_case(camel)), map_json(camel));
+}
+
+fn snake_case(camel: &str) -> String {
     let lower = |it: char| match it.is_ascii_uppercase() {
         true => format!("_{}", it.to_ascii_lowercase()),
         false => it.to_string(),
     };
-    assert_ne!(map_json(camel), Ok(Outcome::default()));
-    assert_eq!(map_json(&camel.chars().map(lower).collect::<String>()), map_json(camel));
+    camel.chars().map(lower).collect()
+}
+
+/// A sum, a histogram, a gauge and a summary with one data point each.
+fn every_kind(aggregation_temporality: i32, flags: u32) -> Vec<Metric> {
+    let named = |name: &str| Metric { name: name.to_owned(), ..Default::default() };
+    let point = NumberPoint { flags, ..number(1.0) };
+    let sum =
+        Numbers { data_points: vec![point.clone()], aggregation_temporality, is_monotonic: true };
+    let data_points = vec![HistogramPoint { time: 5, count: 1, flags, ..Default::default() }];
+    let buckets = Histogram { data_points, aggregation_temporality };
+    let data_points = vec![SummaryPoint { time: 5, count: 1, flags, ..Default::default() }];
+    vec![
+        Metric { sum: Some(sum), ..named("s") },
+        Metric { histogram: Some(buckets), ..named("h") },
+        gauge("g", point),
+        Metric { summary: Some(Summary { data_points }), ..named("q") },
+    ]
+}
+
+#[test]
+fn both_encodings_give_the_same_marks() {
+    for (temporality, name) in [(0, "UNSPECIFIED"), (1, "DELTA"), (2, "CUMULATIVE")] {
+        for flags in [0, 1] {
+            let expected = outcome(every_kind(temporality, flags));
+            let marked = |mark: &str| expected.lines.iter().filter(|it| it.contains(mark)).count();
+            assert_eq!(marked("otel_flags"), if flags == 1 { 4 } else { 0 });
+            let deltas = if (temporality, flags) == (1, 0) { 2 } else { 0 };
+            assert_eq!(marked("otel_temporality"), deltas);
+
+            let points = json!([{ "timeUnixNano": 5, "asDouble": 1, "count": 1, "flags": flags }]);
+            let data =
+                json!({ "aggregationTemporality": "?", "isMonotonic": true, "dataPoints": points });
+            let metrics = json!([
+                { "name": "s", "sum": data },
+                { "name": "h", "histogram": data },
+                { "name": "g", "gauge": data },
+                { "name": "q", "summary": data },
+            ]);
+            let all = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
+            for keys in [all.to_string(), snake_case(&all.to_string())] {
+                for value in [temporality.to_string(), format!("\"AGGREGATION_TEMPORALITY_{name}\"")] {
+                    let text = keys.replace("\"?\"", &value);
+                    assert_eq!(map_json(&text).unwrap(), expected, "{text}");
+                }
+            }
+        }
+    }
 }
 
 #[test]

@@ -88,6 +88,8 @@ pub(super) struct NumberPoint {
 pub(super) struct Histogram {
     #[prost(message, repeated, tag = "1")]
     pub(super) data_points: Vec<HistogramPoint>,
+    #[prost(int32, tag = "2")]
+    pub(super) aggregation_temporality: i32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -132,6 +134,8 @@ pub(super) struct SummaryPoint {
     pub(super) sum: f64,
     #[prost(message, repeated, tag = "6")]
     pub(super) quantile_values: Vec<Quantile>,
+    #[prost(uint32, tag = "8")]
+    pub(super) flags: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
