@@ -285,6 +285,20 @@ impl Caller {
         map.borrow().database(only.database).map(|database| database.name.clone())
     }
 
+    /// Whether they may write to at least one database, or read one if `needed` has no right to write.
+    pub(crate) fn may_use_any(&self, needed: Rights) -> Result<(), Refusal> {
+        let Self::Holder { token, .. } = self else { return Ok(()) };
+        if token.all.covers(needed) || token.databases.iter().any(|it| it.access.covers(needed)) {
+            return Ok(());
+        }
+        let (what, role) = if needed.write { ("write to", "write") } else { ("read", "read") };
+        Err(self.forbidden(
+            &format!("{what} any database"),
+            &format!("'quorate token grant' with --role {role} allows it"),
+            &format!("GRANT {}", role.to_uppercase()),
+        ))
+    }
+
     /// The user, if they are one and no admin. Their continuous queries have only their rights.
     pub(crate) fn owner(&self) -> Option<Owner> {
         match self {

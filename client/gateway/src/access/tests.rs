@@ -86,6 +86,29 @@ fn may(caller: &Caller) -> [bool; 7] {
 }
 
 #[test]
+fn metrics_without_a_database_are_forbidden_if_no_database_would_do() {
+    let config = GatewayConfig::default();
+    for (has, lacks, told) in [
+        (Rights::READ, Rights::WRITE, "may not write to any database"),
+        (Rights::WRITE, Rights::READ, "may not read any database"),
+    ] {
+        let all = token("all", false, has, &[]);
+        let two = token("two", false, Rights::default(), &[(1, has), (2, has)]);
+        let access = access(false, Some(vec![all, two]));
+        for secret in ["all", "two"] {
+            let caller = shows(&access, HERE, secret).unwrap();
+            let refused = |needed| {
+                let request = (&Parameters::default(), &HeaderMap::new());
+                crate::request::destination::of_metrics(&config, request, &caller, needed).err().unwrap()
+            };
+            assert_eq!(refused(has).status, StatusCode::BAD_REQUEST);
+            assert_eq!(refused(lacks).status, StatusCode::FORBIDDEN);
+            assert!(refused(lacks).text.contains(told));
+        }
+    }
+}
+
+#[test]
 fn only_the_gateway_of_dev_takes_a_chain_of_proxies_that_is_all_loopback() {
     let strict = access(false, Some(vec![]));
     let dev = Access { trusts_local_proxies: true, ..access(false, Some(vec![])) };

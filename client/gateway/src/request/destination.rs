@@ -57,13 +57,15 @@ pub(crate) fn of_metrics(
 ) -> Result<Destination, Refusal> {
     let level = level(config.consistency, parameters)?;
     let database = database_of_metrics(config, (parameters, headers), Some(caller), needed);
-    let database = database.ok_or_else(|| {
-        Refusal::invalid(format!(
+    let Some(database) = database else {
+        // Naming a database would not help a caller who has the right in none.
+        caller.may_use_any(needed)?;
+        return Err(Refusal::invalid(format!(
             "no database: add ?db=NAME to the URL, which some SDKs drop, or send the header X-Quorate-Database, or use a \
              token that may {} only one database, or set `database` in the settings of the gateway",
             if needed.write { "write to" } else { "read" }
-        ))
-    })?;
+        )));
+    };
     let policy = parameters.get("rp").map(str::to_owned);
     Ok(Destination { database: database.into_owned(), policy, level })
 }
