@@ -113,7 +113,8 @@ class Container(unittest.TestCase):
         variables = OPEN | {f"INFLUXDB_{name}_ENABLED": "true" for name in ["UDP", "GRAPHITE_0", "COLLECTD"]}
         variables |= {"INFLUXDB_UDP_BIND_ADDRESS": "localhost:8089", "INFLUXDB_UDP_RETENTION_POLICY": "year"}
         variables |= {"INFLUXDB_GRAPHITE_DATABASE": "nas", "INFLUXDB_GRAPHITE_0_TEMPLATES_0": "measurement.host"}
-        variables |= {"INFLUXDB_GRAPHITE_TEMPLATES": "measurement*,x.* .measurement", "INFLUXDB_GRAPHITE_RETENTION_POLICY": "raw"}
+        variables |= {"INFLUXDB_GRAPHITE_TEMPLATES": "measurement*,m.udp measurement.host x=1,y=2"}
+        variables |= {"INFLUXDB_GRAPHITE_RETENTION_POLICY": "raw"}
         variables |= {"INFLUXDB_COLLECTD_TYPESDB": "types.db", "INFLUXDB_GRAPHITE_1_ENABLED": "true"}
         for name, value in [("UDP_ENABLED", "yes"), ("UDP_BIND_ADDRESS", "8089"), ("COLLECTD_SECURITY_LEVEL", "encrypt")]:
             host.refuses(" ".join(command), f"INFLUXDB_{name}", **variables | {f"INFLUXDB_{name}": value})
@@ -126,6 +127,7 @@ class Container(unittest.TestCase):
                 host.run(f"bash -c 'echo m.{protocol} 1 {number} > /dev/{protocol}/{address}/2003'")
         wait_until("both families", lambda: len(host.run("quorate export udp --rp year; quorate export nas").splitlines()) == 6)
         self.assertIn("m,host=tcp value=1", host.run("quorate export nas --rp raw"))
+        self.assertIn("m,host=udp,x=1,y=2 value=1", host.run("quorate export nas"))
         self.assertNotIn("v=1", host.run("quorate export udp"), "only Graphite's policy becomes the default")
         self.assertIn("collectd", host.run("curl -f localhost:8086/query -d 'q=SHOW DATABASES%3B DROP DATABASE collectd'"))
         stop(process)

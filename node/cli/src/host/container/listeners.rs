@@ -92,8 +92,18 @@ impl Listeners {
     /// template only in the place of a listed one, so both forms occur together, and the numbered one wins for its filter.
     fn list(&mut self, section: &str, key: &str) -> Result<Vec<String>, Fail> {
         let whole = self.get(section, key)?;
-        let mut items =
-            Vec::from_iter(whole.iter().flat_map(|it| it.1.split(',')).map(str::to_owned));
+        let mut items: Vec<String> = Vec::new();
+        for piece in whole.iter().flat_map(|it| it.1.split(',')) {
+            // Commas also separate the tags of a template, and no template begins with a tag.
+            let is_tag = piece.split_whitespace().next().is_some_and(|word| word.contains('='));
+            match items.last_mut() {
+                Some(template) if is_tag && key == "templates" => {
+                    template.push(',');
+                    template.push_str(piece.trim());
+                }
+                _ => items.push(piece.to_owned()),
+            }
+        }
         let (listed, mut numbered) = (items.len(), Vec::new());
         for number in 0.. {
             match self.get(section, &format!("{key}_{number}"))? {
