@@ -99,7 +99,9 @@ fn metrics_without_a_database_are_forbidden_if_no_database_would_do() {
             let caller = shows(&access, HERE, secret).unwrap();
             let refused = |needed| {
                 let request = (&Parameters::default(), &HeaderMap::new());
-                crate::request::destination::of_metrics(&config, request, &caller, needed).err().unwrap()
+                crate::request::destination::of_metrics(&config, request, &caller, needed)
+                    .err()
+                    .unwrap()
             };
             assert_eq!(refused(has).status, StatusCode::BAD_REQUEST);
             assert_eq!(refused(lacks).status, StatusCode::FORBIDDEN);

@@ -127,7 +127,9 @@ fn both_encodings_give_the_same_marks() {
             ]);
             let all = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
             for keys in [all.to_string(), snake_case(&all.to_string())] {
-                for value in [temporality.to_string(), format!("\"AGGREGATION_TEMPORALITY_{name}\"")] {
+                for value in
+                    [temporality.to_string(), format!("\"AGGREGATION_TEMPORALITY_{name}\"")]
+                {
                     let text = keys.replace("\"?\"", &value);
                     assert_eq!(map_json(&text).unwrap(), expected, "{text}");
                 }
