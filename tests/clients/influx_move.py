@@ -154,6 +154,10 @@ def main() -> None:
             server.run(SCHEMA + "".join(f"; CREATE CONTINUOUS QUERY {name} ON {DB} {text}" for name, text in QUERIES.items()))
         for right in ("READ", "WRITE", "ALL"):
             old.run(f"CREATE USER may_{right.lower()} WITH PASSWORD 'x'; GRANT {right} ON {DB} TO may_{right.lower()}")
+        # After the switch, InfluxDB's old URL is that of the cluster's own gateway.
+        for flags in ([], ["--dry-run"], ["--schema-only"]):
+            own = quorate("import", "influx", Gateway.from_env().url(), "--state", f"{one}/state", *flags, code=2)
+            assert b"InfluxDB's new port" in own.stderr and not own.stdout, own
         said = run_import("--dry-run").stderr.decode()
         expected = ['udp = "127.0.0.1:0", udp_database = "moved", udp_precision = "s"', 'graphite_database = "graphite"']
         expected += ["opentsdb", "no such listener", '"may_read" on "moved": CREATE', '"may_write" on "moved": DELETE']

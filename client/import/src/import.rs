@@ -28,6 +28,7 @@ use crate::{
     reader::CURSORS,
     recompute::{Findings, Recomputation},
     report::{Counts, MeasurementReport, Report},
+    source,
     span::Span,
     state::State,
     switch::{self, Division, Tail},
@@ -47,6 +48,7 @@ pub struct Import {
     sides: Arc<Sides>,
     plan: Plan,
     sees_all: bool,
+    is_from_gateway: bool,
     queries: Vec<queries::Query>,
     users: Vec<users::User>,
 }
@@ -55,8 +57,8 @@ impl Import {
     /// Reads the schema of InfluxDB, and checks it against the cluster. This changes nothing.
     ///
     /// # Errors
-    /// [`Error::Problems`] with everything that cannot be copied as it is. Other errors if an option is invalid, or one of
-    /// the sides does not answer.
+    /// [`Error::Problems`] with everything that cannot be copied as it is. Other errors if an option is invalid, the source
+    /// is a gateway of the cluster itself, or one of the sides does not answer.
     #[boxed]
     pub async fn plan(
         influx: Influx,
@@ -75,6 +77,9 @@ impl Import {
         let lead = options.env.clock.wall_ns().saturating_sub(trusted.unwrap_or(0));
         let sides =
             Arc::new(Sides { influx, client: client.clone(), options, cursors, skew, lead });
+        // In MessagePack, InfluxDB leaves the durations out of this answer, and so makes it malformed.
+        let diagnostics = sides.influx.query_json("SHOW DIAGNOSTICS").await;
+        let is_from_gateway = source::check(&sides, &diagnostics)?;
         let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;
         let mut plan = plan::plan(&databases, &map, &sides.options);
@@ -88,10 +93,17 @@ impl Import {
         // InfluxDB shows these only to an admin.
         if sees_all {
             queries::list_subscriptions(&sides, &plan).await?;
-            listeners::list(&sides, &plan).await;
+            listeners::list(&sides, &plan, diagnostics);
             users = users::read(&sides, &plan).await?;
         }
-        Ok(Self { sides, plan, sees_all, queries, users })
+        Ok(Self { sides, plan, sees_all, is_from_gateway, queries, users })
+    }
+
+    /// Whether the source is a gateway of Quorate, and not InfluxDB.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_from_gateway(&self) -> bool {
+        self.is_from_gateway
     }
 
     /// The names in Quorate of the databases that the import copies.

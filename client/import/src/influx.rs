@@ -104,8 +104,13 @@ impl Influx {
                 return Err(Error::malformed());
             }
         }
-        let answer: serde_json::Value =
-            serde_json::from_slice(&text).map_err(|_| Error::malformed())?;
+        // Each chunk is a document of its own.
+        let mut results = Vec::new();
+        for chunk in serde_json::Deserializer::from_slice(&text).into_iter::<serde_json::Value>() {
+            let chunk = chunk.map_err(|_| Error::malformed())?;
+            results.extend_from_slice(chunk["results"].as_array().ok_or_else(Error::malformed)?);
+        }
+        let answer = serde_json::json!({ "results": results });
         match answer["results"][0]["error"].as_str() {
             Some(said) => Err(Error::Statement(said.to_owned())),
             None => Ok(answer),

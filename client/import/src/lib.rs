@@ -48,6 +48,7 @@ mod queries;
 mod reader;
 mod recompute;
 mod report;
+mod source;
 mod span;
 mod state;
 mod switch;

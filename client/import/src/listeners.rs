@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use crate::{options::Event, plan::Plan, tasks::Sides};
+use crate::{error::Error, options::Event, plan::Plan, tasks::Sides};
 
 /// A kind of listener.
 struct Kind {
@@ -41,10 +41,9 @@ const KINDS: [Kind; 4] = [
     Kind { section: "opentsdb", address: ":4242", database: "opentsdb", further: None },
 ];
 
-/// Warns of each listener. InfluxDB shows them only to an admin.
-pub(crate) async fn list(sides: &Sides, plan: &Plan) {
-    // In MessagePack, InfluxDB leaves the durations out of this answer, and so makes it malformed.
-    let warnings = match sides.influx.query_json("SHOW DIAGNOSTICS").await {
+/// Warns of each listener in the answer to `SHOW DIAGNOSTICS`, which InfluxDB gives only to an admin.
+pub(crate) fn list(sides: &Sides, plan: &Plan, diagnostics: Result<Value, Error>) {
+    let warnings = match diagnostics {
         Ok(answer) => describe(&answer, plan),
         Err(error) => vec![format!(
             "InfluxDB does not show its listeners, so look for udp, graphite, collectd and \
@@ -56,7 +55,7 @@ pub(crate) async fn list(sides: &Sides, plan: &Plan) {
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 

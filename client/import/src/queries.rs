@@ -223,7 +223,8 @@ pub(crate) async fn create(
     }
     if let count @ 1.. = created.iter().filter(|it| **it).count() {
         let note = format!(
-            "continuous queries ({count}) go on where InfluxDB's results end; see 'quorate cq ls'"
+            "Quorate now runs InfluxDB's continuous queries ({count}), and computes the windows after \
+             InfluxDB's last results; see 'quorate cq ls'"
         );
         sides.options.emit(Event::Note(&note));
     }

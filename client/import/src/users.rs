@@ -134,11 +134,12 @@ pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
     if !locked.is_empty() {
         // The first password closes the gateways, so it must be that of an admin.
         locked.cold_sort_by_key(|user| !user.admin);
-        let statements =
-            locked.iter().map(|user| format!("\n  SET PASSWORD FOR {} = '...'", Name(&user.name)));
+        let statements = locked
+            .iter()
+            .map(|user| format!("\n  SET PASSWORD FOR {} = <password>", Name(&user.name)));
         sides.options.emit(Event::Note(&format!(
-            "InfluxDB hands out no passwords, so its users are locked. Type these in 'quorate ql', with the old \
-             passwords. After the first one, gateways without --open ask every sender to log in:{}",
+            "InfluxDB hands out no passwords, so its users are locked. Type these in 'quorate ql', with each old \
+             password in single quotes. After the first one, gateways without --open ask every sender to log in:{}",
             String::from_iter(statements)
         )));
     }

@@ -158,7 +158,8 @@ impl FromInflux {
         drop(progress);
         let resumes = (!self.dry_run).then_some(report::RESUMES);
         let counts = ended.map_err(|error| report::failure(error, json, resumes))?;
-        report::print(&counts, started.elapsed(), self.dry_run, json)?;
+        let source = if plan.is_from_gateway() { "the Quorate gateway" } else { "InfluxDB" };
+        report::print(&counts, source, started.elapsed(), self.dry_run, json)?;
         if self.dry_run { report::forecast(&counts) } else { report::verdict(&counts) }
     }
 }

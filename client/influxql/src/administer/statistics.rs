@@ -105,6 +105,13 @@ impl Engine {
             ("uptime", text(clock(Duration::from_secs(uptime.as_secs())))),
         ];
         let version = text(concat!("quorate ", env!("CARGO_PKG_VERSION")).to_owned());
-        vec![list(Some(b"build"), [("Version", version)]), list(Some(b"system"), system)]
+        let mut all = vec![list(Some(b"build"), [("Version", version)])];
+        // By this an import recognises a gateway of its own cluster.
+        if let Ok(client) = self.cluster() {
+            let id = text(format!("{:032x}", client.map().cluster.0));
+            all.push(list(Some(b"cluster"), [("ID", id)]));
+        }
+        all.push(list(Some(b"system"), system));
+        all
     }
 }

@@ -21,6 +21,7 @@ const TABLE_WIDTH: usize = 160;
 /// Prints the counts by measurement, and their sum.
 pub(super) fn print(
     report: &Report,
+    source: &str,
     took: Duration,
     is_dry_run: bool,
     json: bool,
@@ -51,10 +52,11 @@ pub(super) fn print(
     let (influx, copied) = (values(total.influx), values(total.copied));
     out.line(&match total.missing {
         missing if is_dry_run => {
-            format!("dry run: InfluxDB has {influx}, and Quorate lacks {}", grouped(missing))
+            format!("dry run: {source} has {influx}, of which {} would be new here; nothing was changed", grouped(missing))
         }
         0 if report.obstacles.is_empty() => {
-            format!("copied {copied} in {seconds:.1} s; Quorate has all {influx} of InfluxDB")
+            let others = if total.copied < total.influx { " (the others were here already, or were computed here)" } else { "" };
+            format!("copied {copied} in {seconds:.1} s{others}; Quorate has all {influx} of {source}")
         }
         _ => format!("copied {copied} in {seconds:.1} s"),
     })?;
