@@ -84,7 +84,7 @@ pub enum Error {
     /// A restore would overwrite this database.
     #[error(
         "database {0:?} exists, and a restore never overwrites one; restore it beside that one with --database and \
-         --as, or drop it first"
+         --as. If you drop it first instead, you lose all points that were written since the snapshot"
     )]
     Exists(String),
     /// An unfinished restore of other data has reserved the name of a database.

@@ -104,8 +104,8 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
     }
     if restore.omits_grants() {
         tell(
-            "note: this cluster has had databases or revocations, so no tokens or grants are created; with --with-grants, existing ones get \
-             their rights in the restored databases",
+            "note: tokens and users get no rights in the restored databases, because this cluster is not new; \
+             --with-grants gives the existing ones the rights that they had there",
         );
     }
     let expiring = restore.expiring();
