@@ -41,7 +41,7 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
             (
                 conflict.header("X-Forwarded-For", "192.0.2.7"),
                 400,
-                r#"write has refused points (1 type_conflict), most recently for database "metrics" from 192.0.2.7 via 127."#,
+                r#"1 point was refused at the endpoint 'write' (type_conflict). The last was for database "metrics" from 192.0.2.7 via 127."#,
             ),
             (
                 post("/api/v2/write?bucket=metrics", "door;hunter2"),
@@ -57,17 +57,17 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
             (
                 post("/api/v1/write?db=metrics", native),
                 400,
-                "prometheus has refused points (2 unsupported)",
+                "2 points were refused at the endpoint 'prometheus' (unsupported)",
             ),
             (
                 post("/api/v3/write_lp?db=metrics&accept_partial=false", "m v=1 1\nm v=2 2\nm"),
                 400,
-                "(2 all_or_nothing)",
+                "(all_or_nothing)",
             ),
             (
                 post("/write?db=typo?p=hunter2", "m v=1"),
                 404,
-                r#"requests (1 not_found), most recently for database "typo" from 127."#,
+                r#"1 request was refused at the endpoint 'write' (not_found). The last was for database "typo" from 127."#,
             ),
         ] {
             assert_eq!(status(request).await, answer, "{words}");
@@ -79,7 +79,7 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
         for number in 0..30 {
             assert_eq!(status(post(&format!("/write?db=d{number}"), "m v=1")).await, 404);
         }
-        let words = r#"(27 not_found), most recently for database "d29""#;
+        let words = r#"27 requests were refused at the endpoint 'write' (not_found). The last was for database "d29""#;
         wait_until(words, async || notices(&client, KIND).await.contains(words)).await;
         assert!(notices(&client, KIND).await.contains("type_conflict"));
         sleep(Duration::from_secs(605)).await;

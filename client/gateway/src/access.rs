@@ -327,7 +327,7 @@ impl Caller {
         }
         Err(self.forbidden(
             &format!("write to database {database:?}"),
-            "'quorate token create' makes one that may",
+            "'quorate token grant' with --role write allows it",
             "GRANT WRITE",
         ))
     }

@@ -119,11 +119,15 @@ impl Wording for Http {
             return None;
         }
         let (unit, reason, database) = (kind.unit, kind.cause.label(), &sender.database);
+        let unit = match total {
+            1 => format!("{} was", unit.trim_end_matches('s')),
+            _ => format!("{unit} were"),
+        };
         let (endpoint, address) = (sender.endpoint.name(), sender.address());
         let login = sender.login.as_ref().map(|name| format!(" as {name:?}")).unwrap_or_default();
         Some(format!(
-            "the endpoint {endpoint} has refused {unit} ({total} {reason}), most recently for database {database:?} \
-             from {address}{login}: {why}"
+            "{total} {unit} refused at the endpoint '{endpoint}' ({reason}). The last was for database {database:?} \
+             from {address}{login}: {why}. This notice clears ten minutes after the last refusal"
         ))
     }
 }
