@@ -357,6 +357,9 @@ fn the_command_prints_a_secret_once_and_alone() {
         let digits = secret.trim_end().strip_prefix("quorate_").unwrap();
         assert!(digits.len() == 64 && secret.lines().count() == 1, "{secret}");
         assert!(told.contains("may write 'metrics'") && !told.contains(digits), "{told}");
+        assert!(told.contains("refuse senders that have no token"), "{told}");
+        let (_, error) = ran(&["token", "create", "lost", "--database", "typo"], 1).await;
+        assert!(error.contains("database \"typo\" not found"), "{error}");
         let (_, error) = ran(&create, 1).await;
         assert!(error.contains("revoke it first"), "{error}");
         let (table, _) = ran(&["token", "ls"], 0).await;

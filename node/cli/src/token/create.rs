@@ -1,7 +1,7 @@
 //! `quorate token create`: creates a token and prints its secret.
 
 use clap::{Args, ValueEnum};
-use quorate_client::{Access, Env, TokenRights};
+use quorate_client::{Access, Client, Code, Env, TokenRights};
 use serde_json::json;
 
 use crate::{connect::Connect, fail::Fail, grants::roles, output::Output};
@@ -54,13 +54,33 @@ pub(super) enum Role {
 pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
     let Create { name, databases, all_databases, role, connect } = args;
     let rights = rights(databases, all_databases, &role)?;
-    let secret = connect
-        .with(&env, async |client| Ok(client.admin().create_token(&name, &rights).await?))
-        .await?;
+    let create = async |client: &Client| {
+        let before = client.admin().tokens_if_changed(0, super::TIMEOUT).await;
+        let error = match client.admin().create_token(&name, &rights).await {
+            Ok(secret) => return Ok((secret, before.is_ok_and(|news| !news.any))),
+            Err(error) => error,
+        };
+        // The cluster does not say which database it lacks.
+        let map = client.map();
+        match rights.databases.iter().find(|it| map.database_named(&it.0).is_none()) {
+            Some((absent, _)) if error.code() == Code::DatabaseNotFound => {
+                Err(Fail::failed(format!(
+                    "database {absent:?} not found; 'quorate db ls' lists databases, and 'quorate db create' makes one"
+                )))
+            }
+            _ => Err(Fail::from(error)),
+        }
+    };
+    let (secret, is_first) = connect.with(&env, create).await?;
     let mut out = Output::new();
     if connect.json {
         out.json(&json!({"token": name, "secret": secret.reveal()}))?;
     } else {
+        if is_first {
+            crate::tell(
+                "note: from now on, gateways without --open refuse senders that have no token",
+            );
+        }
         let may = sentence(&rights);
         crate::tell(&format!(
             "token '{name}' may {may}. This is its secret, which nobody can show again:"
