@@ -109,7 +109,9 @@ impl Snapshot {
         let replicas = self.uncompared().count();
         let text = count(replicas, "replica", "replicas");
         (replicas > 0).then(|| {
-            format!("not compared yet: {text}; nodes compare them once the other owners are up")
+            format!(
+                "not compared yet: {text}; nodes do that by themselves, with each owner that is up"
+            )
         })
     }
 

@@ -27,5 +27,5 @@ pub(crate) fn check_answer(answer: &str, word: &str) -> Result<(), Fail> {
     if answer.trim() == word {
         return Ok(());
     }
-    Err(Fail::failed("nothing was changed"))
+    Err(Fail::failed(format!("nothing was changed, because the answer was not '{word}'")))
 }

@@ -189,7 +189,7 @@ impl Procedure {
             let (id, version) = deleted.map(|it| (it.id, it.version)).unzip();
             out.json(&json!({"database": database, "deletion": id, "version": version, "matched": matched}))?;
         } else if !matched {
-            out.line(&format!("nothing matches: no stored value is among {what}"))?;
+            out.line(&format!("nothing matches; the command looked for {what}"))?;
         } else {
             out.line(&format!("deleted {what}"))?;
             out.line(&format!(

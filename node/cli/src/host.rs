@@ -233,7 +233,8 @@ impl Host {
     pub(crate) fn cluster(&self) -> Result<Option<(Vec<String>, PathBuf)>, Fail> {
         let Some(record) = self.record()? else {
             let absent = format!(
-                "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up",
+                "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up; \
+                 unset it to use the cluster of 'quorate dev'",
                 self.dir.display()
             );
             return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };

@@ -32,7 +32,7 @@ fn nodes(status: &Snapshot) -> String {
     let survey = &status.survey;
     let mut text = node_table(status, survey.map.active_nodes()).render();
     let down = survey.reasons.iter().take(LISTED);
-    text.extend(down.map(|(node, why)| fit(&format!("  {}: {why}", survey.name(*node)))));
+    text.extend(down.map(|(node, why)| paragraph(&format!("  {}: {why}", survey.name(*node)))));
     text.extend(survey.unreached().iter().map(|line| paragraph(line)));
     let information = status.information();
     let notices = status.notices().into_iter().filter(|(it, _)| !information.contains(it));
