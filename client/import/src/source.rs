@@ -14,7 +14,11 @@ const REFUSALS: [&str; 2] = ["authorization failed: token '", "authorization fai
 pub(crate) fn check(sides: &Sides, diagnostics: &Result<Value, Error>) -> Result<bool, Error> {
     let (url, own) = (&sides.influx, format!("{:032x}", sides.client.map().cluster.0));
     let is_gateway = match diagnostics {
-        Ok(answer) if first_cell(answer, "cluster") == Some(own.as_str()) => {
+        // Under another name, the import copies a database within the cluster.
+        Ok(answer)
+            if first_cell(answer, "cluster") == Some(own.as_str())
+                && sides.options.rename.is_none() =>
+        {
             return Err(Error::Options(format!(
                 "{url} is a gateway of this Quorate cluster, not InfluxDB, so nothing was copied or \
                  checked; if the gateway has taken InfluxDB's port, name InfluxDB's new port"
