@@ -17,7 +17,7 @@ use super::MAX_INGEST_BYTES;
 )]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Most shards open at once. The default of 0 allows 256 to 8,192, as `open_bytes` and the limit on open files
+    /// Most shards open at once. The default of 0 allows up to 8,448, as `open_bytes` and the limit on open files
     /// permit. A shard takes one file descriptor, or three while it is written.
     pub max_open_shards: usize,
     /// Memory that open shards keep, in bytes. Default: derived from `memory`. A shard that is written takes 384 KiB,

@@ -7,14 +7,16 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::{config::Config, lmdb};
 
-/// Without a setting, this many shards may always be open.
+/// Without a setting, this many shards may be open whatever memory the others leave, if there are descriptors for them.
 const ASSURED: usize = 256;
 /// The most shards beyond those. Each takes one of the 65,530 maps that Linux allows a process.
 const MAX_FURTHER: u64 = 8_192;
 /// Further shards get none of the first descriptors, which are for the node itself and for 4,096 connections.
 const RESERVED_FILES: u64 = 5_120;
-/// This many shards may stay open for writing, even if that is more than their share of the pool.
+/// This many shards may stay open for writing, even if that is more than their share of a pool whose size was chosen.
 const MIN_WRITABLE: usize = 64;
+/// Shards get none of the first address space, which is for the metadata's map, the threads and the heap.
+const RESERVED_ADDRESSES: u64 = 6 << 30;
 /// The memory of a shard that is open for reading only.
 pub(super) const READER_BYTES: u64 = 5 << 10;
 /// The kernel keeps up to one byte of page tables for this many bytes of a map, until the shard is closed.
@@ -33,6 +35,8 @@ pub(crate) struct Limits {
     pub(crate) assured: usize,
     /// No more shards than this are open.
     pub(crate) most: usize,
+    /// This many of them may be open for writing.
+    pub(crate) writable: usize,
     /// The memory for the written shards. Shards beyond the assured number get what is left of it.
     pub(crate) bytes: u64,
     /// The address space for the maps of the open shards. The rest is for their growth, for rewrites and for the heap.
@@ -41,16 +45,39 @@ pub(crate) struct Limits {
 
 impl Limits {
     pub(super) fn of(config: &Config) -> Self {
-        let (assured, further) = match config.max_open_shards {
-            0 => (ASSURED, further_shard_files(getrlimit(Resource::Nofile).current) as usize),
-            chosen => (chosen, 0),
-        };
-        let (bytes, address_bytes) = (config.writer_bytes(), lmdb::address_space() / 2);
-        Self { assured, most: assured + further, bytes, address_bytes }
+        Self::within(config, getrlimit(Resource::Nofile).current, lmdb::address_space() as u64)
     }
 
-    /// The number of shards that may be open for writing.
-    pub(super) fn writable(&self) -> usize {
-        MIN_WRITABLE.max(self.assured / 4)
+    /// The limits in a process that may open so many `files`, and has so many bytes of `addresses`.
+    fn within(config: &Config, files: Option<u64>, addresses: u64) -> Self {
+        let (assured, further, writable) = match config.max_open_shards {
+            0 => {
+                // Below 2,048 descriptors, a gateway takes half. The shards then take three eighths.
+                let assured = (files.unwrap_or(u64::MAX) / 4).clamp(4, ASSURED as u64) as usize;
+                (assured, further_shard_files(files) as usize, assured / 4)
+            }
+            chosen => (chosen, 0, MIN_WRITABLE.max(chosen / 4)),
+        };
+        let address_bytes = (addresses.saturating_sub(RESERVED_ADDRESSES) / 2).max(addresses / 16);
+        let (bytes, address_bytes) = (config.writer_bytes(), address_bytes as usize);
+        Self { assured, most: assured + further, writable, bytes, address_bytes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_leave_descriptors_and_address_space_under_low_limits() {
+        let within = |files, addresses| Limits::within(&Config::default(), Some(files), addresses);
+        for files in [256, 512, 1_024] {
+            let limits = within(files, 1 << 47);
+            assert!((limits.most + 2 * limits.writable) as u64 <= files * 3 / 8, "{limits:?}");
+        }
+        let usual = within(1 << 20, 1 << 47);
+        assert_eq!((usual.assured, usual.most, usual.writable), (256, 256 + 8_192, 64));
+        assert_eq!(within(1_024, 6 << 30).address_bytes, 384 << 20);
+        assert_eq!(within(1_024, 512 << 30).address_bytes, 253 << 30);
     }
 }

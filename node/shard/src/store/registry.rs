@@ -223,7 +223,7 @@ impl Registry {
     pub(super) fn room(&mut self, limits: &Limits) -> Vacancy {
         self.settle();
         let (writers, writer) = (self.writers().count(), self.oldest_writer());
-        if let Some((_, id)) = writer.filter(|_| writers >= limits.writable()) {
+        if let Some((_, id)) = writer.filter(|_| writers >= limits.writable) {
             return Vacancy::Close(id);
         }
         let reader = self.resting.first_key_value().map(|(used, id)| (*used, *id));
@@ -273,7 +273,7 @@ impl Registry {
         self.settle();
         let writers = self.writers().count();
         let are_too_many =
-            writers > limits.writable() || writers > 1 && self.writer_bytes() > limits.bytes;
+            writers > limits.writable || writers > 1 && self.writer_bytes() > limits.bytes;
         let writer = self.oldest_writer().filter(|_| are_too_many);
         writer.map(|(_, id)| id).or_else(|| self.surplus_reader(limits, 0))
     }
