@@ -154,6 +154,22 @@ fn every_time_and_value_can_be_serialised() {
     ];
     let rows = Rows { times: vec![0], versions: Vec::new(), columns };
     let row = Row::split(Bytes::from_static(b"m"), rows).next().unwrap();
-    let expected = json!({"infinite": null, "nan": null, "twice": "a\u{fffd}"});
+    let expected = json!({"infinite": null, "nan": null, "twice": "a\u{fffd}ff"});
     assert_eq!(to_value(&row).unwrap()["fields"], expected);
+
+    // Names that differ only in bytes that are not UTF-8 stay apart, also from text that looks like their spelling.
+    let names: [&'static [u8]; 3] = [b"\xff", b"\xfe", "\u{fffd}ff".as_bytes()];
+    let columns = names.into_iter().zip(1..).map(|(name, value)| Column {
+        name: Bytes::from_static(name),
+        ..column("", Values::Integer(vec![value]))
+    });
+    let rows = Rows { times: vec![0], versions: Vec::new(), columns: columns.collect() };
+    let key = Bytes::from_static(b"m,\xfe=\xfd,\xff=\xfc");
+    let row = to_value(Row::split_list(key, rows).next().unwrap()).unwrap();
+    let expected = json!({
+        "measurement": "m",
+        "tags": {"\u{fffd}fe": "\u{fffd}fd", "\u{fffd}ff": "\u{fffd}fc"},
+        "fields": {"\u{fffd}ff": 1, "\u{fffd}fe": 2, "\u{fffd}\u{fffd}ff": 3},
+    });
+    assert_eq!(row, expected);
 }

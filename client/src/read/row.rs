@@ -25,6 +25,8 @@ struct SeriesRows {
     rows: Rows,
     /// Whether a tag can be read as a field, and a string field as a tag.
     is_mixed: bool,
+    /// False for a list of InfluxQL, whose times are all zero.
+    has_times: bool,
 }
 
 /// The tags and fields of one series at one time. [`Client::query_as`](crate::Client::query_as) returns such rows.
@@ -71,7 +73,7 @@ impl Row {
     /// [`StoredBatch::series`](crate::subscribe::StoredBatch::series) return such keys and columns.
     #[must_use]
     pub fn split(key: Bytes, rows: Rows) -> RowIter {
-        Self::rows_of(key, rows, false)
+        Self::rows_of(key, rows, false, true)
     }
 
     /// Like [`Self::split`], for an answer of InfluxQL. That has a tag as a column unless it is grouped by it, so these
@@ -79,12 +81,19 @@ impl Row {
     #[doc(hidden)]
     #[must_use]
     pub fn split_answer(key: Bytes, rows: Rows) -> RowIter {
-        Self::rows_of(key, rows, true)
+        Self::rows_of(key, rows, true, true)
     }
 
-    fn rows_of(key: Bytes, rows: Rows, is_mixed: bool) -> RowIter {
+    /// Like [`Self::split_answer`], for an answer without times.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn split_list(key: Bytes, rows: Rows) -> RowIter {
+        Self::rows_of(key, rows, true, false)
+    }
+
+    fn rows_of(key: Bytes, rows: Rows, is_mixed: bool, has_times: bool) -> RowIter {
         let (tags, indexes) = (Tags::parse(&key), 0..rows.len());
-        RowIter { series: Arc::new(SeriesRows { key, tags, rows, is_mixed }), indexes }
+        RowIter { series: Arc::new(SeriesRows { key, tags, rows, is_mixed, has_times }), indexes }
     }
 
     /// The canonical key of the series, such as `cpu,host=a`.
@@ -181,12 +190,15 @@ impl Row {
         })
     }
 
-    /// The names of the columns that are null in this row of an answer of InfluxQL. Other rows have none.
-    pub(super) fn nulls(&self) -> impl Iterator<Item = Cow<'_, str>> {
+    /// The exact names of the fields, with their values. Only a row of an answer of InfluxQL has nulls.
+    pub(super) fn cells(&self) -> impl Iterator<Item = (&[u8], Option<ValueRef<'_>>)> {
         let columns = self.series.rows.columns.iter();
-        let nulls =
-            columns.filter(|column| self.series.is_mixed && column.get(self.index).is_none());
-        nulls.map(|column| String::from_utf8_lossy(&column.name))
+        let cells = columns.map(|column| (&column.name[..], column.get(self.index)));
+        cells.filter(|(_, value)| self.series.is_mixed || value.is_some())
+    }
+
+    pub(super) fn has_time(&self) -> bool {
+        self.series.has_times
     }
 
     /// The value of a field, if this row has that field.

@@ -2,7 +2,7 @@
 //!
 //! Invariants: every row can be serialised, whatever it holds. Maps state their length, and have no key twice.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, fmt::Write};
 
 use quorate_protocol::{
     aggregate::{FieldWindows, Function, Partial},
@@ -32,9 +32,7 @@ impl Serialize for PlainValue<'_> {
             Some(ValueRef::Integer(value)) => serializer.serialize_i64(value),
             Some(ValueRef::Unsigned(value)) => serializer.serialize_u64(value),
             Some(ValueRef::Boolean(value)) => serializer.serialize_bool(value),
-            Some(ValueRef::String(text)) => {
-                serializer.serialize_str(&String::from_utf8_lossy(text))
-            }
+            Some(ValueRef::String(text)) => serializer.serialize_str(&spelled(text)),
         }
     }
 }
@@ -57,8 +55,40 @@ impl<V: Serialize> Serialize for Map<'_, V> {
     }
 }
 
-fn tag_map(tags: &Tags) -> Map<'_, &str> {
-    Map::sorted(tags.iter().map(|(name, value)| (Cow::Borrowed(name), value)).collect())
+/// Spells bytes as text, so that different bytes never give the same text. The `\xff` of our messages would not do,
+/// because it is also a valid name, and names with backslashes must stay as they are.
+fn spelled(bytes: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = str::from_utf8(bytes)
+        && !text.contains('\u{fffd}')
+    {
+        return Cow::Borrowed(text);
+    }
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(&chunk.valid().replace('\u{fffd}', "\u{fffd}\u{fffd}"));
+        for byte in chunk.invalid() {
+            let _ = write!(text, "\u{fffd}{byte:02x}");
+        }
+    }
+    Cow::Owned(text)
+}
+
+fn measurement(tags: &Tags) -> Cow<'_, str> {
+    match tags.binary() {
+        Some(name) => Cow::Owned(spelled(&name.measurement).into_owned()),
+        None => spelled(tags.measurement().as_bytes()),
+    }
+}
+
+fn tag_map(tags: &Tags) -> Map<'_, Cow<'_, str>> {
+    let owned = |bytes: &[u8]| Cow::Owned(spelled(bytes).into_owned());
+    Map::sorted(match tags.binary() {
+        Some(name) => name.tags.iter().map(|(name, value)| (owned(name), owned(value))).collect(),
+        None => tags
+            .iter()
+            .map(|(name, value)| (spelled(name.as_bytes()), spelled(value.as_bytes())))
+            .collect(),
+    })
 }
 
 /// A row has four members, and its tags and fields are sorted by name. In JSON:
@@ -72,16 +102,24 @@ fn tag_map(tags: &Tags) -> Map<'_, &str> {
 /// - Quorate neither stores nor computes NaN or infinities. In a row that you have made yourself, they become null.
 /// - A tag or field that the row lacks is left out. A null in an answer of InfluxQL stays a null.
 /// - In an answer of InfluxQL, `tags` has those of `GROUP BY`, and `fields` has all columns but the time.
-/// - Bytes that are not UTF-8 become U+FFFD.
+/// - A row of an answer without times, such as that of `SHOW DATABASES`, has no `time`.
+/// - A byte that is not UTF-8 becomes U+FFFD and two hexadecimal digits, and a real U+FFFD is doubled. So different names
+///   and values stay different.
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let values = self.fields().map(|(name, value)| (name, PlainValue(Some(value))));
-        let fields = values.chain(self.nulls().map(|name| (name, PlainValue(None))));
-        let mut row = serializer.serialize_struct("Row", 4)?;
-        row.serialize_field("measurement", self.measurement())?;
-        row.serialize_field("time", &rfc3339(self.time()))?;
+        let mut fields =
+            Vec::from_iter(self.cells().map(|(name, value)| (spelled(name), PlainValue(value))));
+        // A name with several types has a value in only one of its columns, and that one must come first.
+        fields.sort_by_key(|(_, value)| value.0.is_none());
+        let mut row = serializer.serialize_struct("Row", 3 + usize::from(self.has_time()))?;
+        row.serialize_field("measurement", &measurement(self.tags()))?;
+        if self.has_time() {
+            row.serialize_field("time", &rfc3339(self.time()))?;
+        } else {
+            row.skip_field("time")?;
+        }
         row.serialize_field("tags", &tag_map(self.tags()))?;
-        row.serialize_field("fields", &Map::sorted(fields.collect()))?;
+        row.serialize_field("fields", &Map::sorted(fields))?;
         row.end()
     }
 }
@@ -101,7 +139,7 @@ impl Serialize for RowIter {
 impl Serialize for Tags {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut series = serializer.serialize_struct("Tags", 2)?;
-        series.serialize_field("measurement", self.measurement())?;
+        series.serialize_field("measurement", &measurement(self))?;
         series.serialize_field("tags", &tag_map(self))?;
         series.end()
     }
@@ -121,7 +159,7 @@ impl Serialize for SeriesWindows {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let tags = Tags::parse(&self.key);
         let mut series = serializer.serialize_struct("SeriesWindows", 3)?;
-        series.serialize_field("measurement", tags.measurement())?;
+        series.serialize_field("measurement", &measurement(&tags))?;
         series.serialize_field("tags", &tag_map(&tags))?;
         series.serialize_field("fields", &Vec::from_iter(self.fields.iter().map(Field)))?;
         series.end()
@@ -133,7 +171,7 @@ struct Field<'a>(&'a FieldWindows);
 impl Serialize for Field<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut field = serializer.serialize_struct("Field", 2)?;
-        field.serialize_field("name", &String::from_utf8_lossy(&self.0.name))?;
+        field.serialize_field("name", &spelled(&self.0.name))?;
         field.serialize_field("windows", &Vec::from_iter(self.0.windows.iter().map(Window)))?;
         field.end()
     }
@@ -172,7 +210,7 @@ impl Serialize for Affected {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut affected = serializer.serialize_struct("Affected", 4)?;
         affected.serialize_field("policy", &self.policy)?;
-        affected.serialize_field("measurement", &String::from_utf8_lossy(&self.measurement))?;
+        affected.serialize_field("measurement", &spelled(&self.measurement))?;
         affected.serialize_field("series", &self.series)?;
         affected.serialize_field("values", &self.values)?;
         affected.end()

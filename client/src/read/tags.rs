@@ -18,6 +18,8 @@ use quorate_protocol::point::key::SeriesName;
 pub struct Tags {
     measurement: String,
     tags: Vec<(String, String)>,
+    /// The series key, if it is not UTF-8.
+    binary_key: Option<Box<[u8]>>,
 }
 
 impl Tags {
@@ -27,7 +29,13 @@ impl Tags {
         let SeriesName { measurement, tags } = SeriesName::parse(key);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let tags = tags.iter().map(|(name, value)| (text(name), text(value))).collect();
-        Self { measurement: text(&measurement), tags }
+        let binary_key = str::from_utf8(key).is_err().then(|| key.into());
+        Self { measurement: text(&measurement), tags, binary_key }
+    }
+
+    /// The exact name, if the text has lost some of its bytes.
+    pub(super) fn binary(&self) -> Option<SeriesName> {
+        self.binary_key.as_deref().map(SeriesName::parse)
     }
 
     /// The name of the measurement.

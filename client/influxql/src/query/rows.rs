@@ -92,12 +92,10 @@ fn split(chunk: Chunk) -> RowIter {
         present: column.present,
         values: column.values,
     });
+    let rows_of = if times.is_some() { Row::split_answer } else { Row::split_list };
     let times = times.unwrap_or_else(|| vec![0; count]);
     // A row never looks at the versions.
-    Row::split_answer(
-        key(&series),
-        Rows { times, versions: Vec::new(), columns: columns.collect() },
-    )
+    rows_of(key(&series), Rows { times, versions: Vec::new(), columns: columns.collect() })
 }
 
 /// The series key of a group. It lacks the tags that the group's series lack.
