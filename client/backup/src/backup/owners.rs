@@ -173,7 +173,15 @@ impl<'a> Owners<'a> {
             answered: answers.len(),
             required: self.quorum(),
             code: lasting.first().copied().filter(|_| is_hopeless).unwrap_or(Code::Unavailable),
-            reason: errors.iter().map(Error::to_string).collect::<Vec<_>>().join("; "),
+            reason: joined(&errors),
         })
     }
+}
+
+/// The texts of the errors of several owners. A clause that they share, such as advice, stands only in its last place.
+fn joined(errors: &[Error]) -> String {
+    let texts = Vec::from_iter(errors.iter().map(Error::to_string));
+    let clauses = Vec::from_iter(texts.iter().flat_map(|text| text.split("; ")));
+    let last = clauses.iter().enumerate().filter(|(at, it)| !clauses[at + 1..].contains(it));
+    Vec::from_iter(last.map(|(_, clause)| *clause)).join("; ")
 }
