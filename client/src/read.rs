@@ -101,7 +101,10 @@ pub use self::{
 use self::{owners::budget::Budget, prepare::prepared, query::compile, run::TimeLimit};
 pub(crate) use self::{preview::preview_delete, reduce::reduce};
 #[doc(hidden)]
-pub use self::{run::Deadline, serialize::PlainValue};
+pub use self::{
+    run::{Deadline, Wait},
+    serialize::PlainValue,
+};
 use crate::{
     core::Core,
     error::{Error, QueryError},

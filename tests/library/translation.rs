@@ -73,6 +73,24 @@ fn a_node_at_another_address_is_named_and_is_reached_by_a_translation() {
         let said = builder(&mut cluster, "10.0.0.2:7100").connect().await.unwrap_err().to_string();
         assert!(said.contains("UDP may be blocked") && said.contains("HTTP"), "{said}");
 
+        // A short timeout ends before the first dial does.
+        let lazy = builder(&mut cluster, "10.0.0.2:7100").connect_lazy().unwrap();
+        let hurried = lazy.with_read_timeout(std::time::Duration::from_millis(40));
+        let mut errors = vec![read(&hurried).await.unwrap_err()];
+        for text in ["SELECT * FROM m", "CREATE DATABASE z"] {
+            let query = quorate_influxql::InfluxQl::influxql(&hurried, "db", text);
+            errors.push(query.execute().await.unwrap_err().into());
+        }
+        for said in errors.iter().map(Error::to_string) {
+            let words = [
+                "for a connection to the cluster; no answer from 10.0.0.2:7100",
+                "UDP",
+                "--translate",
+            ];
+            assert!(words.iter().all(|it| said.contains(it)), "{said}");
+        }
+        lazy.close().await;
+
         let plain = builder(&mut cluster, "10.0.0.1:7100").connect().await.unwrap();
         let advice = "QUORATE_TRANSLATE=10.0.0.2:7100=HOST:PORT";
         fails_with(&plain, &["no answer from n2 at 10.0.0.2:7100;", advice]).await;

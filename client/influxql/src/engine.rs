@@ -322,6 +322,7 @@ impl Engine {
             Command::Admin(admin) => {
                 let (engine, admin, own) = (self.clone(), admin.clone(), context.clone());
                 let chunks = async move {
+                    let _wait = engine.wait_for_cluster();
                     let chunks = engine.administer(&admin, &own).await?;
                     Ok::<_, Error>(stream::iter(chunks.into_iter().map(Ok::<Chunk, Error>)))
                 };
@@ -390,17 +391,20 @@ impl Engine {
                 if let Some(client) = &self.client
                     && map.active_nodes().count() < manage::DEFAULT_COPIES as usize
                 {
+                    let _wait = self.wait_for_cluster();
                     client.admin().update_definitions(&mut known, client.options().timeout).await?;
                 }
                 only(catalog::policies(&map, database.as_deref(), &context, &known.list)?)
             }
             Statement::ShowUsers => only(catalog::users()),
             Statement::Manage(statement) => {
+                let _wait = self.wait_for_cluster();
                 manage::run(self.cluster()?, &statement).await?;
                 stream::empty().boxed()
             }
             Statement::Delete(statement) => {
                 let policy = self.deletion_policy(&context);
+                let _wait = self.wait_for_cluster();
                 delete::run(self.cluster()?, &statement, &context, policy).await?;
                 stream::empty().boxed()
             }
@@ -408,6 +412,11 @@ impl Engine {
                 return Err(Error::statement(format!("{words} is not supported: {advice}")));
             }
         })
+    }
+
+    /// Tells the deadline of a statement that reads no rows what it waits for.
+    fn wait_for_cluster(&self) -> Option<quorate_client::read::Wait> {
+        self.client.as_ref()?.note_wait("the cluster to carry out the statement")
     }
 
     async fn map(&self) -> Result<Arc<ClusterMap>, Error> {

@@ -15,6 +15,7 @@ use quorate_client::{Client, FromRow, Level, read::Deadline};
 use quorate_protocol::boxed;
 
 pub use self::rows::RowStream;
+use self::watch::Wanted;
 use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_commands};
 
 /// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an [`Engine`].
@@ -105,11 +106,14 @@ impl Query {
     }
 
     /// Limits the whole run of all statements, from the moment when the query is fetched or executed until its last row
-    /// was taken. Default: the client's [`read_timeout`](Client::read_timeout). This replaces the two minutes that a
+    /// is ready. Default: the client's [`read_timeout`](Client::read_timeout). This replaces the two minutes that a
     /// client allows, but the [`Limits`] of your own [`Engine`] still apply.
     ///
     /// A query that is late fails with [`Error::Cluster`], which has the code `DeadlineExceeded` and says what the query
     /// was waiting for. A statement that changes something may still take effect, in whole or in part.
+    ///
+    /// Rows that are ready are delivered before the error, and a query that has finished in time never fails afterwards.
+    /// The last statement works one chunk ahead of its reader, so an answer of several chunks has to be taken in time.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -118,7 +122,7 @@ impl Query {
     /// Returns the rows as a stream, which holds only a part of a large answer at a time. All errors come through the
     /// stream. The query runs while the stream is polled, and dropping the stream ends it.
     pub fn fetch<T: FromRow>(self) -> RowStream<T> {
-        RowStream::new(self.chunks())
+        RowStream::new(self.chunks(Wanted::All))
     }
 
     /// Returns all rows.
@@ -143,7 +147,7 @@ impl Query {
     /// Cancelling the call ends the query, and loses the rows so far. A statement that changes something may have taken effect
     /// in whole or in part, and later statements do not run.
     pub async fn fetch_optional<T: FromRow>(self) -> Result<Option<T>, Error> {
-        self.fetch().next().await.transpose()
+        RowStream::<T>::new(self.chunks(Wanted::FirstRow)).next().await.transpose()
     }
 
     /// Runs the statements to their end and discards their rows. This suits `SELECT INTO`, `CREATE` and `DELETE`.
@@ -156,13 +160,13 @@ impl Query {
     /// in whole or in part, and later statements do not run.
     #[boxed]
     pub async fn execute(self) -> Result<(), Error> {
-        let mut chunks = self.chunks();
+        let mut chunks = self.chunks(Wanted::All);
         while chunks.try_next().await?.is_some() {}
         Ok(())
     }
 
     /// The answers of all statements. The caller must stop at the first error.
-    fn chunks(self) -> Chunks {
+    fn chunks(self, wanted: Wanted) -> Chunks {
         let Self { mut engine, shares_engine, text, bound, mut context, timeout } = self;
         if let Some(timeout) = timeout
             && !shares_engine
@@ -181,13 +185,16 @@ impl Query {
             Ok(client) => i64::try_from(client.env().clock.wall_ns()).unwrap_or(i64::MAX),
             Err(_) => Context::default().now,
         };
-        let chunks = match parse_commands(&text, &bound) {
+        match parse_commands(&text, &bound) {
             Ok(commands) => {
-                stream::iter(commands).flat_map(move |it| engine.execute(&it, &context)).boxed()
+                let statements = commands.into_iter().map(move |it| engine.execute(&it, &context));
+                watch::watched(statements, wanted, span, deadline)
             }
-            Err(error) => stream::iter([Err(error.into())]).boxed(),
-        };
-        watch::watched(chunks, span, deadline)
+            Err(error) => {
+                let refusal: Chunks = stream::iter([Err(error.into())]).boxed();
+                watch::watched(std::iter::once(refusal), wanted, span, deadline)
+            }
+        }
     }
 }
 

@@ -43,7 +43,7 @@ pub struct Direction {
     pub from: Dialler,
     /// The node that it has not reached.
     pub to: NodeId,
-    /// The reason, in one line for people. It is `None` if nothing has answered.
+    /// The reason, in one line for people. It is `None` if nothing has answered at the advertised address.
     pub reason: Option<String>,
 }
 
@@ -71,7 +71,8 @@ impl Admin<'_> {
     ) -> Vec<Direction> {
         let own = |reason| Direction { from: Dialler::Client, to: node, reason };
         let missed = probe(node, |node| self.peer(node), deadline_in(timeout)).await;
-        let mut failing = Vec::from_iter(missed.map(|it| own(it.reason)));
+        let mut failing =
+            Vec::from_iter(missed.map(|it| own(self.core.why_unreached(node, it.reason))));
         let mut ways: Vec<Arc<Connection>> = self.core.ranked();
         // A node that this client does not reach is asked through the others.
         ways.retain(|it| (it.node() == node) == failing.is_empty());

@@ -156,7 +156,10 @@ impl Client {
     ///
     /// A read that is late stops, also on the nodes. The call or the stream then fails with
     /// [`Code::DeadlineExceeded`](crate::error::Code::DeadlineExceeded), and the error says what the read was waiting for.
-    /// Results that came before the error are right, but they are not all.
+    /// Results that were ready by then are delivered first; they are right, but they may not be all. A read that has
+    /// finished in time never fails afterwards, however late you take its results. But a read works only
+    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes) ahead of you, and InfluxQL one chunk, so a larger
+    /// result has to be taken in time. With [`Self::with_read_bytes`], and for stored rows, a read works only while you wait for it.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -167,14 +170,14 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_read_timeout(&self, timeout: Duration) -> Self {
-        Self { read_time: TimeLimit::Each(timeout), ..self.clone() }
+        Self { read_time: TimeLimit::Each(timeout, Arc::downgrade(&self.core)), ..self.clone() }
     }
 
     /// The time that [`Self::with_read_timeout`] has given each read, if any.
     #[must_use]
     pub const fn read_timeout(&self) -> Option<Duration> {
         match &self.read_time {
-            TimeLimit::Each(timeout) => Some(*timeout),
+            TimeLimit::Each(timeout, _) => Some(*timeout),
             TimeLimit::None | TimeLimit::Shared(_) => None,
         }
     }
@@ -183,7 +186,15 @@ impl Client {
     #[doc(hidden)]
     #[must_use]
     pub fn with_deadline(&self, deadline: read::Deadline) -> Self {
+        let deadline = deadline.of(Arc::downgrade(&self.core));
         Self { read_time: TimeLimit::Shared(deadline), ..self.clone() }
+    }
+
+    /// Tells the deadline of [`Self::with_deadline`] what its query waits for, until the result is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn note_wait(&self, what: &str) -> Option<read::Wait> {
+        self.read_time.wait(what)
     }
 
     /// Returns a clone whose queries, aggregates and lists each keep all their buffers within `bytes`, in place of

@@ -3,6 +3,9 @@
 //! Invariants: a client cannot tell a dead node from one that it has no way to, so all advice is conditional. A client with
 //! the certificate of a node gets no advice, because a node's own gateway neither translates addresses nor speaks HTTP to nodes.
 
+use std::net::SocketAddr;
+
+use quorate_protocol::id::{MetaIndex, NodeId};
 use quorate_transport::{
     connection::ConnectError,
     pool::{DownReason, PeerHandle, PeerState},
@@ -33,19 +36,44 @@ impl Core {
     }
 
     /// The advice for a client that no node answers.
-    pub(super) fn advice_for_all(&self) -> &'static str {
+    pub(super) fn advice_for_all(&self) -> String {
+        let advice = "is a node running there? If so, UDP may be blocked";
         if self.pool.dialer().identity().is_node() {
-            return "is a node running there? If so, UDP may be blocked";
+            return advice.to_owned();
         }
-        "is a node running there? If so, UDP may be blocked, and HTTP to a gateway is the way round"
+        let advice = format!("{advice}, and HTTP to a gateway is the way round");
+        if self.seeds.iter().any(|seed| !is_loopback(seed) && self.translated(seed).is_none()) {
+            return format!("{advice}; behind a NAT, see --translate or {VARIABLE}");
+        }
+        advice
+    }
+
+    /// Why a client that has never reached a node is still without a connection. `None` for any other client.
+    pub(crate) fn silent_seeds(&self) -> Option<String> {
+        if self.topology.map().index != MetaIndex(0) || !self.pool.up().is_empty() {
+            return None;
+        }
+        Some(self.last_failure().unwrap_or_else(|| {
+            let seeds = Vec::from_iter(self.seeds.iter().map(|seed| self.as_dialled(seed)));
+            format!("no answer from {}; {}", seeds.join(", "), self.advice_for_all())
+        }))
     }
 
     /// Adds to the reason of a failure which nodes do not answer at their addresses, if there are any.
     pub(crate) fn with_silent_nodes(&self, reason: String) -> String {
         let silent = Vec::from_iter(self.pool.peers().into_iter().filter(is_silent));
-        let Some(first) = silent.first() else { return reason };
+        if silent.is_empty() {
+            return reason;
+        }
         let name = |peer: &PeerHandle| {
-            format!("{} at {}", self.name_of(peer.node()), self.as_dialled(&peer.addr()))
+            let name =
+                format!("{} at {}", self.name_of(peer.node()), self.as_dialled(&peer.addr()));
+            if let PeerState::Down { reason: DownReason::Connect(error), .. } = peer.state()
+                && let ConnectError::Resolve { source, .. } = &*error
+            {
+                return format!("{name}, which cannot be resolved ({source})");
+            }
+            name
         };
         let mut named = Vec::from_iter(silent.iter().take(MOST_NAMED).map(name)).join(", ");
         if silent.len() > MOST_NAMED {
@@ -53,30 +81,49 @@ impl Core {
         }
         let reason = format!("{reason}; no answer from {named}");
         if self.pool.up().is_empty() {
-            format!("{reason}; {}", self.advice_for_all())
-        } else if self.pool.dialer().identity().is_node() {
-            reason
-        } else {
-            format!(
-                "{reason}; if a node runs behind a NAT or forwarded UDP ports, translate its address with \
-                 {VARIABLE}={}=HOST:PORT or ClientBuilder::translate",
-                first.addr()
-            )
+            return format!("{reason}; {}", self.advice_for_all());
+        }
+        match silent.iter().map(PeerHandle::addr).find(|addr| self.translated(addr).is_none()) {
+            Some(addr) if !self.pool.dialer().identity().is_node() => format!(
+                "{reason}; behind a NAT, use {VARIABLE}={addr}=HOST:PORT, --translate or ClientBuilder::translate"
+            ),
+            _ => reason,
         }
     }
 
     /// Adds to the failure of a dial where `addr` has led, because the translation may be its cause.
     pub(super) fn with_translation(&self, reason: String, addr: &str) -> String {
-        match self.pool.dialer().translation().of(addr) {
+        match self.translated(addr) {
             Some(to) => format!("{reason} ({addr} is translated to {to})"),
             None => reason,
         }
     }
 
+    /// Why this client has not reached a node that is known to run. Its translation, if any, is then the first suspect.
+    pub(crate) fn why_unreached(&self, node: NodeId, reason: Option<String>) -> Option<String> {
+        let addr = self.pool.peer(node).map(|peer| peer.addr());
+        let Some((to, addr)) = addr.and_then(|addr| Some((self.translated(&addr)?, addr))) else {
+            return reason;
+        };
+        let reason = reason.unwrap_or_else(|| "no answer".to_owned());
+        Some(format!(
+            "it dialled {to} in place of {addr}, so check that entry of --translate or {VARIABLE} ({reason})"
+        ))
+    }
+
+    fn translated(&self, addr: &str) -> Option<String> {
+        self.pool.dialer().translation().of(addr)
+    }
+
     fn as_dialled(&self, addr: &str) -> String {
-        let to = self.pool.dialer().translation().of(addr);
+        let to = self.translated(addr);
         to.map_or_else(|| addr.to_owned(), |to| format!("{addr} (translated to {to})"))
     }
+}
+
+fn is_loopback(addr: &str) -> bool {
+    addr.starts_with("localhost:")
+        || addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_loopback())
 }
 
 /// Whether nothing has answered the dials of a node. An advertised name often resolves only inside the cluster's network.

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Level, Span, field::Empty};
 
 use super::query::Query;
-use crate::{config::deadline_in, error::Error};
+use crate::{config::deadline_in, core::Core, error::Error};
 
 /// What a read waits for while it brings the map up to date.
 pub(crate) const CONNECTION: &str = "a connection to the cluster";
@@ -30,7 +30,7 @@ pub(crate) enum TimeLimit {
     #[default]
     None,
     /// Each read has this long.
-    Each(Duration),
+    Each(Duration, Weak<Core>),
     /// The reads are steps of one query.
     Shared(Deadline),
 }
@@ -50,7 +50,7 @@ impl TimeLimit {
     fn deadline(&self) -> Option<Deadline> {
         match self {
             Self::None => None,
-            Self::Each(timeout) => Some(Deadline::after(*timeout)),
+            Self::Each(timeout, core) => Some(Deadline::after(*timeout).of(Weak::clone(core))),
             Self::Shared(deadline) => Some(deadline.clone()),
         }
     }
@@ -91,6 +91,8 @@ struct Timed {
     timeout: Duration,
     at: Instant,
     waits: Mutex<Waits>,
+    /// The client that reads, which knows the nodes that do not answer.
+    core: OnceLock<Weak<Core>>,
     /// Set by the first read that fails, because its waits end with it.
     reason: OnceLock<String>,
 }
@@ -103,7 +105,9 @@ struct Waits {
 }
 
 /// A wait that a deadline knows of, until this is dropped.
-pub(crate) struct Wait(Deadline, u64);
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Wait(Deadline, u64);
 
 impl Drop for Wait {
     fn drop(&mut self) {
@@ -116,7 +120,14 @@ impl Deadline {
     #[must_use]
     pub fn after(timeout: Duration) -> Self {
         let at = deadline_in(timeout);
-        Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), reason: OnceLock::new() }))
+        let (core, reason) = (OnceLock::new(), OnceLock::new());
+        Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), core, reason }))
+    }
+
+    /// Tells the deadline which client reads.
+    pub(crate) fn of(self, core: Weak<Core>) -> Self {
+        self.0.core.get_or_init(|| core);
+        self
     }
 
     /// Returns the error of the query when its time is over.
@@ -133,14 +144,18 @@ impl Deadline {
     fn explain(&self) -> String {
         let late = format!("the query has not ended within its timeout of {:?}", self.0.timeout);
         let oldest = self.waits().open.values().next().cloned();
-        match oldest {
-            Some((what, since)) => {
-                format!("{late}; it had waited {} ms for {what}", since.elapsed().as_millis())
-            }
-            None => format!(
-                "{late}; no read was waiting for a node, so it was waiting for the application to take its \
-                 results, or was doing other work"
-            ),
+        let Some((what, since)) = oldest else {
+            return format!(
+                "{late}; it was waiting for the application to take its results, or was computing or writing them"
+            );
+        };
+        let waited = format!("{late}; it had waited {} ms for", since.elapsed().as_millis());
+        let Some(core) = self.0.core.get().and_then(Weak::upgrade) else {
+            return format!("{waited} {what}");
+        };
+        match core.silent_seeds() {
+            Some(why) => format!("{waited} {CONNECTION}; {why}"),
+            None => core.with_silent_nodes(format!("{waited} {what}")),
         }
     }
 

@@ -58,7 +58,7 @@ impl Survey {
             let addr = self.map.node(node).map_or("", |node| &node.addr);
             let sentence = cannot_reach(&diallers, &self.name(node), addr, reason);
             if is_only_this_client {
-                format!("{sentence}; behind a NAT, give or correct --translate {addr}=HOST:PORT")
+                format!("{sentence}; behind a NAT, give --translate {addr}=HOST:PORT")
             } else {
                 sentence
             }

@@ -278,6 +278,16 @@ fn a_read_that_is_late_says_what_it_was_waiting_for() {
         }
         assert!(rows.next().await.is_none() && answer.next().await.is_none());
 
+        // A read that has finished in time does not fail afterwards.
+        let (limited, mut query) = (client.with_read_timeout(SECOND), Query::all("db"));
+        query.limit = Some(1);
+        let mut rows = limited.query(query).await.unwrap();
+        let mut answer = limited.influxql("db", "SELECT n FROM cpu LIMIT 1").fetch::<Row>();
+        rows.next().await.unwrap().unwrap();
+        answer.next().await.unwrap().unwrap();
+        sleep(3 * SECOND).await;
+        assert!(rows.next().await.is_none() && answer.next().await.is_none());
+
         cluster.net().partition(cluster.last_client_host(), host(ONE));
         let timeout = Duration::from_millis(40);
         let hurried = client.with_read_timeout(timeout);
@@ -295,6 +305,8 @@ fn a_read_that_is_late_says_what_it_was_waiting_for() {
                 "{kind:?}: {text}"
             );
         }
+        let error = hurried.influxql("db", "CREATE DATABASE z").execute().await.unwrap_err();
+        assert!(error.to_string().contains("for the cluster to carry out"), "{error}");
         assert!(engine.running_queries().is_empty());
         cluster.net().heal_all();
         cluster.finish().await;

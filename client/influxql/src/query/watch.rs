@@ -1,6 +1,6 @@
 //! Runs the answer of a query within its span and its deadline.
 //!
-//! Invariants: a query that is late is dropped before its error is returned. The span never has the text of the query,
+//! Invariants: a query that is late is dropped before its error is returned, and one that has ended is never late. The span never has the text of the query,
 //! because that may hold a password.
 
 use std::task::{Poll, ready};
@@ -10,7 +10,7 @@ use quorate_client::read::Deadline;
 use tokio::time::Instant;
 use tracing::{Span, field::Empty};
 
-use crate::{Chunks, Context, Error};
+use crate::{Chunk, Chunks, Context, Error};
 
 /// The span of a query that begins now.
 pub(super) fn span(context: &Context) -> Span {
@@ -37,26 +37,57 @@ impl Drop for Report {
     }
 }
 
-/// The same answer, which ends at its first error or at the deadline.
-pub(super) fn watched(chunks: Chunks, span: Span, deadline: Option<Deadline>) -> Chunks {
+/// How much of an answer its reader takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    All,
+    FirstRow,
+}
+
+/// The answers of the statements, one after the other. They end at the first error or at the deadline.
+pub(super) fn watched(
+    mut statements: impl ExactSizeIterator<Item = Chunks> + Send + 'static,
+    wanted: Wanted,
+    span: Span,
+    deadline: Option<Deadline>,
+) -> Chunks {
     if span.is_disabled() && deadline.is_none() {
-        return chunks;
+        return stream::iter(statements).flatten().boxed();
     }
     let report = Report { span, began: Instant::now(), outcome: "dropped" };
-    let mut running = Some((chunks, deadline.map(Deadline::passed), report));
+    let first: Chunks = stream::empty().boxed();
+    let mut running = Some((first, deadline.map(Deadline::passed), report));
+    let (mut held, mut failure): (Option<Chunk>, Option<Error>) = (None, None);
     let watched = stream::poll_fn(move |context| {
-        let Some((chunks, late, report)) = &mut running else { return Poll::Ready(None) };
-        let next = match late.as_mut().map(|late| late.poll_unpin(context)) {
-            Some(Poll::Ready(error)) => Some(Err(Error::Cluster(error))),
-            _ => ready!(report.span.in_scope(|| chunks.poll_next_unpin(context))),
-        };
-        report.outcome = match &next {
-            Some(Ok(_)) => return Poll::Ready(next),
-            Some(Err(error)) => error.code().name(),
-            None => "ok",
-        };
-        running = None;
-        Poll::Ready(next)
+        while let Some((chunks, late, report)) = &mut running {
+            let next = match late.as_mut().map(|late| late.poll_unpin(context)) {
+                Some(Poll::Ready(error)) => Some(Err(Error::Cluster(error))),
+                _ => ready!(report.span.in_scope(|| chunks.poll_next_unpin(context))),
+            };
+            match next {
+                Some(Ok(chunk)) if wanted == Wanted::FirstRow && !chunk.is_empty() => {
+                    held = Some(chunk);
+                }
+                // The last statement runs one chunk ahead, so it has ended when the reader gets its last rows.
+                Some(Ok(chunk)) if late.is_some() && statements.len() == 0 => {
+                    match held.replace(chunk) {
+                        Some(earlier) => return Poll::Ready(Some(Ok(earlier))),
+                        None => continue,
+                    }
+                }
+                Some(Ok(chunk)) => return Poll::Ready(Some(Ok(chunk))),
+                Some(Err(error)) => failure = Some(error),
+                None => {
+                    if let Some(statement) = report.span.in_scope(|| statements.next()) {
+                        *chunks = statement;
+                        continue;
+                    }
+                }
+            }
+            report.outcome = failure.as_ref().map_or("ok", |error| error.code().name());
+            running = None;
+        }
+        Poll::Ready(held.take().map(Ok).or_else(|| failure.take().map(Err)))
     });
     watched.boxed()
 }
