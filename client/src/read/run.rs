@@ -131,6 +131,7 @@ impl Deadline {
     }
 
     /// Returns the error of the query when its time is over.
+    #[doc(hidden)]
     pub fn passed(self) -> BoxFuture<'static, Error> {
         Box::pin(async move {
             if Instant::now() < self.0.at {
