@@ -150,7 +150,7 @@ async fn check_roles(cluster: &Processes) {
     assert_eq!(digits(&ask(gateway.addr(), &unnamed).await.unwrap()), RECORDED);
     for (token, database, status) in [
         (&writer, None, 200),
-        (&reader, None, 400),
+        (&reader, None, 403),
         (&two, None, 400),
         (&two, Some("second"), 200),
         (&writer, Some("second"), 403),
