@@ -4,13 +4,11 @@
 //! has overtaken are doubted. Only calls that may be repeated come here.
 
 use std::{
-    future::poll_fn,
     sync::{Arc, Mutex, PoisonError},
-    task::{Context, Poll},
     time::Duration,
 };
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -56,23 +54,6 @@ enum Verdict {
 /// Begins an attempt on a connection.
 type Attempt<'a> = dyn Fn(Arc<Connection>) -> BoxFuture<'a, Verdict> + Sync + 'a;
 
-/// Removes the oldest attempt that has ended. `FuturesUnordered` would wake its own task whenever a lone attempt has to wait, and
-/// the runtime would then wake another thread.
-fn take_ended(
-    attempts: &mut Vec<(NodeId, BoxFuture<'_, Verdict>)>,
-    context: &mut Context<'_>,
-) -> Poll<(NodeId, Verdict)> {
-    let ended = attempts.iter_mut().enumerate().find_map(|(at, (node, attempt))| {
-        match attempt.poll_unpin(context) {
-            Poll::Ready(verdict) => Some((at, *node, verdict)),
-            Poll::Pending => None,
-        }
-    });
-    let Some((at, node, verdict)) = ended else { return Poll::Pending };
-    drop(attempts.remove(at));
-    Poll::Ready((node, verdict))
-}
-
 impl Core {
     /// Returns the first success of `attempt`. `failed` gets each failure, and returns whether the call goes on.
     pub(crate) async fn first_answer<T: Send, E, F: Future<Output = Result<T, E>> + Send>(
@@ -105,7 +86,7 @@ impl Core {
 
     /// Makes attempts until one ends the call, or none is left. This is not generic, so all requests share its code.
     async fn hedge(&self, asking: Asking<'_>, attempt: &Attempt<'_>) {
-        let (mut attempts, mut changes) = (Vec::new(), self.pool.changes());
+        let (mut attempts, mut changes) = (FuturesUnordered::new(), self.pool.changes());
         // The attempts in progress, oldest first, and the nodes that have failed, latest last.
         let mut open: Vec<(Arc<Connection>, Instant)> = Vec::new();
         let mut tried: Vec<NodeId> = Vec::new();
@@ -118,7 +99,8 @@ impl Core {
             if let Some(connection) = next.filter(|_| due.is_some_and(|at| at <= Instant::now())) {
                 self.note_request();
                 open.push((Arc::clone(&connection), Instant::now()));
-                attempts.push((connection.node(), attempt(connection)));
+                let (node, answer) = (connection.node(), attempt(connection));
+                attempts.push(async move { (node, answer.await) });
                 due = None;
                 continue;
             }
@@ -134,7 +116,7 @@ impl Core {
             };
             let (node, verdict) = tokio::select! {
                 biased;
-                ended = poll_fn(|context| take_ended(&mut attempts, context)) => ended,
+                Some(ended) = attempts.next() => ended,
                 () = turn, if has_next => {
                     due = Some(Instant::now());
                     continue;
