@@ -12,6 +12,7 @@ use serde::{
     Serialize, Serializer,
     ser::{Error as _, SerializeStruct},
 };
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{Affected, Row, RowIter, SeriesWindows, Tags};
 use crate::{
@@ -114,7 +115,7 @@ impl Serialize for Row {
         let mut row = serializer.serialize_struct("Row", 3 + usize::from(self.has_time()))?;
         row.serialize_field("measurement", &measurement(self.tags()))?;
         if self.has_time() {
-            row.serialize_field("time", &rfc3339(self.time()))?;
+            row.serialize_field("time", &Time(self.time()))?;
         } else {
             row.skip_field("time")?;
         }
@@ -192,7 +193,7 @@ impl Serialize for Window<'_> {
         ];
         let (start, partial) = self.0;
         let mut window = serializer.serialize_struct("Window", 1 + FUNCTIONS.len())?;
-        window.serialize_field("time", &rfc3339(*start))?;
+        window.serialize_field("time", &Time(*start))?;
         for (name, function) in FUNCTIONS {
             let value = partial.result(function).ok().flatten();
             window.serialize_field(name, &PlainValue(value.as_ref().map(Value::as_ref)))?;
@@ -270,19 +271,13 @@ impl Serialize for Error {
     }
 }
 
-/// A time in UTC. The date follows Howard Hinnant's `civil_from_days`, whose years begin in March.
-fn rfc3339(ns: i64) -> String {
-    let (seconds, fraction) = (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000));
-    // These are the days since the year 0, so they are positive for every time.
-    let (days, clock) = (seconds.div_euclid(86_400) + 719_468, seconds.rem_euclid(86_400));
-    let (era, of_era) = (days / 146_097, days % 146_097);
-    let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
-    let (year, month) = (400 * era + year + i64::from(month >= 10), (month + 2) % 12 + 1);
-    let (hour, minute, second) = (clock / 3_600, clock / 60 % 60, clock % 60);
-    let text =
-        format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:09}");
-    format!("{}Z", text.trim_end_matches('0').trim_end_matches('.'))
+/// A time in ns, which is serialised as text in UTC.
+struct Time(i64);
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let time =
+            OffsetDateTime::from_unix_timestamp_nanos(self.0.into()).map_err(S::Error::custom)?;
+        serializer.serialize_str(&time.format(&Rfc3339).map_err(S::Error::custom)?)
+    }
 }
