@@ -28,8 +28,8 @@ use tokio::{
 const REAL: Duration = Duration::from_secs(150);
 /// The limit of a simulated test in virtual time.
 const VIRTUAL: Duration = Duration::from_secs(4 * 3600);
-/// The limit of a simulated test in real time.
-const WORK: Duration = Duration::from_secs(480);
+/// The limit of a simulated test in real time. Beside other tests, a simulation can get as little as a tenth of a processor.
+const WORK: Duration = Duration::from_secs(20 * 60);
 
 type Test<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
