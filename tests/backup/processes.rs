@@ -21,14 +21,13 @@ use tokio::process::Child;
 use super::{DAY, count, files, lines, put, wait_finished};
 
 pub(super) const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-/// Nodes finish a shard soon after its time range has ended, also while other tests keep the processors busy.
+/// Nodes finish a shard soon after its time range has ended.
 const CONFIG: &str = "
 housekeeping_s = 1
 [shard]
 fold_age_ms = 200
 dense_after_ms = 0
 dense_idle_ms = 200
-merge_nice = 0
 ";
 
 fn succeeded(ended: Ended) -> String {

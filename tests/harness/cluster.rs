@@ -298,6 +298,9 @@ impl Cluster {
             // third of the work of many tests.
             config.journal.segment_bytes = 4 << 20;
             config.handoff.segment_bytes = 1 << 20;
+        } else {
+            // Other tests would starve threads of a low priority.
+            (config.shard.fold_nice, config.shard.merge_nice, config.shard.repair_nice) = (0, 0, 0);
         }
         (self.plan.configure)(id, &mut config);
         let writers: Option<Arc<dyn Writers>> = Some(Arc::new(Clients));

@@ -116,19 +116,30 @@ fn write_config(root: &Path, config: &str) -> PathBuf {
     file
 }
 
+/// Adds the settings that give folds, merges and repairs the priority of all other threads. With their default priorities,
+/// they would get almost no processor time beside other tests, and every wait for their work could run out.
+#[must_use]
+pub fn with_equal_priorities(config: &str) -> String {
+    let lines = ["fold", "merge", "repair"].map(|job| format!("{job}_nice = 0\n"));
+    match config.split_once("[shard]\n") {
+        Some((before, after)) => format!("{before}[shard]\n{}{after}", lines.concat()),
+        None => format!("shard.{}{config}", lines.join("shard.")),
+    }
+}
+
 impl Processes {
     /// Starts `nodes` voting nodes. `binary` is the command under test.
     pub async fn start(binary: &str, nodes: u64) -> Self {
         Self::start_with(binary, nodes, "").await
     }
 
-    /// As [`Self::start`], every node with this configuration.
+    /// As [`Self::start`], every node with this configuration and [`with_equal_priorities`].
     pub async fn start_with(binary: &str, nodes: u64, config: &str) -> Self {
         let root = TempDir::with_prefix("quorate-test-").unwrap();
-        Self::start_in(root, binary, nodes, config).await
+        Self::start_in(root, binary, nodes, &with_equal_priorities(config)).await
     }
 
-    /// As [`Self::start_with`], with everything in this directory.
+    /// As [`Self::start_with`], with everything in this directory, and with the default priorities unless `config` has others.
     pub async fn start_in(root: TempDir, binary: &str, nodes: u64, config: &str) -> Self {
         let pki = root.path().join("pki");
         let authority = Authority::create(
@@ -159,7 +170,7 @@ impl Processes {
     /// ports than they had.
     pub async fn reopen(binary: &str, root: TempDir, nodes: u64, config: &str) -> Self {
         let authority = Authority::open(&root.path().join("pki"), CertsConfig::default()).unwrap();
-        let config = write_config(root.path(), config);
+        let config = write_config(root.path(), &with_equal_priorities(config));
         let binary = PathBuf::from(binary);
         let mut cluster = Self { members: Vec::new(), authority, binary, root, config };
         for id in 1..=nodes {

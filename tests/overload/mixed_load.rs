@@ -94,8 +94,9 @@ async fn run(mib: u64) {
     let seed = std::env::var("QUORATE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let binary = std::env::var("QUORATE").ok();
     let settings = format!("memory = \"{mib}MiB\"\n{SETTINGS}");
-    let mut cluster =
-        Processes::start_with(binary.as_deref().unwrap_or(BINARY), NODES as u64, &settings).await;
+    // The nodes keep their default priorities, with which more work piles up in memory.
+    let (root, binary) = (tempfile::tempdir().unwrap(), binary.as_deref().unwrap_or(BINARY));
+    let mut cluster = Processes::start_in(root, binary, NODES as u64, &settings).await;
     let (first, peaks) = (NodeId(1), Peaks::watch());
     peaks.follow(&cluster);
     operator::create_databases(&cluster).await;

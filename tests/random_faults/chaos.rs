@@ -47,7 +47,7 @@ use crate::{
 const SHORT: (u64, u64) = (39, 2);
 /// The rounds of a seed that was asked for.
 const ROUNDS: u64 = 8;
-/// Small files, and folds, dense passes and verifications that happen within a run. [`Priorities`] adds to the last table.
+/// Small files, and folds, dense passes and verifications that happen within a run.
 const CONFIG: &str = "
 [journal]
 segment_bytes = 262144
@@ -147,8 +147,7 @@ impl Scene {
         root.disable_cleanup(true);
         let mut story = Story::new(seed);
         story.tell(format!("{nodes} nodes; logs and data are kept in {}", root.path().display()));
-        let config = [CONFIG, priorities.settings()].concat();
-        let cluster = Processes::start_in(root, BINARY, nodes, &config).await;
+        let cluster = Processes::start_in(root, BINARY, nodes, &priorities.settings(CONFIG)).await;
         let made = cluster.quorate(&["db", "create", DATABASE, "--replication", "3"]).await;
         assert_eq!(made.code, Some(0), "{}", made.stderr);
         let gateway = GatewayProcess::start(&cluster, &[]).await;

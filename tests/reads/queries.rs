@@ -347,7 +347,8 @@ fn the_command_ends_with_1_when_it_could_not_read_all() {
             assert!(text.len() > 2_000 && text.len() < ROWS * 2_000, "{} bytes", text.len());
             cluster.restart(THREE).await;
             let healthy = ["status", "--wait", "healthy", "--timeout", "30s"];
-            assert_eq!(cluster.quorate(&healthy).await.code, Some(0));
+            let waited = cluster.quorate(&healthy).await;
+            assert_eq!(waited.code, Some(0), "{}", waited.stderr);
         }
     });
 }

@@ -18,8 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 const ONE: NodeId = NodeId(1);
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-/// Every limit is so small that folds and merges never rest. At their default priority, other tests would starve the merges,
-/// and the folds that wait for them.
+/// Every limit is so small that folds and merges never rest.
 const BUSY: &str = "
 housekeeping_s = 1
 [shard]
@@ -30,8 +29,6 @@ merge_runs = 2
 block_rows = 16
 txn_bytes = 512
 map_bytes = 131072
-fold_nice = 0
-merge_nice = 0
 [journal]
 segment_bytes = 4096
 spare_segments = 1

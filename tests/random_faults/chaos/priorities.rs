@@ -17,6 +17,7 @@ use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     damage::Harm,
     observe::{CONVERGENCE, equal, wait_for},
+    process::with_equal_priorities,
 };
 use tokio::time::{Instant, sleep};
 
@@ -39,11 +40,11 @@ pub(super) enum Priorities {
 }
 
 impl Priorities {
-    /// The lines for the table `shard` of the nodes' settings.
-    pub(super) const fn settings(self) -> &'static str {
+    /// Adds the priorities to the nodes' settings.
+    pub(super) fn settings(self, config: &str) -> String {
         match self {
-            Self::Low => "",
-            Self::Equal => "fold_nice = 0\nmerge_nice = 0\nrepair_nice = 0\n",
+            Self::Low => config.to_owned(),
+            Self::Equal => with_equal_priorities(config),
         }
     }
 
@@ -129,7 +130,7 @@ impl Scene {
         self.tell("the nodes restart with equal priorities");
         self.priorities = Priorities::Equal;
         let file = self.cluster.config();
-        fs::write(&file, fs::read_to_string(&file).unwrap() + self.priorities.settings()).unwrap();
+        fs::write(&file, self.priorities.settings(&fs::read_to_string(&file).unwrap())).unwrap();
         let (lost, others): (Vec<NodeId>, Vec<NodeId>) =
             self.cluster.ids().into_iter().partition(|node| Some(*node) == self.lost);
         self.suffer(Outage::Kill(lost.clone())).await;
