@@ -19,7 +19,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::Cluster, dice::Dice, limit::simulated, observe::create_database,
 };
-use serde_json::{json, to_string, to_value};
+use serde_json::{Value, json, to_string, to_value};
 
 #[test]
 fn rows_chunks_and_errors_have_their_documented_form() {
@@ -172,4 +172,43 @@ fn every_time_and_value_can_be_serialised() {
         "fields": {"\u{fffd}ff": 1, "\u{fffd}fe": 2, "\u{fffd}\u{fffd}ff": 3},
     });
     assert_eq!(row, expected);
+}
+
+#[test]
+fn series_of_influxql_that_differ_only_in_bytes_that_are_not_utf8_stay_apart() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 9_104).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let text = b"m\xfe,host=\xfc n=1i 1\nm\xfe,host=\xfd n=2i 1\nm\xff,host=a n=3i 1\n";
+        let written = client.write_lines("db", text, &LineOptions::default()).await.unwrap();
+        assert!(written.rejected.is_empty(), "{:?}", written.rejected);
+
+        let engine = Engine::new(client, Limits::default());
+        let context = Context { database: Some("db".into()), ..Context::default() };
+        let (one, other) = ("m\u{fffd}fe", "m\u{fffd}ff");
+        let groups = json!([
+            [one, {"host": "\u{fffd}fc"}], [one, {"host": "\u{fffd}fd"}], [other, {"host": "a"}],
+        ]);
+        let lists = json!([[one, {}], [other, {}]]);
+        let names = |answer: Value, name: &str| {
+            let pair = |it: &Value| json!([it[name], it["tags"]]);
+            Value::Array(answer.as_array().unwrap().iter().map(pair).collect())
+        };
+        for (text, expected) in [
+            ("SELECT n FROM /m/ GROUP BY host", &groups),
+            ("SELECT sum(n) FROM /m/ GROUP BY host", &groups),
+            ("SHOW FIELD KEYS", &lists),
+            ("SHOW SERIES EXACT CARDINALITY", &lists),
+        ] {
+            let rows = engine.influxql("db", text).fetch_all::<Row>().await.unwrap();
+            assert_eq!(&names(to_value(&rows).unwrap(), "measurement"), expected, "{text}");
+            let answer = engine.run(&parse(text, &Bound::default()).unwrap()[0], &context);
+            let chunks: Vec<_> = answer.try_collect().await.unwrap();
+            assert_eq!(&names(to_value(&chunks).unwrap(), "name"), expected, "{text}");
+            // The formats of the gateway are written from this text.
+            assert_eq!(chunks[0].series.name.as_deref(), Some("m\u{fffd}"), "{text}");
+        }
+        cluster.finish().await;
+    });
 }

@@ -188,7 +188,8 @@ impl Answer {
                 };
                 let series = known.map_or_else(describe, |(_, series)| series);
                 self.series = Some((Arc::clone(&piece.group), Arc::clone(&series)));
-                let later = piece.later.take().unwrap_or_default();
+                let mut later = piece.later.take().unwrap_or_default();
+                later.keep_exact(&name[..], &piece.group);
                 let (frame, held) = piece.into_frame();
                 self.last = Some(held);
                 let (times, columns) = (Some(frame.times), frame.columns);

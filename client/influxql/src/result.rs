@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use chrono_tz::Tz;
 use futures_util::stream::BoxStream;
 
@@ -27,7 +28,7 @@ pub(crate) const DESTINATIONS: &str = "destinations";
 /// that changes something may then have taken effect in whole or in part.
 pub type Chunks = BoxStream<'static, Result<Chunk, Error>>;
 
-/// What all chunks of a series have in common.
+/// What all chunks of a series have in common. Bytes that are not UTF-8 are replaced by U+FFFD here, as in InfluxDB's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Series {
     /// The measurement. Some lists, such as that of `SHOW SERIES`, have no name.
@@ -64,6 +65,9 @@ pub struct LaterSeries {
     /// The values of the tags of all series, and where each ends. Every series has the same number of them.
     values: String,
     ends: Vec<usize>,
+    /// The measurement and the tag values of the first series, if one of them is not UTF-8. They are kept here, because a
+    /// new member of [`Chunk`] or [`Series`] would break the programs that build those.
+    exact: Vec<Bytes>,
 }
 
 impl LaterSeries {
@@ -73,6 +77,14 @@ impl LaterSeries {
         for value in values {
             self.values.push_str(&String::from_utf8_lossy(value.as_ref()));
             self.ends.push(self.values.len());
+        }
+    }
+
+    /// Keeps the measurement and the tag values of the first series, if its text loses some of their bytes.
+    pub(crate) fn keep_exact(&mut self, name: &[u8], values: &[Bytes]) {
+        let all = std::iter::once(name).chain(values.iter().map(|value| &value[..]));
+        if all.clone().any(|bytes| str::from_utf8(bytes).is_err()) {
+            self.exact = all.map(Bytes::copy_from_slice).collect();
         }
     }
 
@@ -111,5 +123,24 @@ impl Chunk {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// The measurement of the first series, as it is stored.
+    pub(crate) fn exact_name(&self) -> Option<&[u8]> {
+        self.series.name.as_deref().map(|name| self.exact(0, name))
+    }
+
+    /// The tags of the first series, with their values as they are stored.
+    pub(crate) fn exact_tags(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let tags = self.series.tags.iter().enumerate();
+        tags.map(move |(at, (key, value))| (key.as_bytes(), self.exact(1 + at, value)))
+    }
+
+    /// The bytes behind a text of the series. If the application has changed that text, its own one counts.
+    fn exact<'a>(&'a self, at: usize, text: &'a str) -> &'a [u8] {
+        match self.later.exact.get(at) {
+            Some(bytes) if String::from_utf8_lossy(bytes) == text => &bytes[..],
+            _ => text.as_bytes(),
+        }
     }
 }

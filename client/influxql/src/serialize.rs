@@ -3,12 +3,13 @@
 //! Invariant: no row appears under the tags of another series.
 
 use quorate_client::read::PlainValue;
+use quorate_protocol::point::ValueRef;
 use serde::{
     Serialize, Serializer,
     ser::{Error as _, SerializeSeq, SerializeStruct},
 };
 
-use crate::{Chunk, Error, Series, format::write_time};
+use crate::{Chunk, Error, format::write_time};
 
 /// A chunk has the form of a series in InfluxDB's JSON, but always has all of its members:
 ///
@@ -16,8 +17,8 @@ use crate::{Chunk, Error, Series, format::write_time};
 /// {"name": "cpu", "tags": {"host": "a"}, "columns": ["time", "mean"], "values": [["2024-05-01T12:00:00Z", null]], "continues": false}
 /// ```
 ///
-/// The name is null for a list that has none. Times are in the zone of `tz()`, and values have the form that they have in a
-/// [`Row`](quorate_client::read::Row). A chunk of several series, which only
+/// The name is null for a list that has none. Times are in the zone of `tz()`, and names and values have the form that they
+/// have in a [`Row`](quorate_client::read::Row). A chunk of several series, which only
 /// [`Context::shares_chunks`](crate::Context::shares_chunks) allows, cannot be serialised.
 impl Serialize for Chunk {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -27,20 +28,25 @@ impl Serialize for Chunk {
             ));
         }
         let mut chunk = serializer.serialize_struct("Chunk", 5)?;
-        chunk.serialize_field("name", &self.series.name)?;
-        chunk.serialize_field("tags", &TagsOf(&self.series))?;
-        chunk.serialize_field("columns", &self.series.columns[..])?;
+        chunk.serialize_field("name", &self.exact_name().map(text))?;
+        chunk.serialize_field("tags", &TagsOf(self))?;
+        let columns = Vec::from_iter(self.series.columns.iter().map(|name| text(name.as_bytes())));
+        chunk.serialize_field("columns", &columns)?;
         chunk.serialize_field("values", &RowsOf(self))?;
         chunk.serialize_field("continues", &self.continues)?;
         chunk.end()
     }
 }
 
-struct TagsOf<'a>(&'a Series);
+const fn text(bytes: &[u8]) -> PlainValue<'_> {
+    PlainValue(Some(ValueRef::String(bytes)))
+}
+
+struct TagsOf<'a>(&'a Chunk);
 
 impl Serialize for TagsOf<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.tags.iter().map(|tag| (&tag.0, &tag.1)))
+        serializer.collect_map(self.0.exact_tags().map(|(key, value)| (text(key), text(value))))
     }
 }
 

@@ -254,8 +254,13 @@ fn by_measurement(
     columns: &'static [&'static str],
     page: Page,
 ) -> Chunks {
-    let series =
-        move |(name, rows): (Bytes, Vec<Row>)| table(heading(Some(&name), columns), page.of(rows));
+    let series = move |(name, rows): (Bytes, Vec<Row>)| {
+        let chunks = table(heading(Some(&name), columns), page.of(rows));
+        chunks.map(move |mut chunk| {
+            chunk.later.keep_exact(&name, &[]);
+            chunk
+        })
+    };
     stream::iter(lists.flat_map(series).map(Ok)).boxed()
 }
 

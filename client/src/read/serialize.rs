@@ -105,7 +105,8 @@ fn tag_map(tags: &Tags) -> Map<'_, Cow<'_, str>> {
 /// - In an answer of InfluxQL, `tags` has those of `GROUP BY`, and `fields` has all columns but the time.
 /// - A row of an answer without times, such as that of `SHOW DATABASES`, has no `time`.
 /// - A byte that is not UTF-8 becomes U+FFFD and two hexadecimal digits, and a real U+FFFD is doubled. So different names
-///   and values stay different.
+///   and values stay different. InfluxQL, however, cannot read fields and tag keys whose names are not UTF-8, and
+///   `SHOW ... CARDINALITY` counts groups together if their tag values differ only in such bytes.
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields =

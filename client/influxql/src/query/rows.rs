@@ -20,7 +20,7 @@ use quorate_protocol::{
     point::key::{escape_measurement, escape_tag},
 };
 
-use crate::{Chunk, Chunks, Error, Series};
+use crate::{Chunk, Chunks, Error};
 
 /// The result of [`Query::fetch`](crate::Query::fetch): one `T` for each row of the answer. It is a [`Stream`].
 ///
@@ -83,7 +83,7 @@ impl<T> fmt::Debug for RowStream<T> {
 
 /// The rows of a chunk. Its values are not copied.
 fn split(chunk: Chunk) -> RowIter {
-    let count = chunk.len();
+    let (count, key) = (chunk.len(), key(&chunk));
     let Chunk { series, times, columns, .. } = chunk;
     let names = series.columns.iter().skip(usize::from(times.is_some()));
     let columns = names.zip(columns).map(|(name, column)| Column {
@@ -95,18 +95,18 @@ fn split(chunk: Chunk) -> RowIter {
     let rows_of = if times.is_some() { Row::split_answer } else { Row::split_list };
     let times = times.unwrap_or_else(|| vec![0; count]);
     // A row never looks at the versions.
-    rows_of(key(&series), Rows { times, versions: Vec::new(), columns: columns.collect() })
+    rows_of(key, Rows { times, versions: Vec::new(), columns: columns.collect() })
 }
 
 /// The series key of a group. It lacks the tags that the group's series lack.
-fn key(series: &Series) -> Bytes {
+fn key(chunk: &Chunk) -> Bytes {
     let mut key = Vec::new();
-    escape_measurement(&mut key, series.name.as_deref().unwrap_or_default().as_bytes());
-    for (name, value) in series.tags.iter().filter(|(_, value)| !value.is_empty()) {
+    escape_measurement(&mut key, chunk.exact_name().unwrap_or_default());
+    for (name, value) in chunk.exact_tags().filter(|(_, value)| !value.is_empty()) {
         key.push(b',');
-        escape_tag(&mut key, name.as_bytes());
+        escape_tag(&mut key, name);
         key.push(b'=');
-        escape_tag(&mut key, value.as_bytes());
+        escape_tag(&mut key, value);
     }
     key.into()
 }

@@ -52,7 +52,9 @@ pub(super) async fn count(scope: &Scope, show: &Show, held: &mut Held) -> Result
     let chunk = move |((name, tags), tally): (Group, Tally)| {
         let series = Arc::new(Series { tags, ..heading(name.as_deref(), &[column]) });
         let columns = vec![Values::Integer(vec![tally.count as i64]).into()];
-        Ok(Chunk { series, continues: false, times: None, columns, ..Chunk::default() })
+        let mut chunk = Chunk { series, columns, ..Chunk::default() };
+        chunk.later.keep_exact(name.as_deref().unwrap_or_default(), &[]);
+        Ok(chunk)
     };
     Ok(stream::iter(tallies.into_iter().map(chunk)).boxed())
 }
