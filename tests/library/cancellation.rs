@@ -3,6 +3,7 @@
 
 mod calls;
 mod reads;
+mod restores;
 
 use std::{
     collections::BTreeSet,
@@ -29,6 +30,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     gauges::Gauges,
     limit::{simulated, soak_or},
     load::{EPOCH, sample},
@@ -333,6 +335,27 @@ async fn holds_nothing(client: &Client, what: &str) {
         if (streams, all) == (1, (0, 1, 3, 3)) { Ok(()) } else { Err(format!("{usage:?}")) }
     })
     .await;
+}
+
+/// Makes a call again and again, and drops it at a later point each time, until it ends by itself. No dropped call may leave
+/// anything held.
+async fn persist<T>(
+    client: &Client,
+    dice: &Dice,
+    what: &str,
+    mut call: impl AsyncFnMut() -> T,
+) -> T {
+    let mut polls = 1;
+    loop {
+        if let Some(output) = GivenUp::after(polls, dice.below(2) == 0, call()).await {
+            assert!(polls > 1, "{what} never waits");
+            return output;
+        }
+        // The nodes finish what they have begun.
+        sleep(Duration::from_millis(50)).await;
+        holds_nothing(client, &format!("{what}, {polls} polls")).await;
+        polls += 1 + dice.below(2) as usize;
+    }
 }
 
 /// A cluster whose clients have small limits, so that operations wait for each of them.

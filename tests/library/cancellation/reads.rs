@@ -1,7 +1,7 @@
 //! Every kind of read may be cancelled at any point, or run out of time. A cancelled `next` loses and doubles nothing, and
 //! a read that has ended early leaves nothing held in the client, the engine or the nodes.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use quorate_client::{
@@ -12,7 +12,7 @@ use quorate_client::{
     subscribe::Event,
     write::LineOptions,
 };
-use quorate_influxql::{Engine, InfluxQl, Limits};
+use quorate_influxql::{Engine, InfluxQl, Limits, Memory};
 use quorate_node::disk::Keep;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -232,6 +232,10 @@ fn a_subscription_loses_no_batch_to_a_cancelled_next_and_leaves_no_follower() {
             impatience.attempt(polls, client.subscribe("db", None)).await;
         }
         let mut events = client.subscribe("db", None).await.unwrap();
+        for polls in [1, 2, 4] {
+            impatience.attempt(polls, events.catch_up(5 * SECOND)).await;
+        }
+        events.catch_up(5 * SECOND).await.unwrap();
         let points = Vec::from_iter((0..20).map(|n| sample(1, n)));
         let writing = async {
             for point in points.chunks(1) {
@@ -254,6 +258,47 @@ fn a_subscription_loses_no_batch_to_a_cancelled_next_and_leaves_no_follower() {
         drop(events);
         wait_until("no follower", async || gauges.sum("quorate_feed_followers") == 0.0).await;
         cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_cancelled_wait_for_memory_or_for_a_turn_keeps_neither() {
+    // Large holders share three quarters of the memory, and the text is too long for the rest.
+    const LARGE: usize = 768 << 10;
+    simulated(async {
+        let limits = Limits { total_memory_bytes: 1 << 20, ..Limits::default() };
+        let engine = Engine::over(Arc::new(Memory::new("db", &["autogen"])), limits);
+        let (governor, impatience) = (engine.governor(), Impatience::new(3));
+        let text = format!("SHOW DATABASES{}", " ".repeat(150 << 10));
+        let all = governor.budget().reserve(LARGE).await.unwrap();
+        let budget = governor.budget();
+        let mut held = budget.hold();
+        for polls in [1, 2, 4] {
+            assert!(impatience.attempt(polls, budget.reserve(LARGE)).await.is_none());
+            assert!(impatience.attempt(polls, held.reserve(LARGE)).await.is_none());
+            assert!(impatience.attempt(polls, engine.parse(&text, "{}")).await.is_none());
+        }
+        assert_eq!(held.bytes(), 0);
+        drop(all);
+        impatience.attempt(1, engine.parse(&text, "{}")).await;
+        assert_eq!(engine.parse(&text, "{}").await.unwrap().0.len(), 1);
+        wait_until("all memory", async || held.set(LARGE).is_ok()).await;
+
+        let (budget, scheduler) = (&budget, governor.scheduler());
+        let step = move |n: u32| async move {
+            sleep(Duration::from_millis(5)).await;
+            budget.pause().await;
+            n
+        };
+        for polls in [1, 2, 4] {
+            impatience.attempt(polls, scheduler.run(step(0))).await;
+        }
+        let steps = futures_util::stream::iter(0..20).then(step).boxed_local();
+        let (mut steps, mut seen) = (pin!(scheduler.clone().stream(steps)), Vec::new());
+        while seen.len() < 20 {
+            seen.extend(impatience.attempt(1, steps.next()).await.map(Option::unwrap));
+        }
+        assert_eq!(seen, Vec::from_iter(0..20_u32));
     });
 }
 
