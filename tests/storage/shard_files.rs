@@ -28,6 +28,8 @@ use quorate_tests::harness::{
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::storage::sync_order::strace;
+
 const SHARD: ShardId = ShardId(7);
 
 fn scratch() -> TempDir {
@@ -155,6 +157,34 @@ fn a_disk_with_any_little_room_left_never_ends_the_process() {
         fs::remove_dir_all(root.join(&shard)).unwrap();
     }
     assert!(refused > 5, "there was always room");
+}
+
+/// After a power cut, a file can have its new length, and zeros in any sectors that were not synced.
+#[test]
+fn a_power_cut_in_the_first_sync_of_a_new_shard_is_no_damage() {
+    if !strace() {
+        return;
+    }
+    for lost in [0..512, 4096..4608, 0..usize::MAX] {
+        let dir = scratch();
+        let root = dir.path().to_str().unwrap();
+        let files = ["7/data.mdb", "7/data.mdb.new"].map(|name| dir.path().join(name));
+        let mut traced = Command::new("strace");
+        traced.args(["-f", "-o", "/dev/null", "-e", "inject=fdatasync,fsync:signal=KILL"]);
+        traced.args(files.iter().flat_map(|file| [Path::new("-P"), file]));
+        let killed = traced.args([crate::HELPER, "shard", "fold", root, "7"]).output().unwrap();
+        assert!(!killed.status.success(), "{killed:?}");
+
+        let unsynced = files.iter().find(|file| file.exists()).expect("the file was created");
+        let mut bytes = fs::read(unsynced).unwrap();
+        bytes.iter_mut().take(lost.end).skip(lost.start).for_each(|byte| *byte = 0);
+        fs::write(unsynced, bytes).unwrap();
+
+        let output = run(&["fold", root, "7"]);
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(answer["error"].is_null(), "zeros in {lost:?}: {answer}");
+        assert_eq!(files.map(|file| file.exists()), [true, false]);
+    }
 }
 
 #[test]

@@ -100,22 +100,20 @@ impl<const N: usize> Opened<N> {
     fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
         let wrap = |source| open_error(path, source);
         let dbs = u32::try_from(N).unwrap_or(u32::MAX);
-        let new = files::remove_uninitialized(path).map_err(|error| wrap(error.into()))?;
+        files::create_data(path, write_meta_pages).map_err(wrap)?;
         files::renew_lock(path, limits.readers).map_err(|error| wrap(error.into()))?;
         let mut map = round_up(limits.map_bytes);
         loop {
             let env = open(path, map, dbs, limits.readers).map_err(wrap)?;
             // A table that is missing from a used file has a damaged name. Creating it would hide its entries.
             let tables = match env.info().last_txn_id {
-                0 => create_tables(&env, names),
+                // The file's name must be durable before its first commit, also if an earlier process has created it.
+                0 => files::sync_directory(path).and_then(|()| create_tables(&env, names)),
                 _ => open_tables(&env, names)
                     .and_then(|tables| Ok(tables.ok_or(MdbError::Corrupted)?)),
             };
             match tables {
                 Ok(tables) => {
-                    if new {
-                        files::sync_directory(path).map_err(|error| wrap(error.into()))?;
-                    }
                     let opened = Self { env, tables };
                     opened.lengthen().map_err(wrap)?;
                     return Ok(opened);
@@ -173,6 +171,14 @@ pub fn open(path: &Path, map: usize, dbs: u32, readers: u32) -> heed::Result<Env
     // while it is open. The file lies in the node's data directory, which one node locks for
     // itself, and heed refuses a second opening in this process.
     unsafe { options.open(path) }
+}
+
+/// Lets LMDB create `file` with its two meta pages, and syncs them.
+fn write_meta_pages(file: &Path) -> heed::Result<()> {
+    let mut options = EnvOpenOptions::new().read_txn_without_tls();
+    // SAFETY: nobody else opens this file, as in `open`, and it gets no transaction that a lock would have to protect.
+    let env = unsafe { options.flags(EnvFlags::NO_SUB_DIR | EnvFlags::NO_LOCK).open(file) };
+    env?.force_sync()
 }
 
 /// Gives the memory of closed environments back to the operating system. LMDB allocates the pages of a writable

@@ -1,8 +1,9 @@
 //! Handles the files of an LMDB environment in the cases that LMDB does not.
 //!
 //! Invariants: `lock.mdb` is a new file at each opening, and has its disk space before LMDB maps it. LMDB writes that
-//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` that was never
-//! initialised is removed, because LMDB would refuse it for ever.
+//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` gets its name
+//! only when its meta pages are durable. One that an older version has left without them is replaced, because LMDB would
+//! refuse it for ever.
 
 use std::{
     fs::{self, File},
@@ -18,14 +19,15 @@ use crate::disk::is_full;
 
 /// The file that has all committed data.
 pub(super) const DATA: &str = "data.mdb";
+const DATA_DRAFT: &str = "data.mdb.new";
 const LOCK: &str = "lock.mdb";
 const LOCK_DRAFT: &str = "lock.new";
 
 /// The minimum size of LMDB's two meta pages.
 const META_BYTES: u64 = 2 * 4096;
 
-/// Whether a `data.mdb` is shorter than LMDB's first write to it. A full disk or a crash can leave such a file, and
-/// nothing was ever committed to it.
+/// Whether a `data.mdb` is shorter than LMDB's first write to it. Versions up to 0.1.5 can leave such a file after a full
+/// disk or a crash, and nothing was ever committed to it.
 pub fn is_uninitialized(data: &Path) -> bool {
     let Ok(length) = fs::metadata(data).map(|meta| meta.len()) else { return false };
     // With larger pages, that write can also end after the first meta page. This page then has no commit.
@@ -38,18 +40,28 @@ pub fn is_uninitialized(data: &Path) -> bool {
     length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())
 }
 
-/// Removes a `data.mdb` that was never initialised. Returns whether LMDB will create a new one.
-pub(super) fn remove_uninitialized(path: &Path) -> io::Result<bool> {
-    let data = path.join(DATA);
-    if is_uninitialized(&data) {
-        fs::remove_file(&data)?;
+/// Creates `data.mdb`, unless there is an initialised one. `initialize` makes a durable file at the path that it gets.
+///
+/// LMDB does not sync the meta pages of a file that it creates. A power cut can thus leave zeros in their place, and nothing
+/// would tell such a file from a damaged one.
+pub(super) fn create_data(
+    path: &Path,
+    initialize: fn(&Path) -> heed::Result<()>,
+) -> heed::Result<()> {
+    let (data, draft) = (path.join(DATA), path.join(DATA_DRAFT));
+    if data.try_exists()? && !is_uninitialized(&data) {
+        return Ok(());
     }
-    Ok(!data.exists())
+    if draft.try_exists()? {
+        fs::remove_file(&draft)?;
+    }
+    initialize(&draft)?;
+    Ok(fs::rename(&draft, &data)?)
 }
 
 /// Syncs a directory, which makes its new entries durable.
-pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
+pub(super) fn sync_directory(path: &Path) -> heed::Result<()> {
+    Ok(File::open(path)?.sync_all()?)
 }
 
 /// Replaces the lock file, in which readers register. If the disk is full, the old file is used if it has its disk
