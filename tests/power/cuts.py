@@ -196,7 +196,7 @@ def main() -> int:
     parser.add_argument("program", type=Path, help="the quorate binary")
     parser.add_argument("guest", type=Path, help="a directory that make-guest has filled; it is not changed")
     parser.add_argument("cases", nargs="*", default=CASES, metavar="case", help="default: all")
-    parser.add_argument("--states", type=int, default=100, help="the number of replayed cuts")
+    parser.add_argument("--states", type=int, default=1000, help="the most cuts to replay; a recording has about 600 flushes")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="repeats the choices of a replay")
     parser.add_argument("--work", type=Path, help="a directory for the images and the recording, which stays")
     arguments = parser.parse_args()
