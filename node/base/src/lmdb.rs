@@ -1,7 +1,7 @@
 //! Opens, grows and closes the LMDB environments of shards and metadata. This is the only unsafe code of the
 //! repository.
 //!
-//! Invariants: environments use only default flags, so that every commit is synced (no writable map, no `NO_SYNC`).
+//! Invariants: write transactions run only with default flags, so that every commit is synced (no writable map, no `NO_SYNC`).
 //! heed refuses to open a path twice in one process. The map is resized only while this process has no transaction,
 //! because every transaction holds a shared lock in [`Environment`]. If a map cannot grow, the environment is closed,
 //! and the next transaction opens it again. LMDB maps only files that have passed an [`Audit`]. An environment that
