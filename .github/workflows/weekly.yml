@@ -68,8 +68,12 @@ jobs:
         with:
           fetch-depth: 0
       - name: Build the last release and this commit
+        id: build
         run: |
           git worktree add "$RUNNER_TEMP/released" "$(cat .ci/last-release)"
           cargo install --locked --path "$RUNNER_TEMP/released/node/cli" --root "$RUNNER_TEMP/old"
           cargo install --locked --path node/cli --root "$RUNNER_TEMP/new"
       - run: tests/compatibility/rolling_upgrade.py "$RUNNER_TEMP/old/bin/quorate" "$RUNNER_TEMP/new/bin/quorate"
+      - name: Compare the answers and the handling of damage
+        if: ${{ !cancelled() && steps.build.outcome == 'success' }}
+        run: tests/compatibility/compare_releases.py "$RUNNER_TEMP/old/bin/quorate" "$RUNNER_TEMP/new/bin/quorate"
