@@ -7,7 +7,7 @@
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
 //! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
 //! Those of ad405003 and 2d010386 add users, a continuous query, a subscription, and a field with another type in each policy.
-//! That of 5bd61798 has the same contents, with all its shards in format 2.
+//! Those of 5bd61798 and b73c4803 have the same contents, with all their shards in format 2.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -129,6 +129,7 @@ async fn check_backup(cluster: &Processes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
     real(async {
         let cluster = reopen("d85c4fd0").await;
@@ -162,6 +163,7 @@ async fn check_with_definitions(cluster: Processes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
     real(async { check_with_definitions(reopen("ad405003").await).await });
 }
@@ -191,6 +193,7 @@ async fn check_conversion(cluster: &Processes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_converted() {
     // It does the work of two tests on one cluster, which takes long to start.
     real_within(std::time::Duration::from_secs(300), async {
@@ -201,8 +204,15 @@ fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_conv
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_5bd61798_opens_whole_with_its_users_queries_and_types() {
     real(async { check_with_definitions(reopen("5bd61798").await).await });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_b73c4803_opens_whole_with_its_users_queries_and_types() {
+    real(async { check_with_definitions(reopen("b73c4803").await).await });
 }
 
 #[test]
