@@ -206,7 +206,8 @@ impl Core {
     fn unreached(&self) -> Error {
         let silent = || format!("no answer; {}", self.advice_for_all());
         let reason = self.lockout().or_else(|| self.last_failure()).unwrap_or_else(silent);
-        Error::Unreachable { seeds: self.seeds.join(","), reason }
+        let seeds = Vec::from_iter(self.seeds.iter().map(|seed| self.with_local(seed))).join(",");
+        Error::Unreachable { seeds, reason }
     }
 
     /// The name of a node, for messages.

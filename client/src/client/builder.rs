@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_certs::{Credentials, Folder, Invitation, UnixTime};
 use quorate_protocol::boxed;
-use quorate_transport::{certificates, connection::Dialer, env::Env};
+use quorate_transport::{certificates, connection::Dialer, env::Env, local_node::LocalNode};
 use tokio::{runtime::Handle, time::Instant};
 
 use super::{Client, early_clock};
@@ -57,6 +57,7 @@ pub struct ClientBuilder {
     identity: Option<CredentialSource>,
     config: ClientConfig,
     translation: Translation,
+    local_node: Option<LocalNode>,
     env: Option<Env>,
 }
 
@@ -67,6 +68,7 @@ impl ClientBuilder {
             identity: None,
             config: ClientConfig::default(),
             translation: Translation::default(),
+            local_node: None,
             env: None,
         }
     }
@@ -132,6 +134,14 @@ impl ClientBuilder {
     /// ```
     pub fn translate(mut self, translation: Translation) -> Self {
         self.translation = translation;
+        self
+    }
+
+    /// Makes the node of this process or host the first seed, and reaches it also where its advertised address fails.
+    #[doc(hidden)]
+    pub fn local_node(mut self, node: LocalNode) -> Self {
+        self.seeds.insert(0, node.seed());
+        self.local_node = Some(node);
         self
     }
 
@@ -229,7 +239,7 @@ impl ClientBuilder {
 
     /// Creates the client. If it `may_wait`, its certificates need not be valid yet.
     fn start(self, may_wait: bool) -> Result<Client, Error> {
-        let Self { seeds, identity, config, translation, env } = self;
+        let Self { seeds, identity, config, translation, local_node, env } = self;
         let env = env.unwrap_or_else(Env::system);
         if seeds.is_empty() {
             return Err(SetupError::NoSeeds.into());
@@ -263,7 +273,7 @@ impl ClientBuilder {
         if Handle::try_current().is_err() {
             return Err(SetupError::NoRuntime.into());
         }
-        let client = open(seeds, credentials, config.bounded(), translation, env)?;
+        let client = open(seeds, credentials, config.bounded(), (translation, local_node), env)?;
         if let Some(loaded) = loaded {
             client.core.spawn_cold(reload_certificates(Arc::clone(&client.core), loaded));
         }
@@ -282,7 +292,7 @@ fn open(
     seeds: Vec<String>,
     credentials: Credentials,
     config: ClientConfig,
-    translation: Translation,
+    (translation, local_node): (Translation, Option<LocalNode>),
     env: Env,
 ) -> Result<Client, Error> {
     let unreachable = |reason: String| Error::Unreachable { seeds: seeds.join(","), reason };
@@ -291,7 +301,8 @@ fn open(
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let config = config.transport(dialer.config().clone());
-    let core = Core::new(dialer.with_translation(translation), seeds, config);
+    let core =
+        Core::new(dialer.with_translation(translation).with_local_node(local_node), seeds, config);
     core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
 }

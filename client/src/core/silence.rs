@@ -117,7 +117,13 @@ impl Core {
 
     fn as_dialled(&self, addr: &str) -> String {
         let to = self.translated(addr);
-        to.map_or_else(|| addr.to_owned(), |to| format!("{addr} (translated to {to})"))
+        to.map_or_else(|| self.with_local(addr), |to| format!("{addr} (translated to {to})"))
+    }
+
+    /// Names the address on this host too, if a dial of `addr` tries one.
+    pub(super) fn with_local(&self, addr: &str) -> String {
+        let local = self.pool.dialer().local_beside(addr);
+        local.map_or_else(|| addr.to_owned(), |local| format!("{addr} or {local}"))
     }
 }
 

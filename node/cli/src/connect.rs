@@ -19,6 +19,7 @@ use quorate_protocol::{
     consistency::Level,
     map::{ClusterMap, Database},
 };
+use quorate_transport::local_node::LocalNode;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{dev::directory, fail::Fail, host::Host, tell};
@@ -58,8 +59,18 @@ pub(crate) struct Connect {
     pub(crate) json: bool,
 }
 
+/// The addresses of a cluster, and the directory of a certificate for it.
+#[derive(Default)]
+pub(crate) struct Reached {
+    /// The node of this host, which is not among the seeds.
+    pub(crate) local_node: Option<LocalNode>,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) certs: PathBuf,
+}
+
 /// The cluster that a command uses, with its checked certificate.
 struct Target {
+    local_node: Option<LocalNode>,
     seeds: Vec<String>,
     /// `None` for an invitation.
     certs: Option<PathBuf>,
@@ -74,7 +85,10 @@ impl Target {
         config.transport.plain_cubic |=
             std::env::var_os(CUBIC_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
         let client = Client::builder().seeds(self.seeds).config(config).env(env.clone());
-        let client = client.translate(self.translation);
+        let mut client = client.translate(self.translation);
+        if let Some(node) = self.local_node {
+            client = client.local_node(node);
+        }
         // A long command can outlive its certificate, so the client watches the directory or the file.
         match (self.certs, self.invitation) {
             (Some(certs), _) => client.certificates(certs),
@@ -196,6 +210,7 @@ impl Seeds {
             let own = std::mem::take(&mut invitation.seeds);
             let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
             return Ok(Target {
+                local_node: None,
                 seeds,
                 certs: None,
                 invitation: Some(invitation),
@@ -203,12 +218,20 @@ impl Seeds {
                 translation,
             });
         }
-        let (seeds, certs) = if self.are_given() { self.given()? } else { local_cluster()? };
+        let Reached { local_node, seeds, certs } =
+            if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok(Target { seeds, certs: Some(certs), invitation: None, credentials, translation })
+        Ok(Target {
+            local_node,
+            seeds,
+            certs: Some(certs),
+            invitation: None,
+            credentials,
+            translation,
+        })
     }
 
-    fn given(&self) -> Result<(Vec<String>, PathBuf), Fail> {
+    fn given(&self) -> Result<Reached, Fail> {
         if self.connect.is_empty() {
             return Err(Fail::usage(
                 "no cluster given: use --connect HOST:PORT or set QUORATE_CONNECT; for the cluster \
@@ -224,12 +247,12 @@ impl Seeds {
                  client' creates one",
             ));
         };
-        Ok((self.connect.clone(), certs.clone()))
+        Ok(Reached { local_node: None, seeds: self.connect.clone(), certs: certs.clone() })
     }
 }
 
 /// The addresses and the certificate of the cluster of this machine.
-fn local_cluster() -> Result<(Vec<String>, PathBuf), Fail> {
+fn local_cluster() -> Result<Reached, Fail> {
     static NOTE: Once = Once::new();
     let host = Host::from_env()?;
     let dev = if host.is_named { None } else { directory::find_running()? };
@@ -245,7 +268,7 @@ fn local_cluster() -> Result<(Vec<String>, PathBuf), Fail> {
     NOTE.call_once(|| {
         tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));
     });
-    Ok((cluster.seeds, cluster.certs))
+    Ok(Reached { local_node: None, seeds: cluster.seeds, certs: cluster.certs })
 }
 
 /// Whether this is a host and a port that can be dialled.

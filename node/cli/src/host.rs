@@ -32,13 +32,16 @@ use quorate_certs::{
 };
 use quorate_client::{Client, Env};
 use quorate_node::{
+    NodeConfig,
     disk::{self, SystemDisk},
     tools::Inventory,
 };
+use quorate_transport::local_node::LocalNode;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    connect::Reached,
     fail::Fail,
     memory::Memory,
     node::{directories::has_identity, settings},
@@ -229,8 +232,8 @@ impl Host {
         members_in(&self.cluster_file())
     }
 
-    /// The addresses and the certificate with which commands on this host reach its cluster, if it has one.
-    pub(crate) fn cluster(&self) -> Result<Option<(Vec<String>, PathBuf)>, Fail> {
+    /// How commands on this host reach its cluster, if it has one.
+    pub(crate) fn cluster(&self) -> Result<Option<Reached>, Fail> {
         let Some(record) = self.record()? else {
             let absent = format!(
                 "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up; \
@@ -246,14 +249,20 @@ impl Host {
         let certs = Some(self.dir.join(ADMIN))
             .filter(|admin| admin.join(LEAF_CERT).exists())
             .unwrap_or_else(|| self.certs());
-        Ok(Some((self.setting("advertise").into_iter().chain(others).collect(), certs)))
+        Ok(Some(Reached { local_node: Some(self.node()), seeds: others, certs }))
+    }
+
+    fn node(&self) -> LocalNode {
+        let listen = self.setting("listen").and_then(|it| it.parse().ok());
+        let listen = listen.unwrap_or_else(|| NodeConfig::default().listen);
+        LocalNode::on_host(listen, self.setting("advertise"))
     }
 
     /// A client that acts as the node itself, and connects in the background.
     fn client(&self, env: &Env) -> Result<Client, Fail> {
-        let (seeds, _) = self.cluster()?.unwrap_or_default();
         Ok(Client::builder()
-            .seeds(seeds)
+            .local_node(self.node())
+            .seeds(self.cluster()?.unwrap_or_default().seeds)
             .certificates(self.certs())
             .env(env.clone())
             .connect_lazy()?)

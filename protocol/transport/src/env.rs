@@ -78,8 +78,9 @@ impl Env {
         }
     }
 
-    /// The same environment, in which requests and answers travel through memory once the handshake is over. It is for a
-    /// node and a client that share a process. Both must use clones of the result.
+    /// The same environment, for a node and a client that share a process. Their requests and answers travel through memory.
+    /// So does their handshake, if the client dials a loopback address or the one to which the node is bound. Both must use
+    /// clones of the result.
     #[must_use]
     pub fn with_local_delivery(self) -> Self {
         Self { sockets: Arc::new(local::LocalSockets::new(self.sockets)), ..self }

@@ -4,7 +4,8 @@
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
 //! `direct` keeps the streams within one process in memory, `congestion` decides how much is in flight, [`backoff`] spaces out retries, [`rate_limit`] spaces out work,
 //! [`certificates`] reloads a certificate directory, and [`config`] has the settings. Above them, [`image`] moves the file of
-//! a shard. [`patience`] fits waits to a slow link, [`quiet`] spares a metered one, and [`translation`] leads through a NAT.
+//! a shard. [`patience`] fits waits to a slow link, [`quiet`] spares a metered one, [`translation`] leads through a NAT, and
+//! `local_node` to the node of the same host.
 //! Applications use `quorate-client`, which re-exports the modules that they need.
 
 pub mod backoff;
@@ -17,6 +18,8 @@ pub mod direct;
 pub mod env;
 pub mod image;
 pub mod lane;
+#[doc(hidden)]
+pub mod local_node;
 pub mod patience;
 mod pauses;
 pub mod pool;

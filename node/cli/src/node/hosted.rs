@@ -1,7 +1,7 @@
 //! `quorate node --gateway`: a gateway in the process of a node.
 //!
 //! Invariants: the gateway is an ordinary application of the cluster, with its own client and the node's certificate.
-//! Its requests to this node travel through memory. It starts when the node serves, and finishes its requests before the
+//! It reaches this node through memory, whatever the network and DNS do. It starts when the node serves, and finishes its requests before the
 //! node stops. The node's library does not know the gateway, so its settings are defined here; they share the node's
 //! configuration file.
 
@@ -15,7 +15,7 @@ use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError, ListenAddress};
 use quorate_node::Node;
-use quorate_transport::env::Env;
+use quorate_transport::{env::Env, local_node::LocalNode};
 use serde::{Deserialize, Serialize};
 
 use crate::{fail::Fail, files};
@@ -90,7 +90,8 @@ impl Hosted {
         files::limit_connections(&mut config);
         let mut client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
         client.transport.plain_cubic = plain_cubic;
-        let client = Client::builder().seed(local_address(node.addr()).to_string()).config(client);
+        let client =
+            Client::builder().local_node(LocalNode::in_process(node.addr())).config(client);
         // Like the node, the client watches the directory for renewed certificates.
         let client = client.certificates(certs).env(env).connect_lazy()?;
         let watched = client.clone();

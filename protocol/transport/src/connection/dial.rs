@@ -39,6 +39,7 @@ use crate::{
         LANES,
         framed::{FrameReader, FrameWriter, StreamError},
     },
+    local_node::LocalNode,
     patience::stretch,
     pauses::Pauses,
     quiet,
@@ -110,6 +111,7 @@ pub struct Dialer {
     /// A client's hook, which learns the highest version that each node has accepted.
     greeter: Option<Arc<dyn Greeter>>,
     translation: Translation,
+    local_node: Option<LocalNode>,
     /// Detects pauses of this process, if [`Self::redialling_after_pauses`] was called.
     pauses: Option<Arc<Pauses>>,
     /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
@@ -140,6 +142,7 @@ impl Dialer {
             introduction: ArcSwap::default(),
             greeter: None,
             translation: Translation::default(),
+            local_node: None,
             pauses: None,
             successor: watch::Sender::new(None),
             quickest_answer: Mutex::default(),

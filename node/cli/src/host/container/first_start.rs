@@ -19,6 +19,7 @@ use quorate_protocol::{
     change::{Change, PolicySpec},
     definition::Edit,
 };
+use quorate_transport::local_node::LocalNode;
 
 use super::variables::{User, Variables};
 use crate::{
@@ -57,10 +58,13 @@ pub(super) async fn run(
     env: &Env,
 ) -> Result<(), Fail> {
     let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
-    let node = Node::start(config, credentials, NodeEnv::system(), StartMode::Bootstrap)
+    let shared = env.clone().with_local_delivery();
+    let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
+    let node = Node::start(config, credentials, world, StartMode::Bootstrap)
         .await
         .map_err(Fail::failed)?;
-    let client = host.client(env)?;
+    let client = Client::builder().local_node(LocalNode::in_process(node.addr()));
+    let client = client.certificates(host.certs()).env(shared).connect_lazy()?;
     let is_closed = async || {
         Ok::<_, Fail>(client.admin().tokens_if_changed(0, Duration::from_secs(30)).await?.any)
     };

@@ -1,4 +1,4 @@
-//! Tries the addresses of a name, and limits the time of a dial.
+//! Tries the addresses of a name and of a [`LocalNode`], and limits the time of a dial.
 //!
 //! Invariants: an address that does not answer is given up after `connect_timeout`, unless this side is a client that knows
 //! its link to be slow. A dial that is answered goes on for as long as a link with that delay may need, and its error does not
@@ -11,7 +11,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{Either, select},
+    stream::FuturesUnordered,
+};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -19,6 +23,7 @@ use super::{Dialer, Tls, is_quiet};
 use crate::{
     config::TransportConfig,
     connection::{ConnectError, Connection},
+    local_node::LocalNode,
     patience::stretch,
 };
 
@@ -27,9 +32,59 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// The longest round trip that a dial assumes because of earlier answers. It is the default of RFC 9002.
 const SLOW_INITIAL_RTT: Duration = Duration::from_millis(333);
 
+/// Whether a dial has failed without an answer of the node.
+const fn is_unanswered(error: &ConnectError) -> bool {
+    use ConnectError::{Local, Resolve, Unreachable};
+    matches!(error, Resolve { .. } | Unreachable { .. } | Local { .. })
+}
+
 impl Dialer {
-    /// Returns the first connection to an address of `addr`. `node` is the id and the name that must answer.
+    /// Also reaches this node at the address on which it listens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_local_node(self, local_node: Option<LocalNode>) -> Self {
+        Self { local_node, ..self }
+    }
+
+    /// The address on this host that a dial of `addr` tries too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn local_beside(&self, addr: &str) -> Option<SocketAddr> {
+        self.local_node.as_ref()?.beside(addr)
+    }
+
+    /// Returns the first connection to the node at `addr`. `node` is the id and the name that must answer.
     pub(super) async fn try_addresses(
+        &self,
+        addr: &str,
+        node: (NodeId, Option<&str>),
+    ) -> Result<Arc<Connection>, ConnectError> {
+        let begun = Instant::now();
+        if let Some(LocalNode { addr: local, advertised: None }) = self.local_node
+            && node.1 == Some(self.identity().name())
+        {
+            return self.attempt(addr, local, node, (begun, Duration::ZERO)).await;
+        }
+        let advertised = Box::pin(self.try_resolved(addr, node));
+        let Some(local) = self.local_beside(addr) else { return advertised.await };
+        let local = Box::pin(self.attempt(addr, local, node, (begun, HEAD_START)));
+        match select(advertised, local).await {
+            Either::Left((Err(failed), local)) if is_unanswered(&failed) => {
+                // A caller that waits for `connect_timeout` must still hear of a name that does not resolve.
+                match timeout_at(begun + self.config.connect_timeout * 3 / 4, local).await {
+                    Ok(ended) if !ended.as_ref().is_err_and(is_unanswered) => ended,
+                    _ => Err(failed),
+                }
+            }
+            Either::Left((ended, _)) | Either::Right((ended @ Ok(_), _)) => ended,
+            Either::Right((Err(local), advertised)) => advertised.await.map_err(|failed| {
+                if is_unanswered(&failed) && !is_unanswered(&local) { local } else { failed }
+            }),
+        }
+    }
+
+    /// Returns the first connection to an address that `addr` resolves to.
+    async fn try_resolved(
         &self,
         addr: &str,
         node: (NodeId, Option<&str>),
