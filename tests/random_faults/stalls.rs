@@ -4,7 +4,8 @@
 //! levels beside them. `QUORATE_SEED=N` or `QUORATE_SEED=1-200` chooses the seeds.
 //!
 //! Invariants: no call fails by a refusal if enough owners were well for its last [`RECOVERY`]. No node is withdrawn whose disk
-//! has been well for that long, or whose store is shared. Afterwards, all replicas have every acknowledged point.
+//! has been well for that long, or whose store is shared. While disks stall in turn, no read that can do without one
+//! owner takes longer than [`LONGEST_READ`]. Afterwards, all replicas have every acknowledged point.
 
 use std::{panic::catch_unwind, time::Duration};
 
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::chaos::numbers;
 
 const RECOVERY: Duration = Duration::from_secs(2);
+const LONGEST_READ: Duration = Duration::from_secs(3);
 /// The time between two calls, and the time after which no further stall begins.
 const TICK: Duration = Duration::from_millis(250);
 const LENGTH: Duration = Duration::from_secs(30);
@@ -120,6 +122,9 @@ async fn play(seed: u64) {
             written.err().map(|error| (error.code(), format!("a write: {error}")))
         } else {
             let read = export_query(&client, Query { level, ..Query::all("db") }).await;
+            let (from, to) = (TICK * tick, begun.elapsed());
+            let may_wait = pattern != Pattern::InTurn || level == Level::All;
+            assert!(may_wait || to - from <= LONGEST_READ, "a read at {level}, {from:?} to {to:?}");
             read.err().map(|error| (error.code(), format!("a read: {error}")))
         };
         // No node is ever down here, so `Unavailable` means that the client has taken a refusal for that.

@@ -9,7 +9,7 @@ use quorate_transport::{
 };
 
 use super::Admin;
-use crate::error::Error;
+use crate::{core::Rank, error::Error};
 
 /// A client's connection to one node.
 #[derive(Clone, Debug)]
@@ -60,7 +60,7 @@ impl<'a> Admin<'a> {
     #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {
-        self.core.stalled(node, || true).await;
+        self.core.stalled(node, || Rank::Well).await;
         let name = self.core.name_of(node);
         Error::refused(Code::Unavailable, format!("node {name} has stalled; see 'quorate status'"))
     }

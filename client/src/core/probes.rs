@@ -104,16 +104,18 @@ impl Core {
     }
 
     /// Returns when a node is stalled while other nodes can take its place. Run this beside a request to the node.
-    pub(crate) async fn stalled(&self, node: NodeId, is_replaceable: impl Fn() -> bool) {
+    /// `replacement` gives the worst rank among those other nodes.
+    pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> Rank) {
         let begun = Instant::now();
         let mut look = begun + LEAST_PATIENCE;
         loop {
             let changed = self.probes.changed.notified();
-            if self.rank(node) == Rank::Stalled && is_replaceable() {
+            if self.rank(node) == Rank::Stalled && replacement() < Rank::Stalled {
                 return;
             }
             if timeout_at(look, changed).await.is_err() {
-                if begun.elapsed() >= self.patience() && is_replaceable() {
+                // A stalled replacement may have recovered. If this node looks bad, the comparison asks that one too.
+                if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
                     self.suspect(node);
                 }
                 look = next_look(begun);
@@ -176,6 +178,7 @@ impl Core {
             Some((_, finding)) if finding.rank(&usual) == Rank::Well => {
                 self.probes.with(|ranking| ranking.round_trip = finding.took);
                 if finding.vitals.meta_index >= index {
+                    self.probes.with(|ranking| ranking.cleared(node, Instant::now()));
                     return self.promote(node, Rank::Well);
                 }
                 sleep(FOLLOWER_LAG + usual.took).await;
@@ -208,11 +211,15 @@ impl Core {
         let Some(mut usual) = Finding::usual(&found, up.len()) else { return };
         usual.vitals.meta_index = index.min(usual.vitals.meta_index);
         self.probes.with(|ranking| ranking.round_trip = usual.took);
-        for (node, finding) in &found {
-            self.promote(*node, finding.rank(&usual));
-        }
         let own = found.iter().find(|(node, _)| *node == suspect);
         let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
+        for (node, finding) in &found {
+            // Only a false alarm delays the next probes. Beside a sick node, another one may stall at any moment.
+            if rank == Rank::Well && finding.rank(&usual) == Rank::Well {
+                self.probes.with(|ranking| ranking.cleared(*node, Instant::now()));
+            }
+            self.promote(*node, finding.rank(&usual));
+        }
         if let Some(connection) = up.iter().find(|it| it.node() == suspect) {
             let found = (rank, downloaded(&before, &connection.traffic()));
             let over = (suspect, before.connection);

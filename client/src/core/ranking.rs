@@ -264,13 +264,15 @@ impl Ranking {
         }
     }
 
-    /// Records a probe, and improves the rank of a node that it has found better. A sick node is doubted until the next probe.
+    /// Records that a probe has found a node well, so that the next one can wait.
+    pub(super) fn cleared(&mut self, node: NodeId, now: Instant) {
+        self.probed.insert(node, now);
+    }
+
+    /// Improves the rank of a node that a probe has found better. A sick node is doubted until the next probe.
     /// One with a narrow link is doubted for longer, because such a link passes every probe while it is idle.
     pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
         let rank = self.rank(node);
-        if found == Rank::Well {
-            self.probed.insert(node, now);
-        }
         let narrow = self.comparisons.get(&node).and_then(|it| it.narrow);
         let is_narrow = narrow.is_some_and(|at| now - at < LONGEST_PAUSE);
         let found = if is_narrow { found.max(Rank::Doubted) } else { found };

@@ -23,7 +23,7 @@ use super::{
     plan::{OtherOwners, Shard},
     run::Run,
 };
-use crate::core::Core;
+use crate::core::{Core, Rank};
 
 /// The least number of shards that are gathered. Fewer are faster alone, because long answers then arrive at once.
 pub(super) const MANY: usize = 4;
@@ -89,9 +89,11 @@ impl Gathering {
                     let _wait = run.wait(|| {
                         format!("node {} to answer for {count} of its shards", core.name_of(node))
                     });
+                    let replacement =
+                        || others.iter().map(|it| it.rank(&core)).min().unwrap_or(Rank::Down);
                     let done: Option<()> = tokio::select! {
                         biased;
-                        () = core.stalled(node, || others.iter().any(|it| it.suffice(&core))) => None,
+                        () = core.stalled(node, replacement) => None,
                         done = fetch(&core, node, (request, cut), senders) => done,
                     };
                     span.record("outcome", if done.is_some() { "ok" } else { "failed" });

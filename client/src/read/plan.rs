@@ -67,9 +67,12 @@ pub(super) struct OtherOwners {
 }
 
 impl OtherOwners {
-    /// Whether enough of them are neither stalled nor down.
-    pub(super) fn suffice(&self, core: &Core) -> bool {
-        self.nodes.iter().filter(|node| core.rank(**node) < Rank::Stalled).count() >= self.required
+    /// The worst rank among those that would be asked. Too few owners count as down.
+    pub(super) fn rank(&self, core: &Core) -> Rank {
+        let ranks = self.nodes.iter().map(|node| core.rank(*node));
+        let suffices =
+            |worst: &Rank| ranks.clone().filter(|it| it <= worst).count() >= self.required;
+        ranks.clone().filter(suffices).min().unwrap_or(Rank::Down)
     }
 }
 

@@ -291,7 +291,7 @@ impl<R: Paged> Pages<R> {
                 if !grace.is_zero() {
                     tokio::time::sleep(grace).await;
                 }
-                core.stalled(node, || others.suffice(&core)).await;
+                core.stalled(node, || others.rank(&core)).await;
             };
             // The page gives up by itself, because the reader may be waiting for another shard that needs its permit.
             let last: Arrival<R::Entry> = tokio::select! {
