@@ -186,6 +186,7 @@ mod reads {
     mod many_shards;
     mod pushdown;
     mod queries;
+    mod restarted_owner;
     mod subscriptions;
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct AntiEntropy {
     backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
     /// Wakes the task of [`rounds`] when a read waits for it.
     wake: Notify,
+    /// When each co-owner was last told that a read waits for a comparison.
+    hurried_co_owners: Mutex<BTreeMap<NodeId, Instant>>,
     /// The shards that have a gauge.
     published: Mutex<BTreeSet<ShardId>>,
 }
@@ -74,6 +76,7 @@ impl AntiEntropy {
             started: Instant::now(),
             backlogs: Mutex::default(),
             wake: Notify::new(),
+            hurried_co_owners: Mutex::default(),
             published: Mutex::default(),
         }
     }

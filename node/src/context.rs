@@ -84,19 +84,29 @@ impl Context {
         self.routing.current().map.name_of(node)
     }
 
-    /// A failure reply that carries this node's metadata index. If the map lags because the disk is slow, the reply invites
-    /// another attempt.
+    /// A failure reply that carries this node's metadata index. While this node is catching up with the map, the reply
+    /// invites another attempt.
     pub(crate) fn failure(&self, code: Code, detail: impl Into<String>) -> Failure {
         let meta_index = self.routing.index();
-        let catches_up = code == Code::StaleMeta
-            && self.disk.times().sync >= CATCH_UP / 8
-            && (self.meta.is_withdrawn() || !self.meta.is_stuck());
+        let catches_up = code == Code::StaleMeta && self.is_catching_up();
         Failure {
             code,
             retry_after_ms: if catches_up { 200 } else { 0 },
             meta_index,
             detail: detail.into(),
         }
+    }
+
+    /// Whether newer maps are on their way. A node that is cut off, or that cannot store them, must let its readers fail soon.
+    fn is_catching_up(&self) -> bool {
+        let is_disk_slow = self.disk.times().sync >= CATCH_UP / 8;
+        if self.meta.is_stuck() {
+            return is_disk_slow && self.meta.is_withdrawn();
+        }
+        // After a start, the node has connections before it has heard the leader.
+        let members = self.routing.current().map.active_nodes().count();
+        let reaches_majority = 2 * (self.pool.up().len() + 1) > members;
+        is_disk_slow || reaches_majority || self.meta.leaderless().is_none()
     }
 
     /// The map at or beyond `index`. A node that cannot store newer maps does not wait for one.

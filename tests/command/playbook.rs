@@ -10,7 +10,7 @@ use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,
     moves::{assert_copies, settled},
-    observe::{TIME_LIMIT, export, statuses, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, export, wait_for, wait_healthy},
     process::Processes,
 };
 
@@ -230,13 +230,6 @@ fn moves_that_wait_say_why_and_can_be_taken_back() {
         }
         scene.cluster.respawn(NodeId(3));
         wait_healthy(&scene.client, &scene.cluster.ids()).await;
-        // The node has missed changes of the map. A read waits only briefly for an owner that is behind, and has no other one here.
-        wait_for("the map of the returned node", TIME_LIMIT, async || {
-            let wanted = scene.client.map().index;
-            let found = statuses(&scene.client, &[NodeId(3)]).await?[&NodeId(3)].meta_index;
-            if found >= wanted { Ok(()) } else { Err(format!("{found:?} instead of {wanted:?}")) }
-        })
-        .await;
         scene.check(1).await;
         assert_eq!(["n1", "n2", "n3"].map(|name| scene.shards_of(name)), before);
     });

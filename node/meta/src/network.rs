@@ -1,9 +1,8 @@
 //! Sends Raft's messages to peers, over any transport for bytes.
 //!
 //! Invariant: this is the client half; one call is one request and one answer, both postcard; only an append
-//! with entries may outlive the library's time to live ([`super::append`]). A peer that cannot be reached at all is
-//! `Unreachable` (the library backs off), anything else `Network` (it tries again soon). The node
-//! implements [`RaftTransport`] over its connections; [`super::serve`] is the other half.
+//! with entries may outlive the library's time to live ([`super::append`]). A peer that cannot be reached at all gets
+//! a [`Pause`]; after any other failure the library tries again soon. The node implements [`RaftTransport`] over its connections; [`super::serve`] is the other half.
 
 use std::{collections::BTreeSet, future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -12,9 +11,8 @@ use openraft::{
     BasicNode, CommittedLeaderId, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
     error::{
         Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError,
-        Unreachable,
     },
-    network::{Backoff, RPCOption},
+    network::RPCOption,
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
     },
@@ -32,6 +30,9 @@ use super::{
 
 /// An index that no log reaches: an append that goes on from there changes no log.
 const NOWHERE: u64 = u64::MAX / 2;
+/// The first and the longest pause after a peer was unreachable.
+const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// A member and where to dial it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +79,12 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// Whether a message to this node could be sent now. A transport that cannot tell says yes.
     fn is_connected(&self, _node: NodeId) -> bool {
         true
+    }
+
+    /// Returns when there is another connection to this node than at the call. A transport that cannot tell never returns.
+    #[doc(hidden)]
+    fn reconnected(&self, _node: NodeId) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
     }
 
     /// Whether a node says within `ttl` that it has no leader. A transport that cannot ask says yes.
@@ -174,7 +181,8 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
         let way = self.way(target, node);
-        Connection { way, append_timeout: self.append_timeout, underway: Underway::default() }
+        let (underway, pause) = Default::default();
+        Connection { way, append_timeout: self.append_timeout, underway, pause }
     }
 }
 
@@ -184,6 +192,35 @@ pub(super) struct Connection {
     /// How long an append with entries may be in flight.
     append_timeout: Duration,
     underway: Underway,
+    pause: Pause,
+}
+
+/// Exponential backoff for an unreachable peer. It replaces the library's, which a new connection cannot end.
+#[derive(Default)]
+struct Pause {
+    length: Duration,
+    running: Option<AbortOnDropHandle<()>>,
+}
+
+impl Pause {
+    /// Waits for the end of the pause. The library cancels this after each heartbeat, and then calls again.
+    async fn end(&mut self) {
+        if let Some(running) = &mut self.running {
+            let _ = running.await;
+        }
+        self.running = None;
+    }
+
+    /// Begins a pause if a call has found its peer unreachable.
+    fn follow<T>(&mut self, way: &Way, ended: &Result<T, CallError>) {
+        if !matches!(ended, Err(CallError::Transport(TransportError::Unreachable(_)))) {
+            self.length = Duration::ZERO;
+            return;
+        }
+        self.length = (self.length * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+        let over = tokio::time::timeout(self.length, way.transport.reconnected(way.target));
+        self.running = Some(AbortOnDropHandle::new(tokio::spawn(async { _ = over.await })));
+    }
 }
 
 /// How to reach a peer.
@@ -245,12 +282,7 @@ pub(super) enum CallError {
 
 impl From<CallError> for RpcError {
     fn from(error: CallError) -> Self {
-        match &error {
-            CallError::Transport(TransportError::Unreachable(_)) => {
-                Self::Unreachable(Unreachable::new(&error))
-            }
-            _ => Self::Network(NetworkError::new(&error)),
-        }
+        Self::Network(NetworkError::new(&error))
     }
 }
 
@@ -260,12 +292,14 @@ impl RaftNetwork<Types> for Connection {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let Self { way, append_timeout, underway } = self;
+        let Self { way, append_timeout, underway, pause } = self;
+        pause.end().await;
         let send = |request: &append::Request| {
             AbortOnDropHandle::new(tokio::spawn(way.call(RaftOp::Append, request, *append_timeout)))
         };
-        let answer = underway.append(rpc, option.hard_ttl(), send).await?;
-        Ok(way.remote(answer)?)
+        let answer = underway.append(rpc, option.hard_ttl(), send).await;
+        pause.follow(way, &answer);
+        Ok(way.remote(answer?)?)
     }
 
     async fn vote(
@@ -286,24 +320,17 @@ impl RaftNetwork<Types> for Connection {
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
         let message =
             SnapshotMessage { vote, meta: snapshot.meta, data: Bytes::from(*snapshot.snapshot) };
-        let call = self.way.call(RaftOp::Snapshot, &message, option.hard_ttl());
+        let call = async {
+            self.pause.end().await;
+            self.way.call(RaftOp::Snapshot, &message, option.hard_ttl()).await
+        };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
             answer = call => answer,
         };
-        let answer = answer.map_err(|error| match &error {
-            CallError::Transport(TransportError::Unreachable(_)) => {
-                StreamingError::Unreachable(Unreachable::new(&error))
-            }
-            _ => StreamingError::Network(NetworkError::new(&error)),
-        })?;
+        self.pause.follow(&self.way, &answer);
+        let answer = answer.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         Ok(self.way.remote(answer)?)
-    }
-
-    /// 200 ms doubling to 2 s: an unreachable peer costs little, a restarted one is found soon.
-    fn backoff(&self) -> Backoff {
-        let steps = (0..4).map(|step| Duration::from_millis(200 << step));
-        Backoff::new(steps.chain(std::iter::repeat(Duration::from_secs(2))))
     }
 }

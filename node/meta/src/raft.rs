@@ -125,6 +125,19 @@ impl RaftTransport for Lanes {
         self.pool.peer(node).is_some_and(|handle| handle.connection().is_some())
     }
 
+    fn reconnected(&self, node: NodeId) -> BoxFuture<'static, ()> {
+        let (mut changes, peer) = (self.pool.changes(), self.pool.peer(node));
+        let current = move || Some(peer.as_ref()?.connection()?.stable_id());
+        let before = current();
+        Box::pin(async move {
+            while current().is_none_or(|now| Some(now) == before) {
+                if changes.changed().await.is_err() {
+                    std::future::pending().await
+                }
+            }
+        })
+    }
+
     fn lacks_leader(&self, node: NodeId, ttl: Duration) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let Some(connection) = self.pool.peer(node).and_then(|it| it.connection()) else {

@@ -2,16 +2,22 @@
 //!
 //! Invariants: a replica counts for a read at quorum only if, since the node started, the times of the read were compared
 //! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down, has
-//! withdrawn or cannot read. Nor does it wait for a rate limit: it is refused at once, or it lifts the limit.
+//! withdrawn or cannot read. Nor does it wait for a rate limit: it is refused at once, or it lifts the limit. A
+//! comparison that a read waits for runs at normal priority.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeSet, btree_map::Entry},
+    time::Duration,
+};
 
+use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
     cold::ColdSort,
     consistency::Level,
     id::{NodeId, ShardId},
-    message::{Arrivals, Comparisons, Failure, Notice, ShardProof},
+    message::{Arrivals, Comparisons, Failure, Notice, Recheck, ShardProof},
 };
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
@@ -29,6 +35,8 @@ const WAIT_OF_RELEASED: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 /// When a reader may come back, in ms.
 const RETRY_MS: u32 = 200;
+/// How long repairs keep normal priority after a read has waited. A reader that goes on waiting renews that.
+const HURRIED_FOR: Duration = Duration::from_secs(3);
 /// A comparison that fails for this long becomes a notice.
 const STUCK: Duration = Duration::from_secs(60);
 
@@ -71,6 +79,7 @@ impl AntiEntropy {
                 let failure = self.cx.failure(Code::NotReady, detail);
                 return Err(Failure { retry_after_ms: RETRY_MS, ..failure });
             }
+            self.shards.hurry_repairs(HURRIED_FOR);
             self.wake.notify_one();
             sleep(POLL).await;
         }
@@ -80,7 +89,27 @@ impl AntiEntropy {
     /// Lets the comparisons of a shard run at full speed, because a read cannot do without this replica.
     pub(crate) fn hurry(&self, shard: ShardId) {
         self.repairs.hint_limit.lift(shard);
+        self.shards.hurry_repairs(HURRIED_FOR);
         self.wake.notify_one();
+        // The co-owners do the other half of each comparison.
+        let mut told = locked(&self.hurried_co_owners);
+        told.retain(|_, at| at.elapsed() < HURRIED_FOR / 3);
+        let connections = self.co_owners(shard).into_iter().filter_map(|it| self.cx.connection(it));
+        for connection in connections.filter(|it| it.welcome().minor >= hint_limit::MINOR) {
+            let Entry::Vacant(entry) = told.entry(connection.node()) else { continue };
+            let deadline = *entry.insert(Instant::now()) + HURRIED_FOR;
+            let meta_index = self.cx.routing.index();
+            let request = Recheck { shard, meta_index, from: i64::MIN, to: i64::MAX };
+            let tell =
+                async move { _ = connection.request(&request, Bytes::new(), deadline).await };
+            self.cx.tasks.spawn(self.cx.cancel.clone().run_until_cancelled_owned(tell.boxed()));
+        }
+    }
+
+    /// Answers comparisons at normal priority, because a read waits for a co-owner's.
+    pub(crate) fn hurry_for_co_owner(&self) {
+        metrics::counter!("quorate_compare_hurried_total").increment(1);
+        self.shards.hurry_repairs(HURRIED_FOR);
     }
 
     /// Whether the other owners can answer a read at quorum, as far as this node sees. A reader that knows better says so.

@@ -111,7 +111,8 @@ impl Core {
     fn has_same_owners(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
         if self.cx.routing.current().shard(shard).is_some_and(|place| index < place.epoch_since) {
             let detail = format!("shard {shard} has other owners now; read again");
-            return Err(self.cx.failure(Code::StaleMeta, detail));
+            // It is the reader that lags, so the same request would fail again.
+            return Err(Failure { retry_after_ms: 0, ..self.cx.failure(Code::StaleMeta, detail) });
         }
         Ok(())
     }

@@ -26,15 +26,17 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Core {
-    /// Answers [`Recheck`], with which a reader says that it cannot do without this replica.
+    /// Answers [`Recheck`], with which a reader says that it cannot do without this replica. A co-owner passes that on.
     pub(crate) async fn recheck(
         &self,
         peer: &Peer,
         request: Recheck,
     ) -> Result<Rechecked, Failure> {
         self.cx.owned(request.shard, request.meta_index).await?;
-        // Earlier clients report what a read has missed. The comparisons find that without them.
-        if peer.minor >= hint_limit::MINOR {
+        if peer.node != NodeId(0) {
+            self.anti_entropy.hurry_for_co_owner();
+        } else if peer.minor >= hint_limit::MINOR {
+            // Earlier clients report what a read has missed. The comparisons find that without them.
             self.anti_entropy.hurry(request.shard);
         }
         Ok(Rechecked {})

@@ -1,9 +1,14 @@
 //! The threads of repairs.
 //!
-//! A low priority keeps repairs out of the way of acknowledgements. [`crate::healing`] decides when a job gets
-//! normal priority instead.
+//! A low priority keeps repairs out of the way of acknowledgements. A job gets normal priority instead while a request
+//! waits for a repair, or if [`crate::healing`] owes it that.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
 
 use crate::{
     ShardStore,
@@ -17,11 +22,17 @@ pub(crate) struct RepairThreads {
     /// The threads without a job, each with its priority. They are used again, because each new thread would touch new
     /// memory. A thread cannot raise its priority, so another priority takes another thread.
     idle: Mutex<Vec<(u8, Worker)>>,
+    /// Until when a request waits for them.
+    awaited_until: Mutex<Option<Instant>>,
 }
 
 impl RepairThreads {
     fn idle(&self) -> MutexGuard<'_, Vec<(u8, Worker)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn awaited_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.awaited_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self, nice: u8) -> Option<Worker> {
@@ -40,6 +51,13 @@ impl RepairThreads {
 }
 
 impl ShardStore {
+    /// Gives normal priority to the jobs of repairs that begin within `time`, because a request waits for one. That holds for
+    /// all shards, since its repair may queue behind those of others.
+    #[doc(hidden)]
+    pub fn hurry_repairs(&self, time: Duration) {
+        *self.inner.repair_threads.awaited_until() = Some(Instant::now() + time);
+    }
+
     /// Like [`Self::run_repair`], for work that only reads, and that the watch of the disk counts as a read.
     pub(super) async fn read_for_repair<T: Send + 'static>(
         &self,
@@ -57,7 +75,9 @@ impl ShardStore {
     ) -> Result<T, Stopped> {
         let (store, threads) = (Arc::clone(&self.inner), &self.inner.repair_threads);
         let has_share = store.share.applies();
-        let nice = if has_share && store.share.is_owed() { 0 } else { store.config.repair_nice };
+        let is_awaited = threads.awaited_until().is_some_and(|until| Instant::now() < until);
+        let is_urgent = is_awaited || has_share && store.share.is_owed();
+        let nice = if is_urgent { 0 } else { store.config.repair_nice };
         if has_share {
             let priority = if nice == 0 { "normal" } else { "low" };
             metrics::counter!("quorate_shard_healing_jobs_total", "priority" => priority)
@@ -70,5 +90,32 @@ impl ShardStore {
         let done = thread.run(measured).await?;
         threads.idle().push((nice, thread));
         Ok(done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Config,
+        tests::support::{scratch, tiny},
+    };
+
+    /// The nice value of the calling thread.
+    fn nice() -> i32 {
+        let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+        stat.rsplit_once(") ").unwrap().1.split(' ').nth(16).unwrap().parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn repairs_have_normal_priority_only_while_a_request_waits() {
+        let (dir, config) = (scratch(), Config { repair_nice: 10, ..tiny() });
+        let store = ShardStore::open(config, dir.path(), Executor::Thread).unwrap();
+        let (normal, low) = (nice(), (nice() + 10).min(19));
+        assert_eq!(store.run_repair(nice).await.unwrap(), low);
+        store.hurry_repairs(Duration::from_secs(3_600));
+        assert_eq!(store.run_repair(nice).await.unwrap(), normal);
+        store.hurry_repairs(Duration::ZERO);
+        assert_eq!(store.run_repair(nice).await.unwrap(), low);
     }
 }

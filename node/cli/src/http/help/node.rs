@@ -24,6 +24,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Seconds by which retention lags, because this node does not believe a jump of the clocks yet.",
     ),
     (
+        "quorate_compare_hurried_total",
+        Counter,
+        "Times that another owner has asked for normal priority, because a read waits for its comparison.",
+    ),
+    (
         "quorate_compare_pending_shards",
         Gauge,
         "Shards of this node whose comparison after a start is outstanding, or keeps failing.",
