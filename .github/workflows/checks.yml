@@ -19,10 +19,13 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      # Some tests make network namespaces and mounts.
+      # Some tests make network namespaces and mounts. The checks of the image get a Docker engine of their own in there.
       - name: Run all checks on Debian 12
         run: |
-          docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
+          docker run --rm --privileged -v "$PWD:/source" -v /var/lib/docker -w /source rust:1-bookworm sh -ec '
+            apt-get update
+            apt-get install -y --no-install-recommends docker.io
+            service docker start
             rustup component add clippy rustfmt
             git config --global safe.directory /source
-            .ci/run'
+            QUORATE_CI_ALL=1 .ci/run'

@@ -80,7 +80,7 @@ fn every_row_of_the_grid() {
 
 #[test]
 #[ignore = "the rows come from the tests of another project and are not in the repository"]
-fn every_named_row() {
+fn every_named_row_of_other_projects() {
     let mut rows = external::rows("consistency_cases.jsonl");
     rows.retain(|row| row["kind"] == "named");
     assert_eq!(rows.len(), 12);

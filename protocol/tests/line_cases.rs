@@ -148,7 +148,7 @@ fn check(case: &Json) -> Result<(), String> {
 
 #[test]
 #[ignore = "the cases come from the tests of other projects and are not in the repository"]
-fn every_case_of_the_corpus_is_read_as_labelled() {
+fn every_case_of_other_projects_is_read_as_labelled() {
     let cases = external::rows("lp_cases.jsonl");
     assert_eq!(cases.len(), 492);
     let mut wrong = Vec::new();
@@ -162,7 +162,7 @@ fn every_case_of_the_corpus_is_read_as_labelled() {
 
 #[test]
 #[ignore = "the cases come from the tests of other projects and are not in the repository"]
-fn a_bad_line_costs_its_neighbours_nothing() {
+fn a_bad_line_of_other_projects_costs_its_neighbours_nothing() {
     for case in external::rows("lp_cases.jsonl") {
         let input = case["input"].as_str().unwrap();
         // Quotes that stay open take the following lines with them, as they should.

@@ -77,6 +77,7 @@ async fn look(cluster: &Processes, load: &Load, length: Duration) -> (f64, usize
 /// This test has caught a node that freed the slot of a request before the answer was sent, and so queued 1.1 GB of
 /// answers.
 #[test]
+#[ignore = "slow"]
 fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");

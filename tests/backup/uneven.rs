@@ -20,6 +20,7 @@ const LONG: i64 = 5;
 const LONG_BYTES: usize = 900_000;
 
 #[test]
+#[ignore = "slow"]
 fn long_strings_among_short_ones_are_exported_backed_up_restored_and_refilled() {
     simulated(async {
         // All rows get into one fold, as they would on a busy node.

@@ -314,6 +314,7 @@ fn a_first_start_that_was_killed_continues() {
 
 /// The demo chooses free ports itself. It writes and compares half a million points, which takes long on a busy machine.
 #[test]
+#[ignore = "slow"]
 fn the_demo_stays_behind_its_page_and_cleans_up() {
     if lacks_curl() {
         return;

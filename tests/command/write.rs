@@ -428,6 +428,7 @@ fn a_load_waits_until_its_nodes_are_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_load_that_waits_too_long_stops_and_goes_on_there() {
     real(async {
         let mut scene = Scene::start(&["db"]).await;

@@ -13,6 +13,7 @@ use quorate_tests::harness::{
 use crate::gateway::process::BINARY;
 
 #[test]
+#[ignore = "slow"]
 fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
     real_within(std::time::Duration::from_secs(300), async {
         let archive = "released/5bd61798-oversized.tar.zst";

@@ -82,6 +82,7 @@ async fn none_failed(writers: Vec<Writer>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 90).await;

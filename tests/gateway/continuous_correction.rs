@@ -19,6 +19,7 @@ async fn goes_on(scene: &Scene) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queries_go_on_after_a_fast_clock_and_under_a_slow_one() {
     for nodes in [1, 3] {
         simulated(async {

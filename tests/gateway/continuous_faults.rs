@@ -36,6 +36,7 @@ async fn runner(client: &Client, gateways: &[GatewayProcess], except: Option<usi
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_target_is_right_after_gateways_and_nodes_were_killed_and_paused() {
     real_within(Duration::from_secs(300), async {
         let mut cluster = start_cluster(3).await;

@@ -34,6 +34,7 @@ async fn start(nodes: u64, seed: u64) -> Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queries_go_on_while_all_clocks_are_wrong_and_after_their_correction() {
     for (nodes, ahead) in [(3, 7_200), (1, 5 * YEAR), (1, -7_200), (1, -40 * YEAR)] {
         println!("{nodes} nodes, {ahead} s ahead");

@@ -527,6 +527,7 @@ async fn sequence(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_result_follows_the_rule_for_finished_windows() {
     let seeds = match std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok()) {
         Some(seed) => seed..seed + 1,

@@ -180,6 +180,7 @@ fn shuffled<T: Copy>(dice: &Seeded, all: &[T]) -> Vec<T> {
 
 /// Half a minute, or a minute if a gateway has left something behind; twenty orders with `QUORATE_SOAK`.
 #[test]
+#[ignore = "slow"]
 fn no_point_is_lost_whatever_is_killed_or_stopped() {
     let chosen: Option<u64> = std::env::var("QUORATE_SEED").ok().map(|seed| seed.parse().unwrap());
     let seeds = match chosen {

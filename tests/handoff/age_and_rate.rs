@@ -40,6 +40,7 @@ async fn short_lived(seed: u64) -> (Cluster, Client, Ledger) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_hints_expire_while_appends_and_retries_go_on() {
     simulated(async {
         let (cluster, client, ledger) = short_lived(111).await;

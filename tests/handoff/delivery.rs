@@ -130,6 +130,7 @@ fn a_late_hint_never_overwrites_what_is_newer() {
 
 /// Hints that were in flight when a delivery failed must be handed out again.
 #[test]
+#[ignore = "slow"]
 fn the_books_balance_through_crashes_of_holder_and_target() {
     for seed in 0..soak_or(1, 40) {
         simulated(async {

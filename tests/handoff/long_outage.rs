@@ -26,6 +26,7 @@ const DAY: Duration = Duration::from_millis(24 * 3600 * 1000 / RATE as u64);
 const PER_DAY: u64 = 96;
 
 #[test]
+#[ignore = "slow"]
 fn after_eight_days_a_week_of_hints_is_left_and_the_next_one_is_delivered() {
     // Hints only: books and marks lie beside them.
     const SEGMENTS: &str = "/handoff/3/0";

@@ -84,7 +84,8 @@ fn again_as_root() {
     }
     let mut command = Command::new("sudo");
     command.arg("-n").arg(std::env::current_exe().unwrap());
-    let status = command.args([test, "--exact", "--nocapture"]).status().unwrap();
+    let status =
+        command.args([test, "--exact", "--include-ignored", "--nocapture"]).status().unwrap();
     assert!(status.success(), "{test} failed as root");
 }
 

@@ -87,6 +87,7 @@ fn first_difference(runs: [&[Sent]; 2]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_history_and_another_seed_another() {
     let (first, first_sent) = run(71);
     let counters = first.counters;

@@ -140,6 +140,7 @@ fn a_dial_that_waits_in_the_queue_of_a_slow_link_does_not_fail_a_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_client_dials_missing_nodes_seldom_and_at_once_for_a_call() {
     simulated(async {
         let (mut cluster, _) = start(Plan::of(3), 5).await;

@@ -267,6 +267,7 @@ fn points_of_many_missing_groups_are_not_too_many_for_one_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_tasks_hear_everything_with_one_node_killed_and_one_silent() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 604).await;

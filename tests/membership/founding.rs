@@ -269,11 +269,13 @@ fn killed_anywhere(seed: u64, victim: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_founder_killed_anywhere_in_its_first_start_makes_one_cluster() {
     killed_anywhere(9_100, 0);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_killed_anywhere_in_joining_a_cluster_that_is_being_made_is_its_member() {
     killed_anywhere(9_200, 1);
 }

@@ -48,6 +48,7 @@ async fn write_new_groups(client: Client, ledger: Arc<Ledger>, stop: Arc<AtomicB
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_has_metadata_away_for_half_a_second_at_most() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 571).await;

@@ -30,6 +30,7 @@ fn field_count(client: &Client) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_limit_rises_once_every_member_is_upgraded() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6501).await;

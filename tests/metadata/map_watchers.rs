@@ -78,6 +78,7 @@ fn who_was_cut_off_while_hundreds_of_groups_were_made_has_the_newest_map_soon() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_change_costs_a_thousand_watchers_of_ten_thousand_groups_a_few_bytes_each() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 552).await;
@@ -134,6 +135,7 @@ fn a_change_costs_a_thousand_watchers_of_ten_thousand_groups_a_few_bytes_each() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_watcher_that_does_not_read_is_not_queued_for_and_gets_the_whole_map_later() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| config.meta.delta_bytes = 16 << 10);

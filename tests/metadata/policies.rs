@@ -132,6 +132,7 @@ async fn write_each(client: &Client, databases: &[String], time: u64) -> Vec<Dur
 }
 
 #[test]
+#[ignore = "slow"]
 fn crossing_a_boundary_makes_no_step_for_fifty_databases() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 522).await;

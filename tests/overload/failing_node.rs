@@ -41,6 +41,7 @@ struct Done {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_goes_silent_again_and_again_costs_one_write_each_time() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 801).await;

@@ -98,6 +98,7 @@ fn any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_node_is_dialled_by_its_worker_and_not_by_writes() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 43).await;

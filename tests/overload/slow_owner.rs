@@ -107,6 +107,7 @@ async fn assert_settled(client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writers_keep_their_rate_beside_a_slow_owner_and_what_it_lacks_is_marked() {
     let rate = simulated(async {
         let ledger = Arc::new(Ledger::new());
@@ -174,6 +175,7 @@ fn writers_keep_their_rate_beside_a_slow_owner_and_what_it_lacks_is_marked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copy_that_its_level_needs_is_never_let_go() {
     simulated(async {
         let ledger = Arc::new(Ledger::new());

@@ -9,13 +9,12 @@ const assert = require("node:assert/strict");
 const { execFileSync, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const { mkdtempSync, rmSync } = require("node:fs");
-const { createRequire } = require("node:module");
 const { tmpdir } = require("node:os");
 const { createInterface } = require("node:readline");
 const scenes = require("./scenes.js");
 
 /** @type {typeof import("playwright-core")} */
-const { chromium } = createRequire(`${process.env.CLIENTS}/node/`)("playwright-core");
+const { chromium } = require(process.env.PLAYWRIGHT_CORE ?? "playwright-core");
 const QUORATE = process.env.QUORATE ?? "quorate";
 /** Chromium must not contact its maker. */
 const OFFLINE = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"];

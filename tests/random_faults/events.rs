@@ -496,46 +496,55 @@ fn sequences(part: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_the_cluster_is_whole_afterwards_1() {
     sequences(1);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_the_cluster_is_whole_afterwards_2() {
     sequences(2);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_the_cluster_is_whole_afterwards_3() {
     sequences(3);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_the_cluster_is_whole_afterwards_4() {
     sequences(4);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_beside_sick_disks_and_links_the_cluster_is_whole_afterwards() {
     sequences(SICKNESS);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_beside_a_lost_disk_the_cluster_is_whole_afterwards() {
     sequences(WIPES);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_beside_an_old_directory_the_cluster_is_whole_afterwards() {
     sequences(COPIES);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_beside_damaged_and_restored_disks_nothing_is_lost_1() {
     sequences(DAMAGE);
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_happens_beside_damaged_and_restored_disks_nothing_is_lost_2() {
     sequences(DAMAGE + 1);
 }

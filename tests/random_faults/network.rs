@@ -108,6 +108,7 @@ async fn sequence(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_majority_takes_writes_and_a_healthy_status_means_that_all_gateways_do() {
     let seeds = match std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok()) {
         Some(seed) => seed..=seed,

@@ -222,6 +222,7 @@ fn seeds(of_disks: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sick_disk_costs_no_more_than_a_dead_node() {
     seeds(true);
 }
@@ -233,6 +234,7 @@ fn a_new_client_leaves_a_narrow_link_in_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sick_link_or_process_costs_no_more_than_a_dead_node() {
     seeds(false);
 }

@@ -183,6 +183,7 @@ async fn check(client: &Client, model: &Model, questions: &[Question]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn answers_are_those_of_raw_rows_while_replicas_differ_die_and_are_refilled() {
     for seed in 0..soak(1) as u64 {
         in_world(3_700 + seed, async |world| {

@@ -310,6 +310,7 @@ fn what_makes_no_sense_is_told_before_anything_is_sent_and_refused_by_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_command_ends_with_1_when_it_could_not_read_all() {
     const ROWS: usize = 16_000;
     real(async {

@@ -225,6 +225,7 @@ fn a_large_write_of_many_parts_comes_whole() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_missed_when_the_owner_that_is_followed_is_killed() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 803).await;
@@ -381,6 +382,7 @@ fn an_owner_that_does_not_get_what_others_have_is_left() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_the_killed_owner_never_had_comes_from_the_next_one() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 806).await;

@@ -237,6 +237,7 @@ fn a_restarted_owner_answers_without_an_owner_that_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let (metrics, _guard) = (recorder.handle(), metrics::set_default_local_recorder(&recorder));

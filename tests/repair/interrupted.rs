@@ -82,11 +82,13 @@ fn killed_amid_repairs(victim: NodeId, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_killed_anywhere_in_its_repair_does_it_again() {
     killed_amid_repairs(THREE, 2_610);
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_is_killed_anywhere_while_it_gives_is_asked_again() {
     killed_amid_repairs(ONE, 2_620);
 }
@@ -160,11 +162,13 @@ fn killed_amid_replacements(victim: Victim, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_node_that_is_killed_anywhere_in_taking_a_place_takes_it() {
     killed_amid_replacements(Victim::New, 2_630);
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_is_killed_anywhere_while_another_is_replaced_does_its_part() {
     killed_amid_replacements(Victim::Giver(TWO), 2_640);
 }

@@ -207,6 +207,7 @@ fn a_drop_finds_a_node_that_answers_and_never_goes_to_a_second_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_behind_a_slow_link_adds_few_requests_and_doubles_no_read() {
     simulated(async {
         let gauges = Gauges::install();

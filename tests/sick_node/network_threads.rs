@@ -102,6 +102,7 @@ async fn traced() -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_disk_call_runs_on_a_thread_that_serves_the_network() {
     if !strace() {
         return;

@@ -148,6 +148,7 @@ async fn dev(is_starting: bool) {
 
 /// The cases run side by side, because each of them mostly waits.
 #[test]
+#[ignore = "slow"]
 fn sigterm_ends_a_process_whose_syncs_hang() {
     real(async {
         tokio::join!(

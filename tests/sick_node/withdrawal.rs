@@ -369,6 +369,7 @@ fn equally_slow_nodes_keep_their_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_link_comes_and_goes_neither_keeps_the_lead_nor_deposes_another_leader() {
     for (down, up) in [(2, 3), (3, 7), (5, 5)] {
         simulated(async {

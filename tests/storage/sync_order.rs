@@ -97,6 +97,7 @@ async fn ready(client: &Client, cluster: &Processes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_owner_s_acknowledgement_overtakes_its_sync() {
     if !strace() {
         return;

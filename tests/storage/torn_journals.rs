@@ -55,6 +55,7 @@ fn damage(cluster: &mut Cluster, image: &Image, path: &Path, bytes: Vec<u8>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
     simulated(async {
         let mut cluster = cluster(61).await;

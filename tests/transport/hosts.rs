@@ -118,6 +118,7 @@ fn options() -> WriteOptions {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_host_that_is_cut_off_both_ways_or_one_way_costs_no_write() {
     if !possible() {
         return;
@@ -149,6 +150,7 @@ fn a_host_that_is_cut_off_both_ways_or_one_way_costs_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hosts_that_vanish_addresses_that_change_and_links_of_other_sizes_cost_no_write() {
     if !possible() {
         return;

@@ -341,6 +341,7 @@ impl World {
 
 /// This test has caught `any` waiting for as many holders as there were live nodes before an owner fell silent.
 #[test]
+#[ignore = "slow"]
 fn a_sample_of_the_grid_on_live_clusters() {
     let grid = grid();
     let rows = soak_or([(1, 3), (2, 2), (3, 2), (5, 1)], [(1, 100), (2, 100), (3, 100), (5, 20)]);

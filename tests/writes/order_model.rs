@@ -487,6 +487,7 @@ fn the_later_write_wins_and_keeps_its_one_round_trip_while_no_version_is_ahead()
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_rule_is_needed() {
     use Violation::{EarlierWriteWins, LockedOut, PassedOwnWrite, SentTwice};
     for (rule, scope, expected) in [

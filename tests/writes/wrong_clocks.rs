@@ -196,6 +196,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_later_write_wins_behind_a_fast_clock() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3701).await;

@@ -146,6 +146,7 @@ fn losses(gauges: &Gauges) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_write_arrives_although_the_forwarding_node_dies_again_and_again() {
     simulated(async {
         let (gauges, mut scene) = (Gauges::install(), Scene::start(Plan::of(3), 7_701).await);

@@ -212,6 +212,7 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_wish_ends_or_its_obstacle_names_a_command_that_helps() {
     if let Ok(seeds) = std::env::var("QUORATE_SEED") {
         let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));

@@ -87,6 +87,7 @@ async fn grow_and_shrink(seed: u64) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_nodes_grow_to_five_and_shrink_again_while_they_are_killed() {
     for seed in (41..).take(soak_or(1, 10)) {
         eprintln!(

@@ -141,6 +141,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn registers_keep_their_values_with_the_default_priorities() {
     run_seeds(SHORT, Priorities::Low);
 }

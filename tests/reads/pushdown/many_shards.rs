@@ -112,6 +112,7 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
         in_world_with(3_960 + seed, 4, 8 * HOUR, async |world| {

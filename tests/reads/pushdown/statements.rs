@@ -70,6 +70,7 @@ fn crowd(name: &'static str, series: i64) -> impl Iterator<Item = Point> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_statement_over_many_measurements_takes_few_requests_while_replicas_differ() {
     in_world(3_980, async |world| {
         let mut points = sensors();

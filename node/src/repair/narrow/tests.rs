@@ -80,6 +80,7 @@ fn a_lost_series_costs_little_more_than_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn differences_in_every_cell_take_few_comparisons() {
     let there = regular(4_000, 100);
     let without = |one_in: u128| -> Copy {
