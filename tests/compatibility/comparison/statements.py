@@ -137,7 +137,7 @@ def compare(old: Json, new: Json, statement: str) -> Iterator[str]:
     before, now = error_of(old), error_of(new)
     if bool(before) != bool(now):
         yield f"fails: {now}" if now else f"succeeds, instead of: {before}"
-    elif columns(old) != columns(new):
+    elif not now and columns(old) != columns(new):
         for verb, names in [("lacks", columns(old) - columns(new)), ("adds", columns(new) - columns(old))]:
             if names:
                 yield f"{verb} the columns {' '.join(sorted(names))}"
