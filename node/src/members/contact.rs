@@ -48,14 +48,14 @@ pub(crate) async fn run(membership: Arc<Membership>) {
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut changes = membership.cx.pool.changes();
     let mut told: BTreeMap<NodeId, LastReport> = BTreeMap::new();
-    let mut asked = JoinSet::new();
+    let mut asked = JoinSet::<(Option<Contacted>, Arc<Connection>)>::new();
     loop {
         tokio::select! {
             biased;
             Some(answer) = asked.join_next() => match answer {
-                Ok((node, Some(answer))) => take(&membership, node, &answer),
+                Ok((Some(answer), connection)) => take(&membership, &connection, &answer),
                 // The next round repeats the report.
-                Ok((node, None)) => drop(told.remove(&node)),
+                Ok((None, connection)) => drop(told.remove(&connection.node())),
                 Err(_) => {}
             },
             _ = timer.tick() => {
@@ -76,7 +76,9 @@ pub(crate) async fn run(membership: Arc<Membership>) {
             if news {
                 let id = connection.stable_id();
                 told.insert(node, LastReport { connection: id, extent, at: Instant::now() });
-                asked.spawn(async move { (node, tell(&connection, extent, ANSWER_TIMEOUT).await) });
+                asked.spawn(async move {
+                    (tell(&connection, extent, ANSWER_TIMEOUT).await, connection)
+                });
             }
         }
     }
@@ -118,7 +120,8 @@ async fn tell(connection: &Connection, extent: Extent, timeout: Duration) -> Opt
     answer.ok().map(|(answer, _)| answer)
 }
 
-fn take(membership: &Membership, member: NodeId, answer: &Contacted) {
+fn take(membership: &Membership, connection: &Connection, answer: &Contacted) {
+    let member = connection.node();
     for place in answer.places.iter().filter(|place| place.node != membership.cx.node) {
         if let Some(peer) =
             membership.cx.pool.peer(place.node).filter(|peer| peer.connection().is_none())
@@ -127,7 +130,7 @@ fn take(membership: &Membership, member: NodeId, answer: &Contacted) {
         }
     }
     membership.cx.links.note_reach(member, answer.places.iter().map(|it| it.node).collect());
-    membership.record_opinion(member, answer);
+    membership.record_opinion((member, connection.identity().name()), answer);
 }
 
 impl Membership {

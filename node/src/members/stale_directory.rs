@@ -115,6 +115,8 @@ pub(crate) struct Freshness {
     /// Asks for the file to be written at once.
     urgent: Notify,
     opinions: watch::Sender<BTreeMap<NodeId, Opinion>>,
+    /// What each name has remembered in its first opinion since the start.
+    first_known: Mutex<BTreeMap<String, Option<Extent>>>,
     verdict: watch::Sender<Verdict>,
     /// Why the node has no new id yet, if its directory is old.
     waits: Mutex<Option<String>>,
@@ -186,6 +188,7 @@ impl Freshness {
             unwritten: Mutex::default(),
             urgent: Notify::new(),
             opinions: watch::Sender::default(),
+            first_known: Mutex::default(),
             verdict: watch::Sender::new(before),
             waits: Mutex::default(),
         }
@@ -210,6 +213,19 @@ impl Freshness {
     /// Takes note that the cluster has given this node's name to a later id.
     pub(crate) fn supersede(&self) {
         self.superseded.store(true, Ordering::Relaxed);
+    }
+
+    /// Records a member's opinion. Only its first answer is from before this start. That holds for its name too, because a
+    /// member that gets a new id keeps its directory, with all that this node has reported to the old id.
+    fn record(&self, (member, name): (NodeId, &str), said: &Contacted) {
+        let first = *locked(&self.first_known).entry(name.to_owned()).or_insert(said.known);
+        let earlier =
+            |(first, known): (Extent, _)| if first.covers(&known) { known } else { first };
+        let opinion =
+            Opinion { known: first.zip(said.known).map(earlier), next_shard: said.next_shard };
+        self.opinions.send_modify(|all| {
+            all.entry(member).or_insert(opinion);
+        });
     }
 
     /// Records why the node has no new id yet.
@@ -288,12 +304,9 @@ impl Membership {
         if has_said { self.extent() } else { self.found_extent() }
     }
 
-    /// Records a member's opinion. Only its first answer is from before this start.
-    pub(crate) fn record_opinion(&self, member: NodeId, said: &Contacted) {
-        let opinion = Opinion { known: said.known, next_shard: said.next_shard };
-        self.freshness.opinions.send_modify(|all| {
-            all.entry(member).or_insert(opinion);
-        });
+    /// Judges the directory by the answer of a member with this id and name.
+    pub(crate) fn record_opinion(&self, member: (NodeId, &str), said: &Contacted) {
+        self.freshness.record(member, said);
         self.judge_freshness();
     }
 
@@ -504,6 +517,23 @@ mod tests {
         assert!(!is_old(5, &[Some(5), Some(4)], 3));
         assert!(is_old(5, &[Some(9)], 2));
         assert!(is_old(5, &[Some(5), Some(9), Some(9), Some(9)], 5));
+    }
+
+    #[test]
+    fn a_member_with_a_new_id_knows_no_more_than_its_name_did_at_first() {
+        for (first, later, counted) in
+            [(None, 9, None), (Some(5), 9, Some(5)), (Some(5), 3, Some(3))]
+        {
+            let freshness = Freshness::of(NodeId(1), Saved::default());
+            for (id, known) in [(4, first), (5, Some(later))] {
+                let (known, next_shard) = (known.map(extent), ShardId(1));
+                freshness.record(
+                    (NodeId(id), "n4"),
+                    &Contacted { known, next_shard, places: Vec::new() },
+                );
+            }
+            assert_eq!(freshness.opinions.borrow()[&NodeId(5)].known, counted.map(extent));
+        }
     }
 
     #[test]
