@@ -46,6 +46,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The longest such pause. Answers grow long while limited hints drain, so their holder is asked when they should have ended.
 const LIMITED_PAUSE: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Co-owners whose round trips differ by less than this are equally near. The nearest is compared with first.
+const NEAR: Duration = Duration::from_millis(20);
 const MAX_ANSWER: usize = 256 << 20;
 /// The number of comparisons of one kind that run at once. Each kind has its own places, so that a long comparison of a whole
 /// shard delays no other.
@@ -298,7 +300,11 @@ impl Rounds {
             let is_answered = backlog.process == Some(process(&connection));
             Some((connection, backlog.next(hints_come, may).filter(|_| is_answered)?))
         });
-        jobs.min_by_key(|(owner, job)| (sick.contains(&owner.node()), job.cause, job.is_whole))
+        // A narrow link need not look sick, because its queue stays short. But it lengthens the round trips of large packets.
+        jobs.min_by_key(|(owner, job)| {
+            let distance = owner.rtt().as_millis() / NEAR.as_millis();
+            (sick.contains(&owner.node()), job.cause, job.is_whole, distance)
+        })
     }
 
     /// Whether a comparison may run beside the others. One with a sick co-owner takes no place from those with well ones, and
