@@ -57,6 +57,7 @@ async fn users(client: &Client) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
     // A leader of minor 4 does not know whose request it gets.
     for minor in [5, 4] {

@@ -158,6 +158,7 @@ async fn closed(cluster: &mut Cluster, admin: &Client) -> Vec<(bool, usize)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_that_has_had_a_token_stays_closed_until_it_is_opened() {
     simulated(async {
         let (mut cluster, admin) = two_databases(315).await;

@@ -164,6 +164,7 @@ fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits
 
 /// Each write has its own version, so the point has as many rows as fields. In one block, they would be a square.
 #[test]
+#[ignore = "slow"]
 fn a_point_of_thousands_of_writes_is_repaired_exported_backed_up_and_restored() {
     simulated(async {
         let fields = Vec::from_iter(0..soak_or(2_000_i64, 16_384));

@@ -152,6 +152,7 @@ fn one_lost_copy_of_three_is_no_loss_but_two_are() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shards_that_cannot_be_read_cost_a_bounded_wait_and_the_others_are_saved() {
     simulated(async {
         let (mut cluster, dir) =

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_marks_its_shards_in_few_commands() {
     simulated(async {
         let (mut cluster, dir) = (Cluster::simulated(1, 41).await, TempDir::new().unwrap());

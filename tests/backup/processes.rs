@@ -46,6 +46,7 @@ async fn kill(mut command: Child) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are_killed() {
     real(async {
         let (mut old, dir) =

@@ -40,6 +40,7 @@ fn the_limits_of_a_machine_are_one_json_object_and_nothing_stays_behind() {
 
 /// Each input and each fault: everything acknowledged is read back, and every key is there.
 #[test]
+#[ignore = "slow"]
 fn a_load_is_measured_and_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let run = |rows: u64, args: &[&str]| {

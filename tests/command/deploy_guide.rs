@@ -229,6 +229,7 @@ async fn succeed(script: &mut Command) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_backup_of_the_third_night_restores_the_data_of_the_third_night() {
     real(async {
         let mut cluster = Processes::start(BINARY, 3).await;

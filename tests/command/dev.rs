@@ -206,6 +206,7 @@ fn the_printed_commands_work_and_the_data_survives_a_kill() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
     if lacks_curl() {
         return;

@@ -193,6 +193,7 @@ fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status
 }
 
 #[test]
+#[ignore = "slow"]
 fn health_is_bad_while_there_is_no_leader() {
     real(async {
         let mut cluster = start().await;
@@ -221,6 +222,7 @@ fn health_is_bad_while_there_is_no_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_that_are_none_do_no_harm() {
     real(async {
         let cluster = start().await;

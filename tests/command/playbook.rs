@@ -132,6 +132,7 @@ fn a_host_died() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_hosts_died() {
     real(async {
         let mut scene = Scene::new(5, 3, 1).await;

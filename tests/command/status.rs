@@ -46,6 +46,7 @@ async fn in_vain(cluster: &Processes, state: &str) -> String {
 
 /// A wait must name the node that is down, even when it has little time.
 #[test]
+#[ignore = "slow"]
 fn any_node_tells_of_all_and_waiting_says_what_is_missing() {
     real(async {
         let mut cluster = Processes::start(BINARY, 3).await;

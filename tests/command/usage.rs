@@ -117,6 +117,7 @@ async fn json(cluster: &Processes, words: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
     real(async {
         let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;

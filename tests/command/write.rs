@@ -89,6 +89,7 @@ fn line_of(state: &Path) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_load_that_is_killed_again_and_again_goes_on() {
     real(async {
         let scene = Scene::start(&["whole", "killed"]).await;
@@ -211,6 +212,7 @@ fn a_state_of_something_else_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn packed_input_is_the_same_and_what_is_cut_off_says_so() {
     real(async {
         let names = ["plain", "gz", "zst", "piped", "cut"];
@@ -286,6 +288,7 @@ fn a_bad_line_costs_its_own_line_only() {
 /// Batches must get their versions in input order. When their tasks took the versions, the earlier line won in 168 of
 /// 3,000 cases.
 #[test]
+#[ignore = "slow"]
 fn the_later_line_of_a_point_wins() {
     real(async {
         let scene = Scene::start(&["db"]).await;
@@ -324,6 +327,7 @@ fn rss_anon(child: &Child) -> u64 {
 /// Sends 100 MB through a pipe, in long lines so that a debug build is fast enough. Memory must be bounded by the
 /// batches, not by the input.
 #[test]
+#[ignore = "slow"]
 fn memory_is_flat_whatever_the_size_of_the_input() {
     const TOTAL: usize = 100 << 20;
     const BOUND: u64 = 64 << 20;

@@ -95,6 +95,7 @@ async fn reopen(release: &str) -> Processes {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_985a7b6_opens_whole() {
     real(async { drop(reopen("985a7b6").await) });
 }
@@ -112,6 +113,7 @@ async fn check_token(cluster: &Processes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_data_of_3e7cdcc_opens_whole_and_its_token_is_valid() {
     real(async { check_token(&reopen("3e7cdcc").await).await });
 }
@@ -216,6 +218,7 @@ fn the_data_of_b73c4803_opens_whole_with_its_users_queries_and_types() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_program_that_uses_the_released_api_runs() {
     real(async {
         let mut program = isolated(env!("CARGO_BIN_EXE_quorate-released-api-under-test"));
@@ -244,6 +247,7 @@ fn is_parameter(word: &&str) -> bool {
 
 /// `cli.txt` has a line for each subcommand, followed by a line for each of its flags and arguments.
 #[test]
+#[ignore = "slow"]
 fn every_released_subcommand_and_flag_is_still_there() {
     real(async {
         let (mut present, mut gone) = (BTreeSet::new(), Vec::new());

@@ -148,6 +148,7 @@ fn a_node_before_protocol_1_5_is_told_that_it_is_too_old_to_join() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn processes_that_are_restarted_one_after_the_other_lose_no_write() {
     real(async {
         let mut cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 3).await;

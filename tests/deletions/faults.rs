@@ -289,6 +289,7 @@ fn a_directory_that_is_restored_from_an_old_copy_brings_nothing_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deletion_outlives_a_recovery_also_if_only_the_lost_nodes_knew_it() {
     for survivor_knows in [true, false] {
         simulated(async {

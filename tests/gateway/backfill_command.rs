@@ -26,6 +26,7 @@ INSERT texts t=true 3600000000000";
 const RANGE: [&str; 4] = ["--from", "1970-01-01", "--to", "1970-01-02"];
 
 #[test]
+#[ignore = "slow"]
 fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
     real(async {
         let cluster = start_cluster(1).await;

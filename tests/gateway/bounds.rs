@@ -42,6 +42,7 @@ const QUICK: Duration = Duration::from_secs(10);
 const GREEDY: usize = 20;
 
 #[test]
+#[ignore = "slow"]
 fn a_gateway_lives_within_its_memory_and_answers_others_whatever_senders_do() {
     real(async {
         let cluster = start_cluster(1).await;

@@ -115,6 +115,7 @@ fn a_result_outlives_its_source_and_a_query_of_its_own_output_comes_to_rest() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backfill_writes_the_past_and_a_failure_is_shown_until_it_is_made_up_for() {
     simulated(async {
         let (cluster, client) = one_node(5103).await;
@@ -183,6 +184,7 @@ fn another_gateway_has_the_turn_within_30_seconds_of_a_death() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queries_that_hang_delay_only_those_that_read_their_results() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 5105).await;

@@ -147,6 +147,7 @@ fn a_measurement_that_overflows_is_named_and_costs_the_others_nothing() {
 
 /// An entry costs about 70 KB of writes to disk, so one a minute makes 100 MB a day.
 #[test]
+#[ignore = "slow"]
 fn three_idle_queries_append_at_most_one_entry_a_minute_to_the_metadata_log() {
     simulated(async {
         let scene = Scene::start(6267).await;

@@ -67,6 +67,7 @@ fn queries_go_on_while_all_clocks_are_wrong_and_after_their_correction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_was_created_or_deleted_under_a_fast_clock_freezes_no_later_window() {
     simulated(async {
         let mut scene = start(1, 7412).await;

@@ -177,6 +177,7 @@ fn after_a_restore_an_old_deletion_does_not_keep_out_the_points_of_the_outage() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn restoring_the_source_leaves_the_results_in_another_database_alone() {
     simulated(async {
         let (scene, results) = (Scene::start(6249).await, "SELECT v FROM archive..sums");

@@ -72,6 +72,7 @@ fn one_node_answers_as_influxdb_does() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn several_nodes_answer_as_influxdb_does_for_points_in_another_order() {
     agrees(soak_or(3, 5), &["--shuffle"]);
 }

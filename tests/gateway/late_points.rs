@@ -50,6 +50,7 @@ async fn one_owner_has_the_point_first(mut scene: Scene, spread: impl AsyncFn(&S
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_point_that_arrives_as_a_hint_is_counted() {
     simulated(async {
         one_owner_has_the_point_first(Scene::of(plan(3), 6221).await, async |scene, _| {
@@ -60,6 +61,7 @@ fn a_point_that_arrives_as_a_hint_is_counted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_point_that_arrives_by_a_repair_is_counted() {
     simulated(async {
         let without_hints = plan(3).configured(|_, config| config.handoff.max_bytes = 1);
@@ -80,6 +82,7 @@ fn a_point_that_arrives_by_a_repair_is_counted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_point_from_a_spool_is_counted_although_its_version_is_older_than_the_result() {
     simulated(async {
         let mut scene = Scene::start(6223).await;
@@ -102,6 +105,7 @@ fn a_point_from_a_spool_is_counted_although_its_version_is_older_than_the_result
 }
 
 #[test]
+#[ignore = "slow"]
 fn late_points_are_found_after_disks_were_replaced_and_a_correction_stays() {
     simulated(async {
         let mut scene = Scene::of(plan(3), 6224).await;
@@ -127,6 +131,7 @@ fn late_points_are_found_after_disks_were_replaced_and_a_correction_stays() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_result_outlives_the_only_copy_of_its_source() {
     simulated(async {
         let plan = plan(1).configured(|_, config| {

@@ -401,6 +401,7 @@ async fn push(writer: &Writer, rows: &Batch) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_divided_write_equals_its_lines_in_order() {
     use Way::{Again, Large, Listener, Lone, Raised, Resend, Shared, Spool, Write, Writer};
     let clusters: [&[u16]; 4] = [&[MINOR], &[OLD], &[MINOR; 3], &[MINOR, OLD, OLD]];

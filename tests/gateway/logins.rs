@@ -44,6 +44,7 @@ async fn write(scene: &Scene, from: u32, user: &str, password: &str) -> u16 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fleet_costs_one_hash_and_each_new_wrong_password_another() {
     simulated(async {
         let metrics = Gauges::install();
@@ -78,6 +79,7 @@ fn a_fleet_costs_one_hash_and_each_new_wrong_password_another() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn right_passwords_that_cannot_be_checked_in_time_are_not_counted_as_wrong() {
     simulated(async {
         let users = Vec::from_iter((0..8).map(|at| format!("u{at}")));

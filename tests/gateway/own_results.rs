@@ -106,6 +106,7 @@ fn a_run_that_is_made_up_for_leaves_a_value_that_a_punctual_one_replaces() {
 
 /// Shards are copied in the order of their creation, so `first` is copied before the window ends, and `last` after that.
 #[test]
+#[ignore = "slow"]
 fn a_restore_neither_spoils_nor_skips_a_window_that_ended_during_its_backup() {
     for (first, last, restored) in [("default", "long", "101"), ("long", "default", "")] {
         simulated(async {

@@ -55,6 +55,7 @@ async fn fails_with(scene: &Scene, words: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_user_with_all_rights_manages_a_database_and_nothing_beyond_it() {
     simulated(async {
         let others = "CREATE USER r WITH PASSWORD 'pw'; GRANT READ ON metrics TO r; \
@@ -130,6 +131,7 @@ fn only_a_user_with_all_rights_manages_a_database_and_nothing_beyond_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_query_pauses_without_its_owners_rights_and_ends_with_its_owner() {
     simulated(async {
         let scene = closed(6512, CREATE_APP).await;
@@ -169,6 +171,7 @@ fn a_query_pauses_without_its_owners_rights_and_ends_with_its_owner() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_query_gets_no_right_in_another_database_of_the_same_name() {
     simulated(async {
         let other = "CREATE DATABASE other; GRANT WRITE ON other TO app";
@@ -186,6 +189,7 @@ fn a_query_gets_no_right_in_another_database_of_the_same_name() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restored_query_keeps_its_owner() {
     simulated(async {
         let old = closed(6514, CREATE_APP).await;

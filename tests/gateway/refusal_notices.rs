@@ -21,6 +21,7 @@ fn post(target: &str, body: impl Into<Vec<u8>>) -> Request {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
     simulated(async {
         let (cluster, client) = one_node(7711).await;

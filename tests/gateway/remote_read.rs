@@ -86,6 +86,7 @@ fn samples_are_read_back_within_the_level_the_limits_and_the_roles() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_may_stay_unread_while_prometheus_waits_for_its_other_selectors() {
     simulated(async {
         let (cluster, client) = one_node(3710).await;

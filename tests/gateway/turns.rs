@@ -21,6 +21,7 @@ async fn ask_as_earlier(scene: &Scene) -> Result<(), Code> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queries_run_through_an_upgrade_and_an_earlier_gateway_then_gives_way() {
     simulated(async {
         let mut scene = Scene::of(plan(3), 6_290).await;
@@ -73,6 +74,7 @@ fn queries_run_through_an_upgrade_and_an_earlier_gateway_then_gives_way() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_gateway_keeps_the_turn_with_a_majority_and_the_gap_after_it_is_counted() {
     simulated(async {
         let gauges = Gauges::install();

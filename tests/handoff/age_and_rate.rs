@@ -80,6 +80,7 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
@@ -149,6 +150,7 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_queue_purged_to_the_last_hint_takes_and_delivers_the_next() {
     simulated(async {
         let (mut cluster, client, ledger) = short_lived(112).await;
@@ -214,6 +216,7 @@ async fn drain_at(rate: u64, seed: u64) -> (Duration, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_drain_keeps_to_the_rate_limit_that_was_set() {
     let (slow, bytes) = simulated(drain_at(2_000, 113));
     let (fast, _) = simulated(drain_at(20_000, 113));

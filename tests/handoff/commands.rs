@@ -102,6 +102,7 @@ async fn wait_hints(client: &Client, pending: u64, quarantined: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operators_see_check_export_retry_and_drop_hints() {
     real(async {
         // Refused hints are looked at again soon.

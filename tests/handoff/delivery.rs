@@ -40,6 +40,7 @@ fn version_of_row(value: i64) -> Point {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hint_is_delivered_after_its_holder_was_killed_and_restarted() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");

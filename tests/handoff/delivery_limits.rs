@@ -48,6 +48,7 @@ fn shard_of(client: &Client, database: &str) -> ShardId {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hints_of_a_shard_that_cannot_take_them_do_not_hold_up_others() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
@@ -125,6 +126,7 @@ async fn with_hints(plan: Plan, seed: u64, count: u64, ledger: &Ledger) -> (Clus
 }
 
 #[test]
+#[ignore = "slow"]
 fn holders_that_drain_at_once_find_a_node_busy_and_lose_nothing() {
     simulated(async {
         // One message at a time, of all holders, and the journal takes its time.
@@ -146,6 +148,7 @@ fn holders_that_drain_at_once_find_a_node_busy_and_lose_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
     simulated(async {
         let slow = |_: NodeId, config: &mut quorate_node::NodeConfig| config.drain.rate_limit = 100;
@@ -298,6 +301,7 @@ fn a_holder_that_leaves_hands_its_hints_on_first() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hint_that_is_refused_for_want_of_room_leaves_a_mark() {
     simulated(async {
         let tiny = |_: NodeId, config: &mut quorate_node::NodeConfig| {

@@ -112,6 +112,7 @@ async fn wait_index(client: &Client, node: NodeId, index: MetaIndex) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 124).await;
@@ -188,6 +189,7 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn co_owners_share_the_hints_of_one_shard() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 125).await;

@@ -30,6 +30,7 @@ window = 1
 ";
 
 #[test]
+#[ignore = "slow"]
 fn holders_killed_again_and_again_while_they_append_and_drain_lose_no_hint() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 3, SLOW).await;

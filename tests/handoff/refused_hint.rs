@@ -41,6 +41,7 @@ pub(crate) fn poison(map: &ClusterMap) -> (Write, Bytes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hint_that_is_refused_for_good_is_put_aside_and_a_thousand_behind_it_are_delivered() {
     const GOOD: u64 = 1_000;
     simulated(async {

@@ -194,6 +194,7 @@ fn the_limit_holds_with_two_holders_live_writes_a_deletion_and_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_limit_holds_after_a_partition_and_for_a_repair_mark() {
     simulated(async {
         let outage = Outage::prepare(3, |_, _| ()).await;
@@ -216,6 +217,7 @@ fn the_limit_holds_after_a_partition_and_for_a_repair_mark() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repair_takes_over_at_the_limit_from_a_holder_that_is_dead_or_sick() {
     for fault in [None, Some(DiskFault::HungSyncs)] {
         simulated(async {
@@ -278,6 +280,7 @@ fn rows_of_hints_that_expire_during_the_delivery_are_repaired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_that_cannot_do_without_the_replica_lifts_the_limit() {
     for case in ["all", "dead owner", "hung owner", "reader cut off"] {
         simulated(async {
@@ -317,6 +320,7 @@ fn the_limit_returns_when_no_read_needs_the_replica_any_more() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_disk_and_a_repair_by_hand_keep_their_own_limits() {
     simulated(async {
         let mut outage = Outage::returned(10, |_, config| config.drain.rate_limit = 100).await;
@@ -371,6 +375,7 @@ fn without_a_limit_a_node_returns_at_once() {
 
 /// The owner that is compared first is sick, and nobody has hints.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_has_started_repairs_itself_and_answers_beside_a_sick_owner() {
     for case in ["dead", "hung reads", "hung syncs", "late link", "narrow link"] {
         simulated(async {

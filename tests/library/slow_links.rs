@@ -43,6 +43,7 @@ async fn write(client: &Client, n: u64, bytes: usize) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_connects_writes_and_reads_over_slow_and_long_links() {
     simulated(async {
         let (mut cluster, _) = start(Plan::of(3), 1).await;

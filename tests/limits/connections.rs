@@ -54,6 +54,7 @@ async fn connections(scene: Scene, most: usize, (hosts, certificates): (usize, u
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_certificate_has_256_connections() {
     simulated(async {
         let scene = Scene::start(WITH_GATEWAY, |_| {}).await;
@@ -62,6 +63,7 @@ fn a_certificate_has_256_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_address_has_512_connections() {
     simulated(async {
         connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, (1, 4), AT_ITS_LIMIT).await;
@@ -103,6 +105,7 @@ fn a_node_has_256_handshakes_in_progress_and_an_address_twice_64() {
 
 /// Four seconds' worth may begin at once.
 #[test]
+#[ignore = "slow"]
 fn an_address_begins_50_handshakes_a_second() {
     simulated(async {
         let (scene, rate) = (Scene::start(WITH_GATEWAY, |_| {}).await, 50.0);

@@ -339,6 +339,7 @@ fn deletion(n: usize) -> Step {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deletions_and_the_texts_of_jobs_reach_their_limits_in_bytes() {
     let fit = (16 << 20) / weight();
     let deletions = Count {

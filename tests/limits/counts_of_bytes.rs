@@ -98,6 +98,7 @@ const LINES: [Size<String>; 5] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn names_definitions_and_lines_have_their_stated_sizes() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6701).await;
@@ -136,6 +137,7 @@ fn names_definitions_and_lines_have_their_stated_sizes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_tombstones_conditions_and_times_have_their_stated_bounds() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6702).await;

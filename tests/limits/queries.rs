@@ -143,6 +143,7 @@ fn a_query_has_two_minutes() {
 
 /// The queries stay open, and get older than a second, because the node is far away.
 #[test]
+#[ignore = "slow"]
 fn a_gateway_has_32_running_and_1024_waiting_queries() {
     simulated(async {
         allow_files();

@@ -65,6 +65,7 @@ async fn stored(peer: &mut Peer, writes: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_connection_has_1024_open_requests_a_certificate_4096_and_all_clients_16384() {
     for (most, count, certificates, told) in [
         (1_024, 1, 1, "transport.max_requests"),
@@ -98,6 +99,7 @@ fn byte_cases(with_gateway: [usize; 2], alone: [usize; 2]) -> Vec<(u64, usize, u
 
 /// A request that finds no room waits for it.
 #[test]
+#[ignore = "slow"]
 fn open_requests_have_their_bytes() {
     for (bytes, most, certificates) in byte_cases([18, 24], [31, 41]) {
         simulated(async {

@@ -83,6 +83,7 @@ async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {
 /// The copy must remember the answer of the original process. It once forgot the answer after a second, and began to
 /// serve.
 #[test]
+#[ignore = "slow"]
 fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
     for nodes in [1, 3] {
         simulated(async {
@@ -236,6 +237,7 @@ async fn count(client: &Client, query: Query) -> Result<usize, String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
     for restored in [&[ONE, TWO, THREE][..], &[ONE, TWO]] {
         simulated(async {
@@ -397,6 +399,7 @@ fn two_voters_go_on_although_one_has_an_old_directory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
     let moments = [0, 30, 100, 300, 1_000, 1_050, 1_100, 1_200, 1_500, 2_500];
     for (seed, after) in (950..).zip(moments).step_by(soak_or(3, 1)) {

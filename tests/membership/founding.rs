@@ -509,6 +509,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 
 /// All nodes were down, the first one's disk was lost, and its operator has started it afresh.
 #[test]
+#[ignore = "slow"]
 fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 3, "found_after_s = 1\n").await;

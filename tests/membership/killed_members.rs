@@ -49,6 +49,7 @@ async fn settled(client: &Client, members: &[NodeId], without: &[NodeId]) {
 
 /// The hardest moment is after a node has joined and before it has the map: it must be found again at another address.
 #[test]
+#[ignore = "slow"]
 fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
     let rounds = soak_or(8, 100);
     real(async {

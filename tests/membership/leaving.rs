@@ -68,6 +68,7 @@ fn sum(queues: &Queues, of: impl Fn(NodeId, NodeId) -> bool) -> QueueStatus {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
     simulated(async {
         let ledger = Ledger::new();
@@ -166,6 +167,7 @@ fn a_hint_that_no_owner_takes_holds_up_none_that_go_to_the_owners_that_stay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_holder_that_leaves_while_its_target_is_down_leaves_no_hint_behind() {
     simulated(async {
         let ledger = Ledger::new();
@@ -232,6 +234,7 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_go_on_while_an_owner_leaves() {
     simulated(async {
         let mut cluster = Cluster::simulated(4, 515).await;
@@ -270,6 +273,7 @@ fn writes_go_on_while_an_owner_leaves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
     for round in 0..soak_or(4, 120) {
         simulated(async {

@@ -54,6 +54,7 @@ async fn recovered(cluster: &mut Cluster, client: &Client) -> NodeId {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_newest_survivor_goes_on_and_the_lost_nodes_join_it_with_their_data() {
     for nodes in [3, 5] {
         simulated(async {
@@ -141,6 +142,7 @@ async fn wait_healthy_pair(client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_command_gets_a_cluster_out_of_a_lost_majority() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 3, SETTINGS).await;

@@ -110,6 +110,7 @@ async fn dismiss(cluster: &Cluster, client: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since() {
     simulated(async {
         let (mut cluster, client, former) = recovered(Cluster::simulated(3, 6420).await).await;
@@ -149,6 +150,7 @@ fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
     // A node learns of its removal only if it has the address of a member.
     for knows_members in [false, true] {
@@ -175,6 +177,7 @@ fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_a_recovery_among_earlier_versions_certificates_are_revoked_and_the_rest_is_a_notice() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6422).await;

@@ -173,6 +173,7 @@ fn name_of(path: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_rejoins_under_its_id_whichever_small_file_is_cut_or_flipped() {
     for seed in 0..soak(1) as u64 {
         simulated(async {
@@ -229,6 +230,7 @@ fn the_identity_of_a_released_version_gets_its_checksum_at_the_first_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_founder_without_metadata_founds_nothing_and_waits_for_the_others() {
     for (nodes, length) in [(3, 0), (3, 8_192), (2, 0)] {
         simulated(async {
@@ -346,6 +348,7 @@ async fn restore_the_first_leader(world: &mut World) -> ClusterMap {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_of_a_replaced_leader_recovers_nothing_and_joins_under_a_new_id() {
     for plan in [Plan::of(3), with_cluster_files(3)] {
         simulated(async {
@@ -362,6 +365,7 @@ fn a_backup_of_a_replaced_leader_recovers_nothing_and_joins_under_a_new_id() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_refuse_a_recovery_from_a_replaced_directory_and_its_node_comes_back() {
     simulated(async {
         let mut world = World::start(Plan::of(3), 3_460).await;

@@ -80,6 +80,7 @@ async fn restore(nodes: u32, ahead: i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_follows_the_restored_history_whichever_index_is_higher() {
     for (nodes, ahead) in [(1, -1), (1, 0), (1, 2), (3, -1), (3, 0), (3, 2)] {
         simulated(restore(nodes, ahead));

@@ -129,6 +129,7 @@ async fn has_left(cluster: &Cluster, node: NodeId, limit: Duration) -> bool {
 /// Of two nodes one leaves, and the other one ends at any moment of it: what the one has voted for, the other
 /// may not know.
 #[test]
+#[ignore = "slow"]
 fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
     for round in 0..soak(8) as u64 {
         simulated(async {

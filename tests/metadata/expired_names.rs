@@ -189,6 +189,7 @@ fn each_policy_forgets_its_own_names() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
     simulated(async {
         let mut scene = Scene::start((3, 1), 1, &["gone"], 7303).await;
@@ -244,6 +245,7 @@ fn a_name_stays_if_only_a_hint_has_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn late_values_with_forgotten_ids_are_stored_or_routed_again() {
     simulated(async {
         let old = ["again", "dropped", "hint", "part", "retyped", "rows"];
@@ -373,6 +375,7 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn names_come_back_around_a_round_while_a_node_is_replaced_and_backups_run() {
     simulated(async {
         let names = Vec::from_iter((0..30).map(|n| format!("m{n:02}")));

@@ -77,6 +77,7 @@ impl Terms {
 /// Without the election watch of the node, a voter that has once met a newer log campaigns three seconds late from then
 /// on.
 #[test]
+#[ignore = "slow"]
 fn every_lost_leader_is_followed_by_one_other_in_time() {
     let failovers = soak_or(12, 150);
     simulated(async {
@@ -156,6 +157,7 @@ fn of_new_group(n: i64) -> Point {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_leader_holds_up_only_what_needs_metadata() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 542).await;

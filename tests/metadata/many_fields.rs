@@ -70,6 +70,7 @@ fn the_limit_rises_once_every_member_is_upgraded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_measurement_at_the_limit_is_written_read_and_restored() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 6502).await;

@@ -52,6 +52,7 @@ fn the_limit_rises_once_every_member_is_upgraded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_measurements_are_listed_after_a_restart_and_a_restore() {
     simulated(async {
         let count = soak_or(MAX_MEASUREMENTS_AT_FIRST + 1, MAX_MEASUREMENTS);

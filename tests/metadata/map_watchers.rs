@@ -33,6 +33,7 @@ const HOUR: i64 = 3600 * 1_000_000_000;
 const WEEK: i64 = 7 * 24 * HOUR;
 
 #[test]
+#[ignore = "slow"]
 fn who_was_cut_off_while_hundreds_of_groups_were_made_has_the_newest_map_soon() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {

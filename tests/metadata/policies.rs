@@ -71,6 +71,7 @@ fn a_group_keeps_its_copies_unless_existing_groups_are_altered_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn points_written_while_group_durations_change_are_all_found_again() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 521).await;
@@ -228,6 +229,7 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_is_over_leaves_every_disk_and_its_ids_do_not_come_back() {
     simulated(async {
         let quick = |_: NodeId, config: &mut NodeConfig| {

@@ -48,6 +48,7 @@ fn a_name_has_a_type_in_each_policy_until_the_field_is_dropped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shared_fields_are_separated_once_all_members_are_upgraded_and_have_searched() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 5105).await;

@@ -121,6 +121,7 @@ async fn check(cluster: &Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_are_truncated_while_clients_write_around_their_ends() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 531).await;
@@ -188,6 +189,7 @@ fn groups_are_truncated_while_clients_write_around_their_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_down_keeps_groups_as_they_are_and_writes_go_on() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 532).await;

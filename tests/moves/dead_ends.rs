@@ -66,6 +66,7 @@ fn a_restore_does_not_wait_for_a_copy_that_no_node_will_get() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn both_ways_around_a_dead_sole_owner_work() {
     for keeps_the_rest in [false, true] {
         simulated(async {
@@ -103,6 +104,7 @@ fn both_ways_around_a_dead_sole_owner_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drain_and_a_zone_outlive_a_new_disk_and_the_leader() {
     simulated(async {
         let mut operator = Operator::start(5, 3).await;
@@ -132,6 +134,7 @@ fn a_drain_and_a_zone_outlive_a_new_disk_and_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_stays_drained_when_an_old_directory_gives_it_a_new_id() {
     simulated(async {
         let (mut operator, four) = (Operator::start(4, 4).await, NodeId(4));

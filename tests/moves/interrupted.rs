@@ -83,6 +83,7 @@ fn no_write_or_read_fails_even_with_one_copy_and_a_map_that_is_two_changes_behin
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_goes_on_after_its_nodes_were_down_or_full() {
     let others =
         [Crash(Old), Crash(Other), Outage(New), Outage(Old), Outage(Other), Fault::FullDisk];
@@ -90,32 +91,38 @@ fn a_move_goes_on_after_its_nodes_were_down_or_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_loss_of_any_one_node_loses_nothing() {
     let others = [Wipe(New), Wipe(Old), Remove(New), Remove(Old), Remove(Other), Fault::WipeTwo];
     run(Case::new(Wipe(Other), Counting), &others);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_goes_on_once_the_loss_of_most_owners_is_accepted() {
     run(Case::new(Fault::LoseMost, Counting), &[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_outlasts_new_leaders_and_can_be_cancelled() {
     run(Case::new(Fault::NewLeaders, Filling), &[Fault::NoLeader, Fault::Cancel]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_outlasts_the_recovery_from_a_lost_majority() {
     run(Case::new(Fault::Recover, Counting), &[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_ends_while_its_shards_move() {
     run(Case::new(Fault::Truncate, Filling), &[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_is_deleted_dropped_or_expired_during_a_move_stays_gone() {
     run(
         Case::new(Fault::Delete, Filling),

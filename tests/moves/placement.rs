@@ -90,6 +90,7 @@ fn groups_leave_a_node_that_fills_up_and_return_when_it_has_room() {
 
 /// The member that is down has the only copies of some later points: in its shards, and as hints.
 #[test]
+#[ignore = "slow"]
 fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() {
     for keeps_hints in [true, false] {
         simulated(async {

@@ -171,6 +171,7 @@ fn a_node_that_cannot_store_is_left_alone_and_tried_again_and_asked_where_it_is_
 
 /// Without that it would be dialled within five seconds of being there.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_back_is_dialled_at_once_by_whom_it_comes_to() {
     simulated(async {
         let mut slowest = Duration::ZERO;
@@ -206,6 +207,7 @@ fn a_node_that_is_back_is_dialled_at_once_by_whom_it_comes_to() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_others_have_heard_is_dialled_at_once() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 804).await;

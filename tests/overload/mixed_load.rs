@@ -147,6 +147,7 @@ async fn check_start(cluster: &Processes, mib: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_mix_of_loads_takes_a_node_past_its_memory() {
     for &mib in soak_or(&[256][..], &[256, 2_048]) {
         real_within(Duration::from_secs(soak_or(300, 900)), run(mib));

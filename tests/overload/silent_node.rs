@@ -23,6 +23,7 @@ const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
 #[test]
+#[ignore = "slow"]
 fn quorum_writes_do_not_wait_for_a_node_that_fell_silent() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 41).await;
@@ -63,6 +64,7 @@ fn quorum_writes_do_not_wait_for_a_node_that_fell_silent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 42).await;

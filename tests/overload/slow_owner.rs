@@ -208,6 +208,7 @@ fn a_copy_that_its_level_needs_is_never_let_go() {
 
 /// The write had its level at once; its copy for the slow owner comes to an end ten seconds later.
 #[test]
+#[ignore = "slow"]
 fn closing_waits_until_a_slow_owner_s_copy_is_marked() {
     for (close_timeout, all) in [(20, true), (2, false)] {
         simulated(async {

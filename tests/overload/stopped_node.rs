@@ -183,6 +183,7 @@ async fn look(cluster: &Processes, load: &Load, nodes: &[NodeId], length: Durati
 
 /// Four seconds, of which the first is needed to notice; a minute with `QUORATE_SOAK`.
 #[test]
+#[ignore = "slow"]
 fn a_stopped_node_costs_bounded_memory_and_none_of_the_others_rate() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");

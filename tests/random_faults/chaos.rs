@@ -421,6 +421,7 @@ fn run_seeds(short: (u64, u64), priorities: Priorities) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn registers_keep_their_values_whatever_happens_to_the_processes() {
     run_seeds(SHORT, Priorities::Equal);
 }

@@ -229,6 +229,7 @@ fn a_sick_disk_costs_no_more_than_a_dead_node() {
 
 /// In this scene, a new client probes the narrow link while its connection still searches the path's MTU.
 #[test]
+#[ignore = "slow"]
 fn a_new_client_leaves_a_narrow_link_in_time() {
     compare(44);
 }

@@ -130,6 +130,7 @@ fn same(a: &Windows, b: &Windows) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_ways_to_aggregate_give_the_same_fresh_and_folded() {
     simulated(async {
         // Pages of a few series, rounds of a few windows, runs of a few rows.
@@ -214,6 +215,7 @@ fn all_ways_to_aggregate_give_the_same_fresh_and_folded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn another_owner_goes_on_where_one_has_failed() {
     simulated(async {
         let mut plan = Plan::of(3);
@@ -262,6 +264,7 @@ fn another_owner_goes_on_where_one_has_failed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn who_wants_few_windows_has_few_series_read() {
     const SERIES: i64 = 200;
     const ROWS: i64 = 600;

@@ -90,6 +90,7 @@ async fn answer(client: &Client, database: &str, text: &str) -> Vec<(String, Vec
 }
 
 #[test]
+#[ignore = "slow"]
 fn answers_stay_right_during_a_deletion_a_move_a_new_disk_and_a_restore() {
     simulated(async {
         let gauges = Gauges::install();

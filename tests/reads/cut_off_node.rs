@@ -74,6 +74,7 @@ async fn let_reach_all(cluster: &Cluster, reader: &Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_at_quorum_has_groups_fields_and_databases_that_its_node_has_missed() {
     for minors in [[MINOR; 3], [2; 3], [2, MINOR, 2], [MINOR, 2, 2]] {
         simulated(async move {

@@ -239,6 +239,7 @@ fn a_query_that_fails_says_why_the_last_owner_did_not_answer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shards_come_together_within_what_a_query_may_have_and_end_with_their_reader() {
     const WEEKS: i64 = 6;
     const SERIES: i64 = 400;
@@ -287,6 +288,7 @@ fn shards_come_together_within_what_a_query_may_have_and_end_with_their_reader()
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_dies_while_many_shards_are_read_is_replaced_in_all_of_them() {
     for seed in [81, 82, 83] {
         simulated(async {

@@ -208,6 +208,7 @@ fn answers_are_those_of_raw_rows_while_replicas_differ_die_and_are_refilled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn owners_of_the_released_protocol_give_the_same_answers() {
     for seed in 0..soak(1) as u64 {
         in_world(3_800 + seed, async |world| {

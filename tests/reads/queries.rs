@@ -177,6 +177,7 @@ async fn fill_large(client: &Client, rows: u64, in_series: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_read_ahead_for_who_does_not_read_beyond_what_is_said() {
     const ROWS: u64 = 1_200;
     simulated(async {

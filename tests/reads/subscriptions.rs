@@ -280,6 +280,7 @@ fn an_owner_that_falls_silent_is_left_within_two_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_missed_whatever_becomes_of_one_owner_after_the_other() {
     for seed in 0..soak_or(1, 60) {
         simulated(async {

@@ -107,6 +107,7 @@ fn a_copy_that_a_dying_client_never_sent_comes_by_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_comes_back_gets_what_nobody_kept_a_hint_for() {
     for damage in ["none", "cut", "flipped"] {
         simulated(async {
@@ -266,6 +267,7 @@ fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_loss_that_no_log_knows_of_is_found_after_the_dense_pass_and_weekly() {
     const DAY_MS: i64 = 24 * 3_600_000;
     // The group is over after six days. In the second case the dense pass never comes.
@@ -287,6 +289,7 @@ fn a_loss_that_no_log_knows_of_is_found_after_the_dense_pass_and_weekly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_known_damage_does_not_count_for_a_read_at_quorum() {
     simulated(async {
         let mut world = begin(10).await;

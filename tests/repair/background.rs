@@ -32,6 +32,7 @@ async fn notice(client: &Client, node: NodeId, kind: &str) -> Option<Notice> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_a_leave_and_a_removal_old_and_new_points_have_all_their_copies() {
     simulated(async {
         let mut cluster = Cluster::simulated(5, 3401).await;

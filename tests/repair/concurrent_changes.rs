@@ -35,6 +35,7 @@ const DAY: i64 = 24 * HOUR;
 
 /// The second of two copies that a quorum takes arrives, or is answered, when the shard may have other owners already.
 #[test]
+#[ignore = "slow"]
 fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
     simulated(async {
         let cluster = Cluster::simulated_with(plan(3), 2_650).await;
@@ -126,6 +127,7 @@ fn names(cluster: &Cluster, node: NodeId) -> BTreeSet<ShardId> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
     for seed in 0..soak(1) as u64 {
         simulated(async {

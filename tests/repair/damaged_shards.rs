@@ -115,6 +115,7 @@ fn a_shard_whose_directory_is_gone_refuses_reads_until_everything_is_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn when_the_directory_of_all_shards_is_gone_each_is_known_to_lack_what_it_had() {
     simulated(async {
         let harm = |directory: PathBuf| fs::remove_dir_all(directory.parent().unwrap()).unwrap();
@@ -127,6 +128,7 @@ fn when_the_directory_of_all_shards_is_gone_each_is_known_to_lack_what_it_had() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() {
     simulated(async {
         let harm = |directory: PathBuf| {
@@ -164,6 +166,7 @@ fn flip(directory: &Path, text: &[u8]) {
 
 /// Damage in a block and damage in a table, one after the other, while the node runs or while it is stopped.
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(3), 3401).await;

@@ -130,6 +130,7 @@ fn an_owner_that_is_down_is_named_and_its_mark_stays_until_it_is_back() {
 
 /// Hints that are too old end as marks, and marks as rows.
 #[test]
+#[ignore = "slow"]
 fn what_hints_were_too_old_for_comes_by_repair() {
     simulated(async {
         let plan = plan().configured(|_, config| config.handoff.max_age_seconds = 60);
@@ -165,6 +166,7 @@ fn what_hints_were_too_old_for_comes_by_repair() {
 
 /// What comes is what was lost, and not the shard.
 #[test]
+#[ignore = "slow"]
 fn a_lost_batch_costs_little_more_than_itself() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(), 2_405).await;

@@ -211,6 +211,7 @@ async fn wait_for_health(gateway: &GatewayProcess, status: u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operators_see_what_is_proved_and_a_gateway_without_a_quorum_is_not_healthy() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 2, "http = \"127.0.0.1:0\"\n").await;

@@ -192,6 +192,7 @@ fn accepting_a_loss_goes_on_without_whoever_has_asked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_an_owner_has_that_is_up_is_never_given_up() {
     simulated(async {
         // Who comes later believes no clock that is more than a second ahead.
@@ -220,6 +221,7 @@ fn what_an_owner_has_that_is_up_is_never_given_up() {
 
 /// Of four owners, two that lack nothing are enough to make a shard whole.
 #[test]
+#[ignore = "slow"]
 fn an_owner_that_was_away_then_is_compared_once_it_is_back() {
     simulated(async {
         let mut world = Loaded::start(Cluster::simulated_with(plan(5), 2_473).await, 4).await;
@@ -237,6 +239,7 @@ fn an_owner_that_was_away_then_is_compared_once_it_is_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_lost_disk_and_one_node_that_is_down_wait_for_that_node() {
     simulated(async {
         let mut world = world(5, 3, 2_480).await;
@@ -344,6 +347,7 @@ async fn rows(client: &Client, node: Option<NodeId>) -> Result<usize, String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 601).await;

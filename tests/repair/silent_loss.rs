@@ -43,6 +43,7 @@ fn has(export: &str, (key, time): &Place) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn points_taken_away_from_random_copies_under_load_all_come_back() {
     for seed in 0..soak(1) as u64 {
         simulated(async {

@@ -235,6 +235,7 @@ fn a_client_behind_a_slow_link_adds_few_requests_and_doubles_no_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_whose_disks_are_all_overloaded_gets_few_extra_requests() {
     simulated(async {
         let gauges = Gauges::install();

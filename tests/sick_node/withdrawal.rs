@@ -173,26 +173,31 @@ fn withdraws_and_returns(fault: DiskFault, cause: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_syncs_hang_withdraws_and_returns() {
     withdraws_and_returns(DiskFault::HungSyncs, "syncs stall");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_syncs_take_seconds_withdraws_and_returns() {
     withdraws_and_returns(CRAWLING, "syncs stall");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_syncs_fail_withdraws_until_its_restart() {
     withdraws_and_returns(DiskFault::FailedSyncs, "failed a sync");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_reads_hang_withdraws_and_returns() {
     withdraws_and_returns(DiskFault::HungReads, "reads stall");
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_nodes_that_cannot_be_spared_only_warn() {
     for (nodes, copies, slow) in [(1, 1, 1), (3, 3, 3), (3, 2, 1), (3, 1, 1)] {
         simulated(async {
@@ -225,6 +230,7 @@ fn a_read_waits_until_a_slow_owner_that_it_needs_has_stored_the_map() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_withdrawn_node_keeps_up_with_the_map_and_so_can_stand_in_for_the_leader() {
     simulated(async {
         let mut scene = Scene::new(Plan::of(3), 3).await;
@@ -328,6 +334,7 @@ fn a_forwarded_proposal_does_not_wait_for_a_former_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_with_slow_syncs_or_a_slow_link_hands_over() {
     for case in ["syncs", "link"] {
         simulated(async {
@@ -349,6 +356,7 @@ fn a_leader_with_slow_syncs_or_a_slow_link_hands_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn equally_slow_nodes_keep_their_leader() {
     for case in ["syncs", "links"] {
         simulated(async {

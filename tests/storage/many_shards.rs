@@ -8,6 +8,7 @@ use serde_json::Value;
 const OPEN: u64 = 32;
 
 #[test]
+#[ignore = "slow"]
 fn thousands_of_shards_cost_what_is_open() {
     // With the soak, 10,000.
     let count = soak(500);

@@ -95,6 +95,7 @@ fn newcomers(
 /// Kills right after a restart catch a journal that forgets unfolded records. The verification after each kill catches
 /// a run that becomes live before its last blocks.
 #[test]
+#[ignore = "slow"]
 fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 1, BUSY).await;

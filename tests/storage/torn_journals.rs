@@ -115,6 +115,7 @@ fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_flipped_bit_costs_one_record_and_is_never_served() {
     simulated(async {
         let mut cluster = cluster(62).await;

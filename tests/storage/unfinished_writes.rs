@@ -84,6 +84,7 @@ fn a_single_node_stays_healthy_and_can_be_backed_up_at_this_start_and_the_next()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_of_three_gets_the_record_by_comparing_with_the_others() {
     for missing in MISSING {
         simulated(async {

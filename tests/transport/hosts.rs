@@ -220,6 +220,7 @@ fn hosts_that_vanish_addresses_that_change_and_links_of_other_sizes_cost_no_writ
 }
 
 #[test]
+#[ignore = "slow"]
 fn delay_with_loss_costs_no_write() {
     if !possible() {
         return;

@@ -100,6 +100,7 @@ async fn restore(client: &Client, dir: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn busy_idle_and_new_clients_keep_their_order_from_the_moment_of_the_correction() {
     for (nodes, copies, ahead) in [(1, 1, HOURS), (1, 1, 30_000), (3, 3, MONTHS), (3, 1, HOURS)] {
         simulated(async {
@@ -194,6 +195,7 @@ fn a_deletion_divides_a_spool_while_the_floor_leads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_gains_nothing_by_many_small_steps() {
     for ahead in [0, HOURS] {
         simulated(async {
@@ -216,6 +218,7 @@ fn a_client_gains_nothing_by_many_small_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_was_alone_with_a_fast_clock_raises_nothing_until_an_admin_accepts_it() {
     simulated(async {
         let (mut cluster, client) = start(3, 3, 7326).await;

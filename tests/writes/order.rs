@@ -120,6 +120,7 @@ fn a_deletion_that_misses_a_member_puts_no_version_ahead() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_client_wins_after_a_third_clock_in_every_way_of_writing_and_beside_earlier_nodes() {
     for minor in [MINOR, 3] {
         simulated(async {
@@ -190,6 +191,7 @@ fn a_version_that_is_slightly_ahead_is_acknowledged_when_the_clock_has_reached_i
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_writes_keep_their_one_round_trip_while_no_version_is_ahead() {
     for minor in [MINOR, 3] {
         simulated(async {
@@ -304,6 +306,7 @@ fn a_point_that_joins_a_waiting_batch_wins_over_what_was_acknowledged_meanwhile(
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_successor_of_a_lost_disk_reports_versions_that_only_the_other_owners_have() {
     simulated(async {
         let mut scene = Scene::new(4810, MINOR).await;

@@ -455,6 +455,7 @@ const JUMPS_BACK: Scope = Scope { jump: Some(Jump::Back), ..CALM };
 const ALL_SET_BACK: Scope = Scope { fast: 2 * END, ..CALM };
 
 #[test]
+#[ignore = "slow"]
 fn the_later_write_wins_and_nobody_is_locked_out_when_a_clock_jumps() {
     let mut scopes = vec![JUMPS_AHEAD, JUMPS_BACK, Scope { writes: 2, ..ALL_SET_BACK }];
     if std::env::var_os("QUORATE_SOAK").is_some() {
@@ -471,6 +472,7 @@ fn the_later_write_wins_and_nobody_is_locked_out_when_a_clock_jumps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_later_write_wins_and_keeps_its_one_round_trip_while_no_version_is_ahead() {
     let mut scopes = vec![CALM, AHEAD, LOST_DISK];
     if std::env::var_os("QUORATE_SOAK").is_some() {

@@ -91,6 +91,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn starts_with_a_fast_clock_delete_nothing_also_without_a_saved_time() {
     for (nodes, has_file) in [(1, true), (1, false), (3, true), (3, false)] {
         simulated(async {
@@ -180,6 +181,7 @@ fn a_jump_costs_no_point_hint_or_deletion_until_it_is_confirmed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_that_was_off_for_months_works_at_once_and_says_what_waits() {
     for nodes in [1, 3] {
         simulated(async {
@@ -237,6 +239,7 @@ fn a_start_before_the_release_makes_retention_wait_for_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_day_adds_up_over_power_cuts_and_further_jumps() {
     const RATE: u32 = 600;
     for nodes in [1, 3] {

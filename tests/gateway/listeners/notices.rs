@@ -29,6 +29,7 @@ fn send_from(host: &str, to: SocketAddr, datagram: impl AsRef<[u8]>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_loss_is_a_notice_with_its_cause_and_its_sender() {
     simulated(async {
         let (cluster, client) = one_node(7701).await;

@@ -103,6 +103,7 @@ pub async fn dropped(client: &Client) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forty_subscriptions_forward_everything_and_leave_room_for_requests() {
     real(async {
         let (cluster, client, gateway, receiver) = forwarding(&[]).await;

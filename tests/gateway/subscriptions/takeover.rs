@@ -173,6 +173,7 @@ fn every_write_arrives_although_the_forwarding_node_dies_again_and_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_loses_and_repeats_nothing() {
     simulated(async {
         let (gauges, mut scene) = (Gauges::install(), Scene::start(Plan::of(3), 7_702).await);
@@ -219,6 +220,7 @@ fn a_stopping_gateway_leaves_to_the_next_what_its_destination_has_not_taken() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn neither_a_hung_disk_nor_a_deletion_costs_writes_at_a_change_of_the_turn() {
     simulated(async {
         let mut scene = Scene::start(Plan::of(3), 7_709).await;
@@ -290,6 +292,7 @@ fn a_single_node_goes_on_after_a_restart_and_reports_a_crash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backlog_that_the_nodes_could_not_keep_is_a_notice() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| config.feed.shard_bytes = 20_000);

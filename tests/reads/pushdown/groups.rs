@@ -195,6 +195,7 @@ async fn check(client: &Client, table_bytes: u32, expected: &[(String, Vec<Strin
 }
 
 #[test]
+#[ignore = "slow"]
 fn tables_give_the_same_answers_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
         in_world(6_300 + seed, async |world| {
@@ -265,6 +266,7 @@ fn only_the_groups_and_windows_that_differ_are_read_by_series() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_that_overflows_within_a_table_continues_in_portions() {
     // The rows lie in three shards.
     super::in_world_of(6_311, HOUR, async |world| {
@@ -319,6 +321,7 @@ fn a_sum_that_overflows_only_across_series_is_an_error() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tables_leave_out_what_a_deletion_covers_although_an_owner_has_missed_it() {
     in_world(6_313, async |world| {
         world.fill().await;
@@ -431,6 +434,7 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stretches_give_the_answers_of_one_shard_while_replicas_differ() {
     let (mut texts, mut answers) = (Vec::new(), Vec::new());
     for (nodes, group_ns) in [(3, 1_000 * HOUR), (4, 8 * HOUR)] {

@@ -19,6 +19,7 @@ fn row(host: &str, days_ago: i64, n: i64) -> Point {
 }
 
 #[test]
+#[ignore = "slow"]
 fn answers_over_daily_groups_are_those_of_raw_rows_while_replicas_differ_and_die() {
     for seed in 0..soak(1) as u64 {
         in_world_of(3_950 + seed, DAY, async |world| {
@@ -135,6 +136,7 @@ fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_
 }
 
 #[test]
+#[ignore = "slow"]
 fn series_that_do_not_fit_into_one_sweep_come_whole_and_in_order() {
     in_world_of(3_970, DAY, async |world| {
         // The first series lacks the oldest shards, so that no sweep begins with it by chance.

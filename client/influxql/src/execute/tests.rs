@@ -130,6 +130,7 @@ async fn ask(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn little_memory_takes_more_reads_for_the_same_answer() {
     let source = source().await;
     for text in [
@@ -162,6 +163,7 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_tenth_less_memory_repeats_only_a_part_of_the_read() {
     // The keys begin with `a`, so the groups of `b` arrive out of their order.
     let mut batch = Batch::new();

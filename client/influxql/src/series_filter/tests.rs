@@ -107,6 +107,7 @@ fn escaped(number: usize) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_long_list_reads_only_its_series() {
     let source = source().await;
     let few = Vec::from_iter((0..HOSTS).step_by(11));

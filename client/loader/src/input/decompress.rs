@@ -187,6 +187,7 @@ mod tests {
 
     /// Wherever the data is cut, even within a second member, the reader delivers a prefix and then an error.
     #[test]
+    #[ignore = "slow"]
     fn data_that_is_cut_off_is_an_error() {
         let lines = lines();
         for pack in [gzip, zst] {

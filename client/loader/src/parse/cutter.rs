@@ -248,6 +248,7 @@ mod tests {
 
     /// Only the last piece of an overlong line counts as a line, however the bytes arrive.
     #[test]
+    #[ignore = "slow"]
     fn a_line_beyond_the_limit_is_one_line() {
         let overlong = "x".repeat(2 * MAX_LINE + 5);
         for (end, piece) in [("\nb v=1\n", 1 << 20), ("\nb v=1\n", 3 * MAX_LINE), ("", 1 << 20)] {

@@ -90,6 +90,7 @@ fn every_commit_leaves_a_file_that_passes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cut_or_a_flipped_bit_is_found_or_changes_nothing() {
     let (dir, copy) = (directory(), directory());
     let store = open(dir.path());

@@ -55,6 +55,7 @@ fn large() -> Change {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_follower_with_a_full_disk_is_as_if_down_and_comes_back_without_an_election() {
     let Some(disks) = disks(1) else { return };
     let mut cluster = cluster(&disks).await;

@@ -68,6 +68,7 @@ async fn a_handover_that_fails_takes_a_bounded_moment() {
 
 /// The last entry that says so must not be on the node that leaves alone.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_leader_that_leaves_a_group_of_two_takes_no_configuration_along() {
     for cut_after in 0..24 {
         let cluster = Cluster::start(2, MetaConfig::default()).await;

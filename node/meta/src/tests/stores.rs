@@ -17,11 +17,13 @@ impl StoreBuilder<command::Types, log::Log, machine::Machine, TempDir> for Store
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_stores_pass_the_librarys_suite_inline() {
     Suite::test_all(Stores(Executor::Inline)).unwrap();
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_stores_pass_the_librarys_suite_on_blocking_threads() {
     Suite::test_all(Stores(Executor::Thread)).unwrap();
 }

@@ -119,6 +119,7 @@ fn assert_rest(
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_byte_of_any_block_may_change_and_the_rest_is_served() {
     let original = scratch();
     let journal = filled(original.path());

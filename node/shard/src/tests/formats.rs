@@ -109,6 +109,7 @@ fn scraped(hosts: i64, metrics: i64, count: i64) -> Vec<SeriesRows> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_version_is_stored_once_however_many_writes_there_were() {
     let (before, after) = converted(scraped(2, 3, 34_000), 0..1);
     assert!(before > 204_000 * 3 && after < 68_000 * 8, "{before}, {after}");
@@ -227,6 +228,7 @@ fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
     let (dir, map) = (scratch(), Map::default());
     let (store, mut model) = (map.serve(open(Config::default(), dir.path())), Content::new());

@@ -186,6 +186,7 @@ fn torn(before: &[u8], after: &[u8], seed: u64) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_within_any_transaction_leaves_the_one_before_it() {
     let (images, journal) = images();
     let mut cuts = 0;

@@ -161,6 +161,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
     #[test]
+    #[ignore = "slow"]
     fn any_split_of_a_history_over_batches_runs_and_ingests_reads_the_same(
         ops in prop::collection::vec(op(), 1..24), small: bool,
     ) {

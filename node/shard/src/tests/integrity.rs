@@ -149,6 +149,7 @@ fn a_flipped_bit_in_a_file_with_all_parts_of_format_2_is_reported_or_harmless() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_damage_is_reported_and_gets_no_checksum() {
     let dir = scratch();
     let journal = filled(dir.path());

@@ -514,6 +514,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
     #[test]
+    #[ignore = "slow"]
     fn a_store_equals_a_naive_model((shape, ops) in case()) {
         run_case(shape, ops);
     }

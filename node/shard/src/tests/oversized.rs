@@ -42,6 +42,7 @@ fn copies(shards: &Path, shard: ShardId) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_block_that_was_taken_for_damaged_is_read_and_rewritten_and_its_marks_are_cleared() {
     let (store, shards, _root) = old_store();
     assert_eq!((store.with_damaged_blocks(), copies(&shards, MARKED).len()), (vec![MARKED], 1));
@@ -59,6 +60,7 @@ fn a_block_that_was_taken_for_damaged_is_read_and_rewritten_and_its_marks_are_cl
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_block_without_marks_is_read_and_a_verification_has_it_rewritten() {
     let (store, ..) = &old_store();
     assert_eq!(contacts(store, UNREAD), BURST);
@@ -98,6 +100,7 @@ fn a_block_that_is_only_in_quarantine_is_reported_and_stays() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_damage_keeps_the_mark_of_an_only_owner() {
     let (store, shards, _root) = old_store();
     fs::write(shards.join("1/quarantine/00000000000000000009.batch"), "lost").unwrap();

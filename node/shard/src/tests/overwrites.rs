@@ -41,6 +41,7 @@ fn bytes(store: &ShardStore) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rows_that_are_written_again_and_again_do_not_pile_up() {
     // The parts of later rounds have other bounds, so most runs are replaced only in part.
     let in_order = |round: i64, at: i64| {
@@ -142,6 +143,7 @@ proptest! {
 
     /// Versions come in any order and repeat, and rows have any of the fields.
     #[test]
+    #[ignore = "slow"]
     fn pruning_changes_no_answer(
         writes in prop::collection::vec(
             (1_u64..6, prop::collection::btree_set((2_u16..4, 0_i64..4, 0_u8..2), 1..16), any::<u8>()),

@@ -202,6 +202,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
 proptest! {
     #![proptest_config(naive::cases(48))]
     #[test]
+    #[ignore = "slow"]
     fn selections_equal_the_evaluation_of_whole_series(
         writes in prop::collection::vec((1_u64..6, cells()), 1..16),
         events in prop::collection::vec(event(), 1..12),

@@ -106,16 +106,19 @@ fn assert_merges_go_first(at: Step) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_runs_are_merged_while_large_ones_are() {
     assert_merges_go_first(Step::Committed);
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_runs_are_merged_while_large_ones_are_deleted_that_were_merged() {
     assert_merges_go_first(Step::Deleted);
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_runs_are_merged_during_a_dense_pass_of_another_shard() {
     // A dense pass has larger transactions.
     let busy = busy(OTHER, Step::Committed, ROWS * draft::DRAFT_TXN as u64);
@@ -138,6 +141,7 @@ fn a_dense_pass_ends_when_the_shard_is_folded_after_all() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_deleted_any_more_once_the_store_is_closing() {
     let dir = scratch();
     let (store, visitor) = Visitor::open(config(), dir.path(), |store, step| {

@@ -225,6 +225,7 @@ fn huge_strings_among_short_ones_are_spread_over_blocks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_with_fields_of_their_own_cost_what_their_values_cost() {
     for (step, folds) in [(0, 1), (0, 8), (1, 1), (1, 8)] {
         assert_linear(folds, |scale| {

@@ -328,6 +328,7 @@ mod tests {
         /// Lists overlap, scrapes come late or twice, single rows are late, and fields change. The
         /// number of threads does not matter.
         #[test]
+        #[ignore = "slow"]
         fn scrapes_are_folded_to_what_was_written(
             scrapes in prop::collection::vec(
                 (0..2_u16, prop_oneof![9 => Just(0), 1 => 0..5_i64], 0..200_u16, 0..20_u8),

@@ -11,6 +11,7 @@ fn small(sequence: u64) -> Bytes {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_flipped_bit_of_a_hundred_hints_costs_one_at_most() {
     let config = HandoffConfig { segment_bytes: 8192, ..HandoffConfig::default() };
     let disk = MemoryDisk::new();

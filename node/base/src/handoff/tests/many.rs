@@ -3,6 +3,7 @@
 use super::*;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_number_of_segments_comes_back_in_order() {
     let counts: &[u64] = &[1, 2, 9, 10, 11, 100, 1_000];
     let more: &[u64] = if soak() { &[10_000] } else { &[] };

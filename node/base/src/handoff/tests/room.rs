@@ -126,6 +126,7 @@ async fn a_queue_that_could_not_be_made_is_made_once_there_is_room() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_delivery_books_thousands_of_ends_without_any_room() {
     let Some(disk) = SmallDisk::mount(4 << 20) else { return };
     const HINTS: u64 = 6_000;

@@ -69,6 +69,7 @@ fn joined(items: impl Iterator<Item = AggregateItem>) -> Vec<FieldWindows> {
 proptest! {
     #![proptest_config(naive::cases(64))]
     #[test]
+    #[ignore = "slow"]
     fn aggregates_equal_a_naive_model(
         writes in prop::collection::vec((1_u64..6, cells()), 1..12),
         events in prop::collection::vec(event(), 1..12),

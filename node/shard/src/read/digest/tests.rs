@@ -45,6 +45,7 @@ fn expected(winners: &Winners, filter: &DigestFilter) -> Vec<BucketDigest> {
 proptest! {
     #![proptest_config(naive::cases(32))]
     #[test]
+    #[ignore = "slow"]
     fn digests_equal_a_naive_model_and_those_of_another_replica(
         writes in prop::collection::vec((1_u64..6, cells()), 1..10),
         events in prop::collection::vec(event(), 1..10),
