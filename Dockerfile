@@ -1,11 +1,19 @@
 # The image of Quorate. See docs/operating/containers.md.
 ARG BUILD_IMAGE=rust:1-bookworm
 ARG BASE_IMAGE=debian:bookworm-slim
+# `source` compiles the program. `built` takes the file `quorate` of the context, and needs BuildKit, which skips unused stages.
+ARG PROGRAM=source
 
-FROM ${BUILD_IMAGE} AS build
+FROM ${BUILD_IMAGE} AS source
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked && strip -o /quorate target/release/quorate
+
+# The older builder runs every stage, so the file is copied only when a later stage starts from this one.
+FROM ${BASE_IMAGE} AS built
+ONBUILD COPY quorate /quorate
+
+FROM ${PROGRAM} AS program
 
 FROM ${BASE_IMAGE}
 # Health checks use curl, also those of Compose files for InfluxDB. Subscriptions and imports over HTTPS need the roots.
@@ -16,7 +24,7 @@ RUN apt-get update \
  && useradd --uid 1500 --gid 1500 --no-create-home quorate \
  && install -d -o 1500 -g 1500 /var/lib/influxdb /invitations /backup \
  && ln -s /usr/local/bin/quorate /usr/bin/influxd
-COPY --from=build /quorate /usr/local/bin/quorate
+COPY --from=program /quorate /usr/local/bin/quorate
 # The volume is where InfluxDB's image has it, and `influxd` means `quorate container`, so that most Compose files need no other change.
 ENV QUORATE_DIR=/var/lib/influxdb/quorate QUORATE_UID=1500
 VOLUME /var/lib/influxdb
