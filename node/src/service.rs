@@ -82,6 +82,8 @@ pub(crate) struct Core {
     pub(crate) growth: health::growth::Growth,
     pub(crate) limit_watch: health::limits::LimitWatch,
     pub(crate) reports: reports::Reports,
+    /// What the program around the node has found wrong with the machine.
+    pub(crate) host_notice: std::sync::OnceLock<quorate_protocol::message::Notice>,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
     pub(crate) sightings: forgetting::search::Sightings,

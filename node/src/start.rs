@@ -34,6 +34,7 @@ use quorate_protocol::{
     hello::{Introduction, MINOR},
     id::NodeId,
     map::ClusterMap,
+    message::Notice,
 };
 use quorate_transport::{
     connection::{Dialer, Local},
@@ -330,6 +331,12 @@ impl Node {
     #[doc(hidden)]
     pub fn report_slow_nodes(&self, slow_nodes: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) {
         self.core.membership.gateway.set_slow_nodes(Arc::new(slow_nodes));
+    }
+
+    /// Adds a notice about the machine, which lasts as long as the node runs. Only the first call counts.
+    #[doc(hidden)]
+    pub fn report_host(&self, notice: Notice) {
+        let _ = self.core.host_notice.set(notice);
     }
 
     /// A handle for health checks and metrics, which may outlive the node.

@@ -250,7 +250,7 @@ async fn run_once(
     let world = NodeEnv { env: env.clone(), writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
     // clap requires --certs unless --print-config is given, which never gets here.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
-    directories::check(&settings.node.data, &certs)?;
+    let notice = directories::check(&settings.node.data, &certs)?;
     crate::host::extend::before_start(&certs);
     let time = Some(world.env.certificate_time());
     let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
@@ -261,6 +261,9 @@ async fn run_once(
         () = stop.wanted() => return Ok(None),
         started = start => started.map_err(Fail::failed)?,
     };
+    if let Some(notice) = notice {
+        node.report_host(notice);
+    }
     if let Some(http) = http {
         http.watch(Subject::Node(node.view()));
     }

@@ -8,10 +8,10 @@ use quorate_protocol::text;
 
 use crate::fail::Fail;
 
-/// The value of the variable `NAME`, or the content of the file `NAME_FILE` without its last line break.
+/// The value of the variable `NAME`, or the content of the file `NAME_FILE`, without the line breaks at its end.
 pub(crate) fn from_env(name: &str) -> Result<Option<String>, Fail> {
     let get = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
-    let bytes = match (get(name), get(&format!("{name}_FILE"))) {
+    let mut bytes = match (get(name), get(&format!("{name}_FILE"))) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {
             return Err(Fail::usage(format!("both {name} and {name}_FILE are set; unset one")));
@@ -21,10 +21,9 @@ pub(crate) fn from_env(name: &str) -> Result<Option<String>, Fail> {
             let unreadable = |error| {
                 Fail::failed(format!("cannot read {name}_FILE {}: {error}", file.display()))
             };
-            let mut bytes = text::clean(&fs::read(&file).map_err(unreadable)?).into_owned();
-            while bytes.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
-            bytes
+            text::clean(&fs::read(&file).map_err(unreadable)?).into_owned()
         }
     };
+    while bytes.pop_if(|byte| b"\r\n".contains(byte)).is_some() {}
     String::from_utf8(bytes).map(Some).map_err(|_| Fail::usage(format!("{name} is not UTF-8")))
 }

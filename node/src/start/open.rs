@@ -290,6 +290,7 @@ fn assemble(
         sightings: tokio::sync::Mutex::default(),
         hashing: Arc::default(),
         reports: Default::default(),
+        host_notice: Default::default(),
         measuring: Default::default(),
         transfers,
         data,

@@ -35,7 +35,10 @@ use super::{
 use crate::{
     fail::Fail,
     memory::Memory,
-    node::settings::{self, Settings},
+    node::{
+        directories,
+        settings::{self, Settings},
+    },
     stop::{Stop, USUAL_LIMIT},
     tell,
 };
@@ -117,10 +120,16 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     let variables = Variables::read(&host.dir)?;
     volume::warn_of_influxdb(&host.dir);
     volume::check(host)?;
+    directories::check_disk(&host.data(), "mount a volume of a local disk or a block device")?;
     let (_lock, earlier) = host.lock()?;
-    // The invitation may be deleted once the node is a member.
-    let file = args.join.as_ref().filter(|file| file.exists() || !host.cluster_file().exists());
-    let invited = file.map(|file| Invited::read(Some(file), env)).transpose()?;
+    let invited = match args.join.as_ref().map(|file| Invited::read(Some(file), env)).transpose() {
+        // A member needs no invitation, so its file may be gone, empty or expired. Docker puts a directory in its place.
+        Err(Fail::Failed(why)) if host.has_run() => {
+            tell(&format!("note: this node has joined, and starts without an invitation ({why})"));
+            None
+        }
+        read => read?,
+    };
     // Installing it again would take back the CAs that were added since.
     let invited = invited.filter(|it| !host.cluster_file().exists() || !it.is_installed(host, env));
     let (record, advertised) = if let Some(mut invited) = invited {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use quorate_certs::files::LEAF_KEY;
+use quorate_protocol::message::Notice;
 
 use crate::fail::Fail;
 
@@ -32,34 +33,43 @@ const NETWORK: [&str; 14] = [
     "smb3",
 ];
 
+/// The file that says which node a data directory belongs to.
+pub(crate) const IDENTITY: &str = "identity.json";
+
 /// Whether a node has used this data directory before.
 pub(crate) fn has_identity(data: &Path) -> bool {
-    data.join("identity.json").exists()
+    data.join(IDENTITY).exists()
 }
 
-/// Checks that the data directory is on a local disk, and that other users cannot read the private key.
-pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
-    let is_new = !has_identity(data);
-    let mounts = mounts();
-    let network = network(&existing(data), &mounts).map(|kind| {
-        format!(
-            "{} is on a network file system ({kind}), which cannot keep a database whole; choose a \
-             --data directory on a local disk",
-            data.display()
-        )
-    });
+/// Checks that the data directory is on a local disk, and that other users cannot read the private key. Returns the notice of
+/// [`check_disk`].
+pub(super) fn check(data: &Path, certs: &Path) -> Result<Option<Notice>, Fail> {
+    let notice = check_disk(data, "choose a --data directory on a local disk")?;
     let key = certs.join(LEAF_KEY);
-    let mode = fs::metadata(&key).map_or(0, |found| found.permissions().mode());
-    let open = (mode & 0o007 != 0).then(|| {
-        format!("everybody on this machine can use the key {0}; run 'chmod o= {0}'", key.display())
-    });
-    for why in [network, open].into_iter().flatten() {
-        if is_new {
+    if fs::metadata(&key).is_ok_and(|found| found.permissions().mode() & 0o007 != 0) {
+        let key = key.display();
+        let why = format!("everybody on this machine can use the key {key}; run 'chmod o= {key}'");
+        if !has_identity(data) {
             return Err(Fail::failed(why));
         }
         tracing::warn!("{why}");
     }
-    Ok(())
+    Ok(notice)
+}
+
+/// Refuses a new data directory on a network file system, with this advice. A node that has data there gets a notice.
+pub(crate) fn check_disk(data: &Path, advice: &str) -> Result<Option<Notice>, Fail> {
+    let mounts = mounts();
+    let Some(kind) = network(&existing(data), &mounts) else { return Ok(None) };
+    let why = format!(
+        "{} is on a network file system ({kind}), which cannot keep a database whole",
+        data.display()
+    );
+    if !has_identity(data) {
+        return Err(Fail::failed(format!("{why}; {advice}")));
+    }
+    let detail = format!("{why}: stop the node, and move its files to a local disk");
+    Ok(Some(Notice { kind: "network_disk".to_owned(), detail, stops: false }))
 }
 
 /// The canonical path of the directory, or of its nearest ancestor that exists.

@@ -32,6 +32,7 @@ impl Core {
         all.extend(self.disputed_notice());
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());
+        all.extend(self.host_notice.get().cloned());
         all.extend(self.space_notice());
         all.extend(self.growth_notice());
         all.extend(self.limit_notices());

@@ -40,6 +40,13 @@ impl Variables {
         let mut users = Vec::new();
         for (name, password, access) in USERS {
             if let Some(name) = secret::from_env(name)? {
+                // A stored password stays as it is, because senders that share the variable may send the line break too.
+                if env::var(password).is_ok_and(|value| value.ends_with(['\r', '\n'])) {
+                    tell(&format!(
+                        "note: the line break at the end of {password} is no part of the password. Versions up to 0.1.6 \
+                         stored it, so if {name} cannot log in, run SET PASSWORD in 'quorate ql'"
+                    ));
+                }
                 users.push(User {
                     name,
                     password: (password, secret::from_env(password)?),
