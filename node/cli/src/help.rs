@@ -7,7 +7,7 @@ use clap::Command;
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try Quorate", &["dev", "demo"]),
-    ("Set up hosts", &["init", "invite", "join", "reset", "container"]),
+    ("Set up hosts", &["init", "invite", "join", "reset", "container", "pods"]),
     ("Write and read", &["write", "query", "ql", "schema", "series"]),
     ("Manage databases", &["db", "rp", "cq", "usage"]),
     ("Delete data", &["delete", "drop-field", "drop-measurement", "deletions"]),

@@ -14,6 +14,7 @@ pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
 mod loopback;
+pub(crate) mod pods;
 mod reach;
 pub(crate) mod reset;
 mod service;

@@ -121,6 +121,8 @@ enum Command {
     Reset(host::reset::Reset),
     Container(host::container::Container),
     #[command(subcommand)]
+    Pods(host::pods::Pods),
+    #[command(subcommand)]
     Certs(certs::Certs),
     Node(node::NodeArgs),
     Gateway(gateway::GatewayArgs),
@@ -225,6 +227,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Join(command) => block_on(host::join::run(command, env)),
         Command::Reset(command) => host::reset::run(&command),
         Command::Container(command) => block_on(host::container::run(command, env)),
+        Command::Pods(command) => block_on(host::pods::run(command, env)),
         Command::Node(command) => block_on(node::run(command)),
         Command::Gateway(command) => block_on(gateway::run(command, env)),
         Command::Status(command) => block_on(status::run(command, env)),

@@ -7,6 +7,7 @@ mod earlier_cluster;
 mod first_start;
 mod influxd;
 mod listeners;
+mod pod;
 mod variables;
 mod volume;
 
@@ -68,8 +69,9 @@ pub(crate) struct Container {
     /// Name or IP address at which other containers reach this node, if a cluster is to grow from it [default: 127.0.0.1]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse)]
     advertise: Option<Advertised>,
-    /// Directory of the cluster's invitations, on another volume; if this node loses its data, it returns with its own
-    #[arg(long, value_name = "DIR", requires = "advertise")]
+    /// Directory of the cluster's invitations, on another volume; if this node loses its data, it returns with its own.
+    /// Without --advertise, the node is a pod that finds its invitation by its host name; see 'quorate pods'
+    #[arg(long, value_name = "DIR", conflicts_with = "join")]
     invitations: Option<PathBuf>,
     /// File of an invitation, to join its cluster instead of founding one
     #[arg(long, value_name = "FILE", conflicts_with = "advertise")]
@@ -121,6 +123,9 @@ async fn prepare(args: &Container, host: &Host, env: &Env) -> Result<Record, Fai
     volume::warn_of_influxdb(&host.dir);
     volume::check(host)?;
     directories::check_disk(&host.data(), "mount a volume of a local disk or a block device")?;
+    if let (Some(dir), None) = (&args.invitations, &args.advertise) {
+        return pod::prepare((args, dir), host, &variables, env).await;
+    }
     let (_lock, earlier) = host.lock()?;
     let invited = match args.join.as_ref().map(|file| Invited::read(Some(file), env)).transpose() {
         // A member needs no invitation, so its file may be gone, empty or expired. Docker puts a directory in its place.
@@ -172,16 +177,30 @@ async fn found(
     (variables, advertised): (&Variables, &Advertised),
     env: &Env,
 ) -> Result<Record, Fail> {
-    let load = |file: Option<&Path>| {
-        settings::open(file, |text| settings::read(text, Memory::default(), true))
-    };
     // Once the node has a certificate, the commands beside it may be the ones that dial.
     if !host.has_run() && !host.certs().exists() && !advertised.is_loopback() {
         let time = Duration::from_secs(load(None)?.node.found_after_s);
         earlier_cluster::listen(listen_address(host, advertised), time).await?;
     }
-    let mut record = init::founder(host, earlier, "n1")?;
+    let record = init::founder(host, earlier, "n1")?;
     host.save(&record)?;
+    let (name, sans) = (record.name.clone(), advertised.names(&[]));
+    let certify = || init::certify(host, (DEFAULT_CLUSTER, &name), &sans, env.unix_time());
+    start_first(args, (host, record), (variables, advertised), certify, env).await
+}
+
+fn load(file: Option<&Path>) -> Result<Settings, Fail> {
+    settings::open(file, |text| settings::read(text, Memory::default(), true))
+}
+
+/// Takes the founder through its first start, unless that is over. `certify` gives the node its certificate.
+async fn start_first(
+    args: &Container,
+    (host, mut record): (&Host, Record),
+    (variables, advertised): (&Variables, &Advertised),
+    certify: impl FnOnce() -> Result<(), Fail>,
+    env: &Env,
+) -> Result<Record, Fail> {
     configure(host, advertised, variables)?;
     let Settings { node, hosted, .. } = load(Some(&host.config()))?;
     let is_open = hosted.gateway_settings.open;
@@ -193,7 +212,7 @@ async fn found(
     if !is_open && !host.has_run() && variables.users.is_empty() && scripts.is_empty() {
         return Err(variables::nobody_can_log_in());
     }
-    init::certify(host, (DEFAULT_CLUSTER, &record.name), &advertised.names(&[]), env.unix_time())?;
+    certify()?;
     first_start::run(
         (host, &mut record),
         (node, &hosted.gateway_settings),

@@ -157,8 +157,9 @@ pub(super) async fn record_certificates(
     client: &Client,
     now: UnixTime,
 ) -> Result<(), Fail> {
-    for dir in [host.certs(), host.dir.join(ADMIN)] {
-        record_certificate(client, &Credentials::load(&dir, now).map_err(Fail::failed)?).await?;
+    // A pod has no admin of its own.
+    for dir in [host.certs(), host.dir.join(ADMIN)].iter().filter(|dir| dir.exists()) {
+        record_certificate(client, &Credentials::load(dir, now).map_err(Fail::failed)?).await?;
     }
     Ok(())
 }

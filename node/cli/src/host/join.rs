@@ -56,7 +56,7 @@ pub(crate) struct Join {
 /// A node's invitation that was checked.
 pub(super) struct Invited {
     invitation: Invitation,
-    name: String,
+    pub(super) name: String,
     pub(super) advertised: Advertised,
     /// Where the node will listen. If this is set, the members must reach the host there before it joins.
     pub(super) listen: Option<SocketAddr>,
@@ -89,6 +89,26 @@ impl Invited {
             )));
         };
         Ok(Self { invitation, name, advertised, listen: None })
+    }
+
+    /// This invitation with other members to ask, who must reach the host at `listen`.
+    pub(super) fn through(&self, seeds: Vec<String>, listen: SocketAddr) -> Self {
+        let mut invitation = self.invitation.clone();
+        invitation.seeds = seeds;
+        let (name, advertised) = (self.name.clone(), self.advertised.clone());
+        Self { invitation, name, advertised, listen: Some(listen) }
+    }
+
+    pub(super) fn credentials(&self, env: &Env) -> Result<Credentials, Fail> {
+        self.invitation.credentials(env.unix_time()).map_err(Fail::failed)
+    }
+
+    /// Gives the host the certificate of this invitation.
+    pub(super) fn install(&self, host: &Host) -> Result<(), Fail> {
+        self.invitation.install(&host.certs()).map_err(|error| match error {
+            IssueError::OtherAuthority(_) => Fail::failed(format!("{error}; {}", host.afresh())),
+            other => Fail::failed(other),
+        })
     }
 
     /// Whether the host has the certificate of this invitation.
@@ -141,11 +161,7 @@ impl Invited {
             checked?;
         }
         host.save(&record)?;
-        self.invitation.install(&host.certs()).map_err(|error| match error {
-            IssueError::OtherAuthority(_) => Fail::failed(format!("{error}; {}", host.afresh())),
-            other => Fail::failed(other),
-        })?;
-        Ok(record)
+        self.install(host).map(|()| record)
     }
 
     async fn check_name(&self, host: &Host, client: &Client, replace: bool) -> Result<(), Fail> {

@@ -5,15 +5,14 @@
 //!
 //! Invariant: a container that sees either sign founds no cluster, and leaves no file that would let its next start found one.
 
-use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
+use std::{net::SocketAddr, path::Path, time::Duration};
 
-use quorate_certs::{Invitation, invitation::InvitationError};
 use quorate_client::Env;
 use tokio::{net::UdpSocket, time::timeout};
 
 use crate::{
     fail::Fail,
-    host::{addresses::Advertised, join::Invited, unusable},
+    host::{addresses::Advertised, join::Invited, pods::invitations::in_directory},
     tell,
 };
 
@@ -28,15 +27,7 @@ pub(super) fn invitation(
     env: &Env,
 ) -> Result<Option<Invited>, Fail> {
     let (mut own, mut others) = (None, Vec::new());
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        entries => entries.map_err(unusable(dir))?,
-    };
-    for file in entries.flatten().map(|entry| entry.path()).filter(|it| it.is_file()) {
-        let invitation = match Invitation::read(&file) {
-            Err(InvitationError::Foreign) => continue,
-            read => read.map_err(|error| Fail::failed(format!("{}: {error}", file.display())))?,
-        };
+    for invitation in in_directory(dir)? {
         match invitation.advertise.clone() {
             Some(address) if address == advertised.address() => own = Some(invitation),
             address => others.extend(address),

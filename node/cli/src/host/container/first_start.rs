@@ -72,7 +72,6 @@ pub(super) async fn run(
         wait_for_member(&client, record).await.map_err(Fail::failed)?;
         let mut generated = Vec::new();
         if !record.is_finished || !is_closed().await? {
-            init::record_certificates(host, &client, env.unix_time()).await?;
             generated = create(&client, variables).await?;
         }
         for script in scripts {
@@ -89,6 +88,8 @@ pub(super) async fn run(
                 create_place(&client, database, policy, section == "graphite").await?;
             }
         }
+        // Pods join once a certificate is recorded, so this comes last.
+        init::record_certificates(host, &client, env.unix_time()).await?;
         for note in &generated {
             tell(note);
         }

@@ -1,0 +1,149 @@
+//! Prepares the node of a pod. All pods have the same command, and a pod with an empty volume waits until it can join.
+//!
+//! Invariants: a pod founds a cluster only on the order of `quorate pods found`, and never again after its first start. It joins
+//! only when the founder's first start is over, so no gateway serves before the users and databases exist. A member reads no
+//! invitation. A waiting pod does not exit, because Kubernetes would start it again later and later.
+
+use std::{path::Path, time::Duration};
+
+use quorate_client::{Client, ClientConfig, Env};
+use quorate_node::{start::StandIn, tools::Inventory};
+
+use super::{Container, configure, listen_address, start_first, variables::Variables};
+use crate::{
+    fail::Fail,
+    host::{
+        Host, Record,
+        addresses::Advertised,
+        invite::record_certificate,
+        pods::invitations::{Answer, Invitations, Patience},
+    },
+    tell,
+};
+
+pub(super) async fn prepare(
+    (args, dir): (&Container, &Path),
+    host: &Host,
+    variables: &Variables,
+    env: &Env,
+) -> Result<Record, Fail> {
+    if Inventory::left(&host.data()) {
+        return Err(Fail::failed(
+            "the node of this pod has left its cluster; scale the StatefulSet down, and delete the pod's volume claim. With a \
+             new volume and a new invitation from 'quorate pods invite', the pod can join again",
+        ));
+    }
+    let (_lock, _) = host.lock()?;
+    let (mut patience, mut stand_in) = (Patience::new(Duration::MAX), None);
+    loop {
+        match host.record()? {
+            Some(record) if record.seeds.is_empty() && !record.is_finished => {
+                close(&mut stand_in).await;
+                return found((args, dir), (host, record), variables, env).await;
+            }
+            Some(record) if host.has_run() => return resume(host, record, variables),
+            _ => {}
+        }
+        match try_to_join(dir, host, &mut stand_in, env).await {
+            Ok((record, advertised)) => {
+                return configure(host, &advertised, variables).map(|()| record);
+            }
+            Err(Fail::Failed(why)) => patience.pause(&why).await?,
+            Err(other) => return Err(other),
+        }
+    }
+}
+
+/// Frees the node's port.
+async fn close(stand_in: &mut Option<StandIn>) {
+    if let Some(stand_in) = stand_in.take() {
+        stand_in.close().await;
+    }
+}
+
+/// Prepares a member, which keeps its address.
+fn resume(host: &Host, mut record: Record, variables: &Variables) -> Result<Record, Fail> {
+    let address = host.setting("advertise").unwrap_or_default();
+    let advertised = Advertised::parse(&address)
+        .map_err(|why| Fail::failed(format!("advertise in {}: {why}", host.config().display())))?;
+    variables.note_that_they_are_unused("the first start is over");
+    configure(host, &advertised, variables)?;
+    // Without seeds, a node that has lost its data would found a cluster.
+    if record.seeds.is_empty() {
+        record.seeds.push(address);
+    }
+    Ok(record)
+}
+
+/// Carries out the order of `quorate pods found`, or continues with it.
+async fn found(
+    (args, dir): (&Container, &Path),
+    (host, record): (&Host, Record),
+    variables: &Variables,
+    env: &Env,
+) -> Result<Record, Fail> {
+    let all = Invitations::read(dir, env)?;
+    let own = all.oldest()?;
+    tell(&format!("note: founding the cluster as {}", own.name));
+    let install = || own.install(host);
+    let mut record =
+        start_first(args, (host, record), (variables, &own.advertised), install, env).await?;
+    record.seeds = all.addresses();
+    host.save(&record).map(|()| record)
+}
+
+/// Joins the cluster of the other pods, if they have one. Until then, a stand-in tells them that this pod has none.
+async fn try_to_join(
+    dir: &Path,
+    host: &Host,
+    stand_in: &mut Option<StandIn>,
+    env: &Env,
+) -> Result<(Record, Advertised), Fail> {
+    let all = Invitations::read(dir, env)?;
+    let (newest, credentials) = (all.newest()?, all.newest()?.credentials(env)?);
+    let listen = listen_address(host, &newest.advertised);
+    if stand_in.is_none() {
+        *stand_in = Some(StandIn::start(env, listen, credentials.clone()).map_err(Fail::failed)?);
+    }
+    let answers = all.ask_others(env).await?;
+    let members = answers.iter().filter(|(_, answer)| *answer == Answer::Member);
+    let members = Vec::from_iter(members.map(|(address, _)| address.clone()));
+    if members.is_empty() {
+        let silence = answers.iter().find_map(|(_, answer)| answer.silence());
+        return Err(Fail::failed(format!(
+            "this pod has no data, and no other pod answers as a member{}. It joins when one does. If the cluster is new, run \
+             'quorate pods found' in {}",
+            silence.map(|why| format!(" ({why})")).unwrap_or_default(),
+            all.first_if_other().unwrap_or("this pod")
+        )));
+    }
+    let client = Client::builder().seeds(members.clone()).credentials(credentials);
+    let client = client.env(env.clone()).connect().await?;
+    let chosen = async {
+        // An old map could lack that a name has left.
+        let map = client.current_map(ClientConfig::default().connect_timeout).await;
+        let map = map.map_err(|error| {
+            Fail::failed(format!(
+                "{error}; a pod joins only while more than half of the members are up. If their data is gone for good, run \
+                 'quorate node-ctl recover' in a pod that has its data"
+            ))
+        })?;
+        // The first start ends by recording the founder's certificate.
+        if client.admin().definitions().await?.certificates().next().is_none() {
+            return Err(Fail::failed("the first pod is still creating users and databases"));
+        }
+        let chosen = all.choose(&map)?;
+        for certificate in &all.certificates {
+            // A full list of records keeps nobody out, and has its own notice.
+            let _ = record_certificate(&client, certificate).await;
+        }
+        Ok(chosen)
+    };
+    let chosen = chosen.await;
+    client.close().await;
+    let invited = chosen?.through(members, listen);
+    close(stand_in).await;
+    let record = invited.accept(host, None, true, env).await?;
+    tell(&format!("note: joining the cluster as {}", record.name));
+    Ok((record, invited.advertised))
+}

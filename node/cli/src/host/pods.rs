@@ -1,0 +1,96 @@
+//! `quorate pods`: the two steps of an operator that make a cluster of the pods of a StatefulSet.
+//!
+//! `invite` makes the CA and the invitations before any pod runs. Each pod then waits in `container::pod` until a cluster exists,
+//! and `found` lets the first one create it. `invitations` has what all three know about the pods.
+//!
+//! Invariant: `found` orders a cluster only if every other invited pod has answered that it is in none. Only the first pod takes
+//! that order, so two commands at once make one cluster. The order lies in that pod's volume, and is lost with it.
+
+pub(super) mod invitations;
+mod invite;
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+use quorate_client::Env;
+
+use self::invitations::{Answer, Invitations, Patience};
+use super::{DIR_VARIABLE, Host, Record};
+use crate::{fail::Fail, output::Output};
+
+/// How long `found` waits for the pods to answer, and then for them to join.
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+
+const FOUND: &str = "\
+Examples:
+  kubectl exec quorate-0 -- quorate pods found
+
+Run this once, in the first pod. It founds a cluster only if all invited pods answer that they are in none,
+so repeating it does no harm. It returns when all of them have joined.";
+
+/// Set up a cluster on Kubernetes
+#[derive(Debug, Subcommand)]
+pub(crate) enum Pods {
+    Invite(invite::Invite),
+    Found(Found),
+}
+
+/// Found the cluster for which the pods wait
+#[derive(Args, Debug)]
+#[command(after_help = FOUND)]
+pub(crate) struct Found {
+    /// Directory of this pod's node
+    #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
+    dir: PathBuf,
+    /// Directory of the invitations
+    #[arg(long, value_name = "DIR", default_value = "/invitations")]
+    invitations: PathBuf,
+}
+
+pub(crate) async fn run(command: Pods, env: Env) -> Result<(), Fail> {
+    let text = match command {
+        Pods::Invite(args) => invite::run(&args, &env)?,
+        Pods::Found(args) => found(args, &env).await?,
+    };
+    let mut out = Output::new();
+    out.line(&text)?;
+    out.flush()
+}
+
+async fn found(args: Found, env: &Env) -> Result<String, Fail> {
+    const EXISTS: &str =
+        "The cluster exists, so nothing was changed. Empty pods join it by themselves.";
+    let (host, all) = (Host::at(Some(args.dir))?, Invitations::read(&args.invitations, env)?);
+    if host.has_run() {
+        return Ok(EXISTS.to_owned());
+    }
+    if let Some(first) = all.first_if_other() {
+        return Err(Fail::failed(format!(
+            "only the first pod founds the cluster; run this in {first}"
+        )));
+    }
+    let mut patience = Patience::new(TIME_LIMIT);
+    loop {
+        let answers = all.ask_others(env).await?;
+        if answers.iter().any(|(_, answer)| *answer == Answer::Member) {
+            return Ok(EXISTS.to_owned());
+        }
+        let Some(why) = answers.iter().find_map(|(_, answer)| answer.silence()) else { break };
+        let why = format!(
+            "a silent pod may have the data of a cluster, so none is founded until all invited pods answer: {why}"
+        );
+        patience.pause(&why).await?;
+    }
+    // The waiting process has the lock of the directory, and writes nothing before a cluster or this record exists.
+    if host.record()?.is_none() {
+        host.save(&Record { name: all.oldest()?.name.clone(), ..Record::default() })?;
+    }
+    let mut patience = Patience::new(TIME_LIMIT);
+    loop {
+        let answers = all.ask(all.addresses(), env).await?;
+        let Some((late, _)) = answers.iter().find(|(_, answer)| *answer != Answer::Member) else {
+            return Ok(format!("The cluster is founded, and has {} members.", answers.len()));
+        };
+        patience.pause(&format!("{late} is no member yet; its log says why")).await?;
+    }
+}

@@ -1,0 +1,206 @@
+//! The directory of invitations that all pods share: which of them are this pod's, and what the other pods answer.
+//!
+//! Invariants: a pod's invitations are those whose address begins with its host name. Only a finished handshake says that a pod
+//! is in no cluster. A pod that starts with data, or does not answer, counts as silent.
+
+use std::{fs, io, path::Path, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_certs::{Credentials, Invitation, invitation::InvitationError};
+use quorate_client::Env;
+use quorate_protocol::{
+    code::Close,
+    id::{ClusterId, NodeId},
+    map::ClusterMap,
+};
+use quorate_transport::{config::TransportConfig, connection::Dialer};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    fail::Fail,
+    host::{join::Invited, unusable},
+    tell,
+};
+
+const HOST_NAME: &str = "/proc/sys/kernel/hostname";
+const PAUSE: Duration = Duration::from_secs(1);
+const TELL_EVERY: Duration = Duration::from_secs(10);
+
+/// The invitations in a directory, which need not exist. Files of other kinds are left out.
+pub(in crate::host) fn in_directory(dir: &Path) -> Result<Vec<Invitation>, Fail> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(unusable(dir))?,
+    };
+    let files = entries.flatten().map(|entry| entry.path()).filter(|it| it.is_file());
+    let read = files.filter_map(|file| match Invitation::read(&file) {
+        Err(InvitationError::Foreign) => None,
+        read => Some(read.map_err(|error| Fail::failed(format!("{}: {error}", file.display())))),
+    });
+    read.collect()
+}
+
+/// What a pod says when it is dialled.
+#[derive(PartialEq, Eq)]
+pub(in crate::host) enum Answer {
+    Member,
+    NoCluster,
+    Silent(String),
+}
+
+impl Answer {
+    /// Why the pod has not answered.
+    pub(in crate::host) fn silence(&self) -> Option<&str> {
+        if let Self::Silent(why) = self { Some(why) } else { None }
+    }
+}
+
+/// The invitations of all pods, as one of them sees them.
+pub(in crate::host) struct Invitations {
+    pod: String,
+    /// The invitations of nodes, by the number of their pod, and then from the oldest to the newest.
+    nodes: Vec<Invited>,
+    /// The certificates of all invitations, also those of clients.
+    pub(in crate::host) certificates: Vec<Credentials>,
+}
+
+fn pod_of(invited: &Invited) -> &str {
+    invited.advertised.host.split('.').next().unwrap_or_default()
+}
+
+impl Invitations {
+    /// Reads the directory. It must have an invitation for this pod.
+    pub(in crate::host) fn read(dir: &Path, env: &Env) -> Result<Self, Fail> {
+        let host = fs::read_to_string(HOST_NAME).map_err(unusable(Path::new(HOST_NAME)))?;
+        let pod = host.trim().split('.').next().unwrap_or_default().to_owned();
+        let all = in_directory(dir)?;
+        let certificates =
+            all.iter().filter_map(|it| it.credentials(env.unix_time()).ok()).collect();
+        let nodes = all.into_iter().filter(|it| it.advertise.is_some());
+        let mut nodes = nodes.map(|it| Invited::of(it, env)).collect::<Result<Vec<_>, _>>()?;
+        // Of two numbers, the shorter is the lower.
+        nodes.sort_by_key(|it| {
+            (pod_of(it).len(), pod_of(it).to_owned(), it.name.len(), it.name.clone())
+        });
+        let read = Self { pod, nodes, certificates };
+        read.oldest()?;
+        Ok(read)
+    }
+
+    fn own(&self) -> impl Iterator<Item = &Invited> {
+        self.nodes.iter().filter(|it| pod_of(it) == self.pod)
+    }
+
+    fn invite_it(&self, why: &str) -> Fail {
+        let pod = &self.pod;
+        Fail::failed(format!(
+            "{why}; run 'quorate pods invite' for {pod}, and update the Secret of the invitations"
+        ))
+    }
+
+    pub(in crate::host) fn oldest(&self) -> Result<&Invited, Fail> {
+        self.own().next().ok_or_else(|| self.invite_it("this pod has no invitation"))
+    }
+
+    /// The invitation with which this pod dials, because the cluster may refuse the earlier ones.
+    pub(in crate::host) fn newest(&self) -> Result<&Invited, Fail> {
+        self.own().last().map_or_else(|| self.oldest(), Ok)
+    }
+
+    /// The invitation under which this pod joins a cluster: that of the member at its address, whose data is gone, or else the
+    /// oldest whose name has not left.
+    pub(in crate::host) fn choose(&self, map: &ClusterMap) -> Result<&Invited, Fail> {
+        let address = self.oldest()?.advertised.address();
+        let Some(member) = map.active_nodes().find(|node| node.addr == address) else {
+            let unused = self.own().find(|it| map.nodes.iter().all(|node| node.name != it.name));
+            return unused.ok_or_else(|| {
+                self.invite_it("the node of this pod has left, and its name cannot return")
+            });
+        };
+        let name = &member.name;
+        self.own().find(|it| it.name == *name).ok_or_else(|| {
+            Fail::failed(format!(
+                "the member {name} has the address of this pod, but its invitation is missing; put it back into the Secret, or \
+                 run 'quorate node-ctl remove {name} --yes'"
+            ))
+        })
+    }
+
+    /// The name of the first pod, unless that is this one.
+    pub(in crate::host) fn first_if_other(&self) -> Option<&str> {
+        self.nodes.first().map(pod_of).filter(|first| *first != self.pod)
+    }
+
+    /// The addresses of all pods.
+    pub(in crate::host) fn addresses(&self) -> Vec<String> {
+        let mut all = Vec::from_iter(self.nodes.iter().map(|it| it.advertised.address()));
+        all.dedup();
+        all
+    }
+
+    /// The addresses of the other pods.
+    pub(in crate::host) fn others(&self) -> Vec<String> {
+        let mut others = self.addresses();
+        others.retain(|other| self.own().all(|own| own.advertised.address() != *other));
+        others
+    }
+
+    pub(in crate::host) async fn ask_others(
+        &self,
+        env: &Env,
+    ) -> Result<Vec<(String, Answer)>, Fail> {
+        self.ask(self.others(), env).await
+    }
+
+    /// Dials each of these addresses once.
+    pub(in crate::host) async fn ask(
+        &self,
+        addresses: Vec<String>,
+        env: &Env,
+    ) -> Result<Vec<(String, Answer)>, Fail> {
+        let (credentials, config) = (self.newest()?.credentials(env)?, TransportConfig::default());
+        let endpoint = env.client_endpoint(&config).map_err(Fail::failed)?;
+        let dialer =
+            Dialer::new(env.clone(), endpoint, credentials, config).map_err(Fail::failed)?;
+        let asked = addresses.into_iter().map(async |address| {
+            let answer = match dialer.dial(&address, NodeId(0)).await {
+                Ok(connection) => {
+                    connection.close(Close::Done, "");
+                    let is_outside = connection.welcome().cluster == ClusterId(0);
+                    if is_outside { Answer::NoCluster } else { Answer::Member }
+                }
+                Err(error) => Answer::Silent(error.to_string()),
+            };
+            (address, answer)
+        });
+        let answers = join_all(asked).await;
+        dialer.shutdown().await;
+        Ok(answers)
+    }
+}
+
+/// Paces a wait, and says from time to time what it is for.
+pub(in crate::host) struct Patience {
+    limit: Duration,
+    begun: Instant,
+    told: Option<(String, Instant)>,
+}
+
+impl Patience {
+    pub(in crate::host) fn new(limit: Duration) -> Self {
+        Self { limit, begun: Instant::now(), told: None }
+    }
+
+    /// Pauses before the next attempt, or fails with the reason once the time is up.
+    pub(in crate::host) async fn pause(&mut self, why: &str) -> Result<(), Fail> {
+        if self.begun.elapsed() >= self.limit {
+            return Err(Fail::failed(why));
+        }
+        if self.told.as_ref().is_none_or(|(told, at)| told != why && at.elapsed() >= TELL_EVERY) {
+            tell(&format!("note: waiting: {why}"));
+            self.told = Some((why.to_owned(), Instant::now()));
+        }
+        sleep(PAUSE).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+"""Runs the pods' command on hosts with the names of pods. `tests/kubernetes` does the same on a real Kubernetes, but takes much longer.
+
+Invariant: there is never a second cluster, and whatever was written at quorum stays.
+"""
+
+import json
+import shutil
+import subprocess
+import unittest
+from pathlib import Path
+
+from hosts import Host, main, wait_until
+from starts import stop
+
+VARIABLES = {"INFLUXDB_DB": "d", "INFLUXDB_ADMIN_USER": "admin", "INFLUXDB_ADMIN_PASSWORD": "p"}
+INVITE = "quorate pods invite /run/secrets --namespace test"
+INVITATIONS = "--invitations /run/secrets/invitations"
+FOUND = f"quorate pods found {INVITATIONS}"
+
+
+class Pod(Host):
+    """A host that has the name and the address of a pod."""
+
+    def __init__(self, test: unittest.TestCase, number: int) -> None:
+        super().__init__(test, f"n{number + 1}")
+        self.pod = f"db-{number}"
+        with Path("/etc/hosts").open("a") as hosts:
+            hosts.write(f"{self.address} {self.pod}.db-nodes.test.svc\n")
+
+    def named(self, command: str) -> str:
+        """A script that runs a command under the pod's name."""
+        return f"exec unshare --uts sh -c 'hostname {self.pod}; exec {command}'"
+
+    def begin(self, words: str = "") -> subprocess.Popen[bytes]:
+        """Starts the container with a new log, and waits until that has these words."""
+        (self.home / "log").write_text("")
+        process = self.start(["sh", "-c", self.named(f"quorate container {INVITATIONS} --scripts scripts")], **VARIABLES)
+        wait_until(f"{words!r} from {self.pod}", lambda: words in self.log())
+        return process
+
+    def members(self) -> list[str]:
+        """The names of the members, once there are three that have all copies."""
+        wait_until("the node", lambda: '"ready":true' in self.log())
+        self.run("quorate status --wait replicated --members 3")
+        return sorted(node["name"] for node in json.loads(self.run("quorate status --json"))["nodes"])
+
+
+class Pods(unittest.TestCase):
+    def setUp(self) -> None:
+        self.addCleanup(shutil.rmtree, "/run/secrets", ignore_errors=True)
+
+    def test_wrong_names_are_refused(self) -> None:
+        host = Host(self, "n1")
+        host.refuses(f"{INVITE} db", "and a number")
+        host.refuses(f"{INVITE} db-0 other-1", "no pod of the StatefulSet db")
+        host.run(f"{INVITE} db-0")
+        host.refuses(f"{INVITE}2 db-1", "in the namespace test2")
+        host.refuses(f"rm /run/secrets/pki/ca.*; {INVITE} db-1", "/run/secrets/pki/ca.")
+
+    def test_pods_found_once_and_return(self) -> None:
+        first, second, third = pods = [Pod(self, number) for number in range(3)]
+        first.run(f"{INVITE} db-0 db-1 db-2")
+        # The others must not join, and serve, while the first start is unfinished.
+        (first.home / "scripts").mkdir()
+        (first.home / "scripts/1.iql").write_text("".join(f"CREATE DATABASE d{it}\n" for it in range(200)) + "CREATE DATABASE late\n")
+        running = [pod.begin("no other pod answers as a member") for pod in pods]
+        second.refuses(second.named(FOUND), "run this in db-0")
+        self.assertIn("has 3 members", first.run(first.named(FOUND)))
+        self.assertEqual(third.members(), ["db-0", "db-1", "db-2"])
+        self.assertIn("late", third.run("curl -f -u admin:p localhost:8086/query -d 'q=SHOW DATABASES'"))
+        third.run("echo 'm v=1 1' | quorate write d", QUORATE_INVITE_FILE="/run/secrets/invitations/admin")
+        self.assertIn("nothing was changed", first.run(first.named(FOUND)))
+
+        # The first pod is empty, and the others are silent.
+        for process in running:
+            stop(process)
+        shutil.rmtree(first.dir)
+        first.begin("no other pod answers as a member")
+        order = first.start(["sh", "-c", first.named(FOUND)])
+        wait_until("the refusal", lambda: "a silent pod may have the data" in first.log())
+        self.assertEqual(list(first.dir.iterdir()), [])
+        running = [pod.begin() for pod in [second, third]]
+        self.assertEqual(order.wait(90), 0)
+        self.assertIn("nothing was changed", first.log())
+        self.assertEqual(first.members(), ["db-0", "db-1", "db-2"])
+        self.assertEqual(first.run("quorate export d --node db-0"), "m v=1 1\n")
+
+        # A pod whose node has left returns only with a new volume and a further name, which it keeps when that volume is lost.
+        first.run("quorate node-ctl leave db-2")
+        self.assertEqual(running[1].wait(90), 0)
+        self.assertEqual(third.begin("delete the pod's volume claim").wait(90), 1)
+        shutil.rmtree(third.dir)
+        process = third.begin("its name cannot return")
+        self.assertIn("db-2.2, db-2.3", first.run(f"{INVITE} db-2 db-2"))
+        self.assertEqual(third.members(), ["db-0", "db-1", "db-2.2"])
+        stop(process)
+        shutil.rmtree(third.dir)
+        third.begin()
+        self.assertEqual(third.members(), ["db-0", "db-1", "db-2.2"])
+        self.assertEqual(first.run("quorate export d --node db-2.2"), "m v=1 1\n")
+        self.assertIn("revoked", first.run("quorate certs revoke --name admin"))
+
+
+if __name__ == "__main__":
+    main()
