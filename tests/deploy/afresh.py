@@ -139,6 +139,27 @@ class Afresh(unittest.TestCase):
             remedy()
         n1.run("quorate db create d; quorate status --wait healthy --members 1")
 
+    def test_a_copy_of_a_directory_leaves_the_original_alone(self) -> None:
+        host = Host(self, "n1")
+        host.run("quorate init --advertise 127.0.0.1; quorate db create d; echo 'm v=1 1' | quorate write d")
+        stop(host)
+        host.run("for copy in present released repeated deleted; do cp -a quorate $copy; done; cp -a quorate before")
+        # This is the script of 0.1.6.
+        line = f"exec quorate node --config {host.dir}/node.toml --certs {host.dir}/certs --bootstrap"
+        (host.home / "released/run").write_text(f"#!/bin/sh\n{line}\n")
+        host.run("quorate reset --dir deleted --yes --accept-loss; test ! -e deleted")
+        for copy, start in [("present", "present/run"), ("released", "released/run"), ("repeated", "quorate init --advertise 127.0.0.1")]:
+            place = {"QUORATE_DIR": str(host.home / copy)}
+            host.start(["bash", "-c", start], **place)
+            wait_until("the copy", lambda place=place: "v=1" in host.attempt("quorate export d", **place).stdout)
+            host.run("quorate ql 'DROP DATABASE d'", **place)
+            host.kill()
+            self.assertNotIn(str(host.dir), host.run(f"cat {copy}/run {copy}/node.toml"))
+        host.run("diff -r before quorate; mv quorate moved")
+        host.start(["moved/run"])
+        wait_until("the moved node", lambda: "v=1" in host.attempt("quorate export d", QUORATE_DIR="moved").stdout)
+        self.assertFalse(host.dir.exists())
+
     def test_names_that_cannot_work_are_refused(self) -> None:
         host = Host(self, "n1")
         host.refuses("quorate init --advertise n1.invalid", "does not resolve")

@@ -1,17 +1,14 @@
-"""Runs the commands of the Dockerfile and of the Compose file as processes.
+"""Runs the command of the image as a process, with its variables and volumes. `tests/docker/` runs the image itself.
 
-Invariant: commands, variables and the health check are read from those files. Only their paths are replaced.
+Invariant: the command, its directory and the health check are read from the Dockerfile. Only their paths are replaced.
 """
 
 import json
 import re
-import shutil
 import subprocess
 import unittest
 from pathlib import Path
-from typing import Any
 
-import yaml
 from hosts import ROOT, Host, main, wait_until
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
@@ -193,67 +190,55 @@ class Container(unittest.TestCase):
         self.assertRegex(host.attempt(script).stderr, r"Read-only file system \(os error 30\)\n$")
         host.refuses(script, f"\n[Service]\nReadWritePaths={host.home}/srv\n", INVOCATION_ID="1")
 
-    def test_the_compose_file(self) -> None:
-        compose = yaml.safe_load((ROOT / "node/deploy/compose.yaml").read_text().replace("$$", "$"))
-        hosts = {name: Host(self, name) for name in compose["services"] if name != "grafana"}
-        shared = Path("/run/compose")
-        self.addCleanup(shutil.rmtree, shared)
-        for name in compose["volumes"]:
-            (shared / name).mkdir(parents=True)
-        (shared / "password").write_text("a b:c")
+    def test_a_first_node_that_has_lost_its_volume_founds_no_second_cluster(self) -> None:
+        n1, n2, n3 = (Host(self, name) for name in ["n1", "n2", "n3"])
+        invitations = n1.home / "invitations"
+        first = f"quorate container --advertise n1 --invitations {invitations}"
 
-        def start(name: str) -> subprocess.Popen[bytes]:
-            service: dict[str, Any] = compose["services"][name]
-            paths = {mount.split(":")[1]: mount.split(":")[0] for mount in service["volumes"]}
-            paths |= {f"/run/secrets/{secret}": secret for secret in service.get("secrets", [])}
-            paths |= {config["target"]: config["source"] for config in service.get("configs", [])}
+        def start(*hosts: Host) -> list[subprocess.Popen[bytes]]:
+            lines = [first if it is n1 else f"quorate container --join {invitations / it.name}" for it in hosts]
+            processes = [it.start(line.split(), **OPEN, INFLUXDB_DB="d") for it, line in zip(hosts, lines, strict=True)]
+            for host, process in zip(hosts, processes, strict=True):
+                wait_healthy(host, process)
+            return processes
 
-            def here(text: str) -> str:
-                return re.sub("|".join(paths), lambda found: str(shared / paths[found[0]]), text)
+        processes = start(n1)
+        n1.run("mkdir invitations; for n in n1 n2 n3; do quorate invite $n --advertise $n > invitations/$n; done")
+        processes += start(n2, n3)
+        n1.run("echo 'm v=1 1' | quorate write d; quorate status --wait replicated --members 3")
+        for process in processes:
+            stop(process)
 
-            for config in service.get("configs", []):
-                (shared / config["source"]).write_text(here(compose["configs"][config["source"]]["content"]))
-            entry = service.get("entrypoint", ENTRYPOINT if service["image"] == "quorate" else [name])
-            hosts[name].env |= {key: here(value) for key, value in {"QUORATE_DIR": DIRECTORY, **service.get("environment", {})}.items()}
-            return hosts[name].start([*entry, *map(here, service["command"])])
-
-        start("prometheus")
-        for up in range(2):
-            nodes = {"n1": start("n1")}
-            self.assertEqual(start("invite").wait(90), 0, hosts["invite"].log())
-            nodes |= {name: start(name) for name in ["n2", "n3"]}
-            for at, (name, process) in enumerate(nodes.items(), 3 * up):
-                wait_healthy(hosts[name], process)
-                wait_until("a write", lambda: hosts["invite"].succeeds(f"curl -f -u 'admin:a b:c' {name}:8086/write?db=metrics -d 'm v=1 {at}'"))
-            hosts["n3"].run("quorate status --wait replicated --members 3")
-            self.assertEqual(len(hosts["n2"].run("quorate export metrics --consistency all").splitlines()), 3 * up + 3)
-            scraped = "curl -f prometheus:9090/api/v1/query -d 'query=sum(quorate_node_healthy)'"
-            wait_until("the scrapes", lambda: up or '"3"' in hosts["invite"].attempt(scraped).stdout)
-            for process in nodes.values():
-                stop(process)
-
-        # The first node loses its volume. It founds no second cluster, whether the others are down or its invitations are gone.
-        shutil.move(shared / "n1/quorate/pki", hosts["n2"].home)
-        shutil.rmtree(shared / "n1/quorate")
-        shutil.move(shared / "invitations/n1", shared / "own")
-        self.assertEqual(start("n1").wait(90), 1)
-        self.assertIn("are of a cluster with", hosts["n1"].log())
-        hosts["n3"].run("quorate certs ca --dir second; cat second/ca.crt >> $QUORATE_DIR/certs/ca.crt")
-        for name, process in {name: start(name) for name in ["n2", "n3"]}.items():
-            wait_healthy(hosts[name], process)
-        self.assertEqual((shared / "n3/quorate/certs/ca.crt").read_text().count("BEGIN"), 2)
-        hosts["n1"].refuses("quorate container --advertise n1", "is dialling it")
-        hosts["n2"].run("quorate invite n1 --advertise n1 --ca pki")
-        shutil.move(shared / "own", shared / "invitations/n1")
-        for at in [6, 7]:
-            first = start("n1")
-            wait_healthy(hosts["n1"], first)
-            write = f"curl -f -u 'admin:a b:c' 'n1:8086/write?db=metrics&consistency=all' -d 'm v=1 {at}'"
-            wait_until("a write", lambda: hosts["invite"].succeeds(write))
-            hosts["n2"].run("quorate status --wait healthy --members 3")
+        n1.run(f"mv quorate/pki {n2.home}; rm -r quorate; mv invitations/n1 own")
+        n1.refuses(first, "are of a cluster with", **OPEN)
+        n3.run("quorate certs ca --dir second; cat second/ca.crt >> $QUORATE_DIR/certs/ca.crt")
+        start(n2, n3)
+        self.assertEqual((n3.dir / "certs/ca.crt").read_text().count("BEGIN"), 2)
+        n1.refuses("quorate container --advertise n1", "is dialling it", **OPEN)
+        n2.run("quorate invite n1 --advertise n1 --ca pki")
+        n1.run("mv own invitations/n1")
+        for at in [2, 3]:
+            [process] = start(n1)
+            wait_until("a write", lambda at=at: n2.succeeds(f"curl -f 'n1:8086/write?db=d&consistency=all' -d 'm v=1 {at}'"))
+            n2.run("quorate status --wait healthy --members 3")
             for name in ["n1", "n2"]:
-                self.assertEqual(len(hosts["n2"].run(f"quorate export metrics --node {name}").splitlines()), at + 1)
-            stop(first)
+                self.assertEqual(len(n2.run(f"quorate export d --node {name}").splitlines()), at)
+            stop(process)
+
+    def test_a_copied_or_moved_volume_has_its_own_data(self) -> None:
+        host = Host(self, "n1")
+        for script, name, after in [
+            ("", "quorate", "echo 'm v=1 1' | quorate write d"),
+            ("cp -a quorate copy", "copy", "quorate export d | grep v=1; quorate ql 'DROP DATABASE d'"),
+            ("mv quorate moved", "moved", "quorate export d | grep v=1"),
+        ]:
+            host.run(script)
+            host.env["QUORATE_DIR"] = str(host.home / name)
+            process = host.start([*ENTRYPOINT, *CMD], **OPEN, INFLUXDB_DB="d")
+            wait_healthy(host, process)
+            host.run(after)
+            stop(process)
+        self.assertFalse(host.dir.exists())
 
 
 if __name__ == "__main__":

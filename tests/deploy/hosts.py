@@ -16,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 # Host number n has the address 10.0.0.n, and the n-th of these names.
-NAMES = ["n1", "n2", "n3", "n4", "invite", "prometheus"]
+NAMES = ["n1", "n2", "n3", "n4"]
 
 
 def wait_until(what: str, holds: Callable[[], object], seconds: float = 90) -> None:

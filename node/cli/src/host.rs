@@ -2,7 +2,8 @@
 //!
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
 //! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of
-//! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending.
+//! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending. `moved` lets a
+//! copy of the directory use its own files.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
@@ -14,9 +15,11 @@ pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
 mod loopback;
+pub(crate) mod moved;
 pub(crate) mod pods;
 mod reach;
 pub(crate) mod reset;
+mod script;
 mod service;
 
 use std::{
@@ -52,6 +55,8 @@ const DIR_VARIABLE: &str = "QUORATE_DIR";
 /// The directory that the systemd unit reads.
 const SYSTEM_DIR: &str = "/etc/quorate";
 const RECORD: &str = "host.json";
+/// The id of a user follows, because the users that enter a container may not write each other's files.
+const IMPORT_STATE: &str = "import-state-";
 /// The name of the first admin, of its directory, and of the first token.
 const ADMIN: &str = "admin";
 
@@ -110,6 +115,12 @@ impl Host {
         self.dir == Path::new(SYSTEM_DIR)
     }
 
+    /// The file in which this user's imports record their progress, if the directory is named.
+    pub(crate) fn import_state(&self) -> Option<PathBuf> {
+        let user = rustix::process::geteuid().as_raw();
+        self.is_named.then(|| self.dir.join(format!("{IMPORT_STATE}{user}")))
+    }
+
     /// The directory of the CA.
     pub(crate) fn pki(&self) -> PathBuf {
         self.dir.join("pki")
@@ -140,7 +151,7 @@ impl Host {
         // A relative path begins where the node is started.
         let (start, default) =
             if self.is_system() { (Path::new("/"), of_system) } else { (&*self.dir, in_dir) };
-        start.join(self.setting(setting).as_deref().unwrap_or(default))
+        self.own_path(setting, start.join(self.setting(setting).as_deref().unwrap_or(default)))
     }
 
     fn data(&self) -> PathBuf {
@@ -199,6 +210,7 @@ impl Host {
             .create(&self.dir)
             .map_err(unusable(&self.dir))?;
         let (lock, record, data) = (self.lock_directory()?, self.record()?, self.data());
+        self.adopt(&data)?;
         if Inventory::left(&data) {
             return Err(Fail::failed(format!(
                 "the node of this host has left its cluster, and its name cannot be used again; {}",

@@ -10,12 +10,14 @@ use std::{env, path::PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_client::{Client, Env};
 use quorate_import::{Import as Plan, ImportOptions, Influx, MixedTypes};
+use rustix::fs::{Access, access};
 use tokio::time::Instant;
 
 use self::progress::Progress;
 use crate::{
     connect::Connect,
     fail::Fail,
+    host::Host,
     signals::stop_signal,
     time::{Time, parse_time},
     write::WithFlag,
@@ -96,7 +98,7 @@ pub(crate) struct FromInflux {
     /// How many queries InfluxDB gets at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
-    /// File that records what was copied [default: quorate/import in $XDG_STATE_HOME or ~/.local/state]
+    /// File that records what was copied [default: in $QUORATE_DIR, or quorate/import in $XDG_STATE_HOME or ~/.local/state]
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
     /// Also copy what earlier runs have copied
@@ -164,11 +166,18 @@ impl FromInflux {
     }
 }
 
-/// One file serves all imports of a user, so the same command continues from any directory.
+/// One file serves all imports of a user, so the same command continues from any directory. In a container, only
+/// the node's directory is writable and outlives it. A file that the user's home already has stays in use.
 fn default_state() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-    Some(home?.join("quorate/import"))
+    let of_home = home.map(|home| home.join("quorate/import"));
+    let is_writable = |file: &PathBuf| {
+        let nearest = file.ancestors().find(|it| it.exists());
+        nearest.is_some_and(|it| access(it, Access::WRITE_OK).is_ok())
+    };
+    let of_host = || Host::from_env().ok()?.import_state().filter(is_writable);
+    of_home.clone().filter(|file| file.exists()).or_else(of_host).or(of_home)
 }
 
 pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fail> {

@@ -21,7 +21,7 @@ use quorate_certs::{
 use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, final_name};
 use quorate_protocol::name::shell_word;
 
-use super::{ADMIN, DIR_VARIABLE, Host, RECORD, Record, service::PUBLIC_CA};
+use super::{ADMIN, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record, service::PUBLIC_CA};
 use crate::{confirm::confirm, fail::Fail, memory::Memory, node::settings, output::Output, tell};
 
 const EXAMPLES: &str = "\
@@ -61,6 +61,7 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
         return out.flush();
     }
     let (data, cluster_file) = (host.data(), host.cluster_file());
+    host.check_own(&data)?;
     let mut inventory = match Inventory::take(&data) {
         Err(DataError::Locked(_)) => return Err(host.still_runs()),
         Ok(_) if host.is_running() => return Err(host.still_runs()),
@@ -272,6 +273,7 @@ impl Host {
             "pki" => Owner::Mixed(of_authority),
             RECORD | "node.toml" | CLUSTER_FILE => Owner::Quorate,
             "node.pid" | "node.log" => Owner::own_if(was_set_up),
+            name if name.starts_with(IMPORT_STATE) => Owner::Quorate,
             "run" => Owner::own_if(has(path, " node --config ")),
             "start" => Owner::own_if(has(path, "QUORATE_START=")),
             _ => Owner::Other,

@@ -15,11 +15,15 @@ use quorate_certs::files::CA_CERT;
 use quorate_client::Client;
 use quorate_gateway::ListenAddress;
 use quorate_node::disk;
-use quorate_protocol::name::shell_word;
 use quorate_status::Survey;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Host, Record, addresses::Advertised, unusable, write};
+use super::{
+    Host, Record,
+    addresses::Advertised,
+    script::{self, quoted},
+    unusable, write,
+};
 use crate::{fail::Fail, node::hosted::local_address, tell};
 
 /// The copy of `ca.crt` for senders, which may not enter the system's directory.
@@ -27,10 +31,6 @@ pub(super) const PUBLIC_CA: &str = "/etc/quorate-ca.crt";
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(10);
-
-fn quoted(path: &Path) -> String {
-    shell_word(&path.to_string_lossy()).into_owned()
-}
 
 /// Runs a tool of the system to its end.
 fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
@@ -144,11 +144,7 @@ impl Host {
     fn write_script(&self, flags: &[String]) -> Result<(), Fail> {
         let script = self.dir.join("run");
         let program = std::env::current_exe().map_err(unusable(Path::new("this program")))?;
-        let [program, config, certs] = [program, self.config(), self.certs()].map(|it| quoted(&it));
-        let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
-        let text = format!(
-            "#!/bin/sh\n# Runs the node in the foreground.\nexec {program} node --config {config} --certs {certs} {flags}\n"
-        );
+        let text = script::text(&program, &self.dir, flags);
         disk::replace_with_mode(&script, text.as_bytes(), 0o755).map_err(unusable(&script))
     }
 

@@ -1,0 +1,103 @@
+//! Copies and moves directories in the forms that `init` and `container` leave.
+
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::*;
+
+/// A directory with the host `a`, whose settings are those of `init`, or without a script those of a container.
+fn machine(has_script: bool) -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    sh(&root, "mkdir -p a/data a/certs; touch a/host.json a/cluster.json a/data/identity.json");
+    let dir = root.path().join("a");
+    let mut settings =
+        format!("data = \"{0}/data\" # Mine.\ncluster_file = '{0}/cluster.json'\n", dir.display());
+    if has_script {
+        settings += &format!("[gateway_settings]\ntls_cert = \"{}/certs\"\n", dir.display());
+        fs::write(dir.join("run"), script::text(Path::new("quorate"), &dir, &[])).unwrap();
+    }
+    fs::write(dir.join("node.toml"), settings).unwrap();
+    root
+}
+
+fn sh(root: &TempDir, script: &str) {
+    let status = Command::new("sh").args(["-ec", script]).current_dir(root).status();
+    assert!(status.unwrap().success(), "{script}");
+}
+
+fn host(root: &TempDir, name: &str) -> Host {
+    Host::at(Some(root.path().join(name))).unwrap()
+}
+
+/// Starts a host twice, and returns the paths of its file from the root.
+fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
+    let (host, read) = (host(root, name), |file| fs::read_to_string(file).unwrap());
+    let expected = (host.data(), host.cluster_file());
+    before_start(&mut host.config(), &mut None, None)?;
+    let text = read(host.config());
+    before_start(&mut host.config(), &mut None, None)?;
+    assert_eq!((read(host.config()), (host.data(), host.cluster_file())), (text.clone(), expected));
+    assert!(text.contains(" # Mine.\n"), "{text}");
+    assert!(script::directory(&host.script()).is_none_or(|dir| dir == host.dir));
+    let shown = |it: Written| it.path.strip_prefix(root).unwrap().display().to_string();
+    Ok(absolute_paths(&text).into_iter().map(shown).collect())
+}
+
+#[test]
+fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
+    let data = "mkdir disk; cp -a a/data disk; sed -i 's,/a/data,/disk/data,' a/node.toml";
+    let both =
+        format!("{data}; cp a/cluster.json disk; sed -i 's,/a/cluster,/disk/cluster,' a/node.toml");
+    let relative = "sed -i 's,\".*/a/data\",\"data\",' a/node.toml";
+    let cases: [(&str, &str, &str, &[&str]); 11] = [
+        ("", "cp -a a b", "b", &["b/data", "b/cluster.json"]),
+        ("", "mv a b", "b", &["b/data", "b/cluster.json"]),
+        ("", "mv a b; mkdir a", "b", &["b/data", "b/cluster.json"]),
+        ("", "cp -a a b; rm b/cluster.json", "b", &["b/data", "b/cluster.json"]),
+        ("", "cp -a a b; mv b a", "a/b", &["a/b/data", "a/b/cluster.json"]),
+        ("", "mv a b; mkdir a; mv b/data a", "b", &["a/data", "b/cluster.json"]),
+        (relative, "cp -a a b", "b", &["b/cluster.json"]),
+        // The directory still has the data from before the user chose another disk.
+        (data, "", "a", &["disk/data", "a/cluster.json"]),
+        (data, "mv disk unmounted", "a", &["disk/data", "a/cluster.json"]),
+        (data, "mv a b", "b", &["disk/data", "b/cluster.json"]),
+        (&both, "mv a b", "b", &["disk/data", "disk/cluster.json"]),
+    ];
+    for (has_script, (choice, change, name, expected)) in
+        [false, true].into_iter().flat_map(|it| cases.map(|case| (it, case)))
+    {
+        let root = machine(has_script);
+        sh(&root, &format!("{choice}\n{change}"));
+        let mut expected = Vec::from_iter(expected.iter().map(|it| (*it).to_owned()));
+        expected.extend(has_script.then(|| format!("{name}/certs")));
+        assert_eq!(paths_after_start(&root, name).unwrap(), expected, "{choice}; {change}");
+    }
+}
+
+#[test]
+fn a_copy_that_would_share_the_data_of_the_original_is_refused() {
+    for (has_script, change) in [false, true].into_iter().flat_map(|it| {
+        [
+            "cp -a a b; rm -r b/data",
+            "cp -al a b",
+            "mv a/data disk; ln -s \"$PWD/disk\" a/data; cp -a a b",
+            "mv a/data disk; sed -i 's,/a/data,/disk,' a/node.toml; cp -a a b",
+        ]
+        .map(|change| (it, change))
+    }) {
+        let root = machine(has_script);
+        sh(&root, change);
+        let Err(Fail::Failed(why)) = paths_after_start(&root, "b") else { panic!("{change}") };
+        assert!(why.contains("both would use"), "{why}");
+        sh(&root, "cmp a/node.toml b/node.toml");
+        paths_after_start(&root, "a").unwrap();
+    }
+}
+
+#[test]
+fn another_name_of_the_same_directory_changes_nothing() {
+    let root = machine(false);
+    sh(&root, "ln -s a link");
+    assert_eq!(paths_after_start(&root, "link").unwrap(), ["a/data", "a/cluster.json"]);
+}

@@ -1,0 +1,94 @@
+//! The script `run`, which starts the node of a host without systemd.
+//!
+//! Invariants: in a host's directory, the script runs the node of that directory. Anywhere else, it runs that of the directory for
+//! which it was written. A rewrite keeps the program, the flags and what the user has added.
+
+use std::path::{Path, PathBuf};
+
+use quorate_protocol::name::shell_word;
+
+const FIND: &str = "dir=$(dirname \"$(readlink -f \"$0\")\")\n";
+/// The start of the line that names the directory for which the script was written.
+const FALLBACK: &str = "[ -e \"$dir/host.json\" ] || dir=";
+const FILES: &str = "--config \"$dir/node.toml\" --certs \"$dir/certs\"";
+
+pub(super) fn quoted(path: &Path) -> String {
+    shell_word(&path.to_string_lossy()).into_owned()
+}
+
+/// The text of a new script.
+pub(super) fn text(program: &Path, dir: &Path, flags: &[String]) -> String {
+    let flags = Vec::from_iter(flags.iter().map(|it| shell_word(it))).join(" ");
+    let (program, dir) = (quoted(program), quoted(dir));
+    format!(
+        "#!/bin/sh\n# Runs the node in the foreground.\n{FIND}{FALLBACK}{dir}\nexec {program} node {FILES} {flags}\n"
+    )
+}
+
+/// The directory for which a script was written.
+pub(super) fn directory(script: &str) -> Option<PathBuf> {
+    let dir = match script.split_once(FALLBACK) {
+        Some((_, rest)) => first_word(rest),
+        None => first_word(script.split_once(" --config ")?.1).parent()?.to_owned(),
+    };
+    let is_ours = script.contains(FALLBACK) || script.contains(&fixed_files(&dir));
+    (is_ours && dir.is_absolute()).then_some(dir)
+}
+
+/// The script for another directory, in the present form. One that these commands have not written stays as it is.
+pub(super) fn moved(script: &str, to: &Path) -> String {
+    let Some(from) = directory(script) else { return script.to_owned() };
+    let fallback = |dir: &Path| format!("{FALLBACK}{}\n", quoted(dir));
+    if script.contains(FALLBACK) {
+        return script.replace(&fallback(&from), &fallback(to));
+    }
+    let is_comment = |line: &&str| line.starts_with('#');
+    let comments = script.split_inclusive('\n').take_while(is_comment).map(str::len).sum();
+    let (head, commands) = script.split_at(comments);
+    format!("{head}{FIND}{}{}", fallback(to), commands.replace(&fixed_files(&from), FILES))
+}
+
+/// The flags with which 0.1.6 and earlier releases name the files.
+fn fixed_files(dir: &Path) -> String {
+    format!("--config {} --certs {}", quoted(&dir.join("node.toml")), quoted(&dir.join("certs")))
+}
+
+/// Reads the word that [`quoted`] has written at the start of a text.
+fn first_word(text: &str) -> PathBuf {
+    let (mut word, mut quote, mut characters) = (String::new(), None, text.chars());
+    while let Some(character) = characters.next() {
+        match (quote, character) {
+            (None, ' ' | '\n') => break,
+            (None, '\'' | '"') => quote = Some(character),
+            (None, '\\') => word.extend(characters.next()),
+            (Some(open), _) if open == character => quote = None,
+            _ => word.push(character),
+        }
+    }
+    word.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_of_any_release_names_its_directory_and_follows_a_move() {
+        let (program, flags) = (Path::new("/bin/quorate"), ["--bootstrap".to_owned()]);
+        let dirs = ["/srv/q", "/srv/my q", "/srv/it's", "/srv/it's $5 \\ \"q\""].map(Path::new);
+        for (from, to) in dirs.into_iter().zip(dirs.into_iter().rev()) {
+            let released = format!(
+                "#!/bin/sh\n# Runs the node in the foreground.\nexec /bin/quorate node {} --bootstrap\n",
+                fixed_files(from)
+            );
+            for script in [released, text(program, from, &flags)] {
+                assert_eq!(directory(&script).as_deref(), Some(from));
+                assert_eq!(moved(&script, to), text(program, to, &flags));
+                let edited = script.replace("exec", "ulimit -n 9000\nexec");
+                assert!(moved(&edited, to).contains("\nulimit -n 9000\nexec"));
+            }
+        }
+        let foreign = "#!/bin/sh\nexec quorate node --config /etc/q/node.toml --certs /etc/keys\n";
+        assert_eq!((directory(foreign), &*moved(foreign, dirs[0])), (None, foreign));
+    }
+}
