@@ -30,6 +30,7 @@ ENV QUORATE_DIR=/var/lib/influxdb/quorate QUORATE_UID=1500
 VOLUME /var/lib/influxdb
 USER 1500:1500
 EXPOSE 8086 7100/udp
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["curl", "-fsS", "--noproxy", "*", "http://127.0.0.1:7180/health"]
+# Proxies drop an unhealthy container, so the check passes while queries work, also with a full disk.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["curl", "-fsS", "--noproxy", "*", "http://127.0.0.1:7180/ready"]
 ENTRYPOINT ["quorate"]
 CMD ["container"]

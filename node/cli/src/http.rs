@@ -1,4 +1,4 @@
-//! Collects the metrics of the process, and serves `/metrics` and `/health` over HTTP/1.1 for monitoring on the same machine.
+//! Collects the metrics of the process, and serves `/metrics`, `/health` and `/ready` over HTTP/1.1 on the same machine.
 //! A gateway serves the same metrics to other machines.
 //!
 //! Invariants: only loopback addresses, because there is no TLS and no authentication. Each connection has one

@@ -61,6 +61,18 @@ impl Health {
         self.reasons.is_empty()
     }
 
+    /// Whether the node answers queries, although it may refuse writes or lack some shards.
+    #[doc(hidden)]
+    pub fn can_serve(&self) -> bool {
+        let is_full = self.reasons.iter().any(|it| it.reason == "disk_full");
+        self.reasons.iter().all(|it| match &*it.reason {
+            "disk_full" | "folds_failing" | "journal_stopped" | "shards_stopped" => true,
+            // The metadata follows no leader while it waits for room.
+            "no_leader" => is_full,
+            _ => false,
+        })
+    }
+
     /// Formats the health as one JSON object.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))

@@ -28,7 +28,13 @@ pub(super) fn answer(source: &Source, method: &Method, path: &str) -> Answer {
             let subject = source.subject.load_full();
             health(subject.map_or_else(subject::starting, |subject| subject.health()))
         }
-        _ => text(StatusCode::NOT_FOUND, TEXT, "there are /metrics and /health\n".to_owned()),
+        "/ready" => {
+            let subject = source.subject.load_full();
+            health(subject.map_or_else(subject::starting, |subject| subject.readiness()))
+        }
+        _ => {
+            text(StatusCode::NOT_FOUND, TEXT, "there are /metrics, /health and /ready\n".to_owned())
+        }
     }
 }
 

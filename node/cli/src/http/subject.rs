@@ -25,6 +25,19 @@ impl Subject {
         }
     }
 
+    /// Whether the subject is worth sending requests to, and its health as JSON. A node with a full disk still answers queries.
+    pub(super) fn readiness(&self) -> (bool, String) {
+        match self {
+            Self::Node(node) => {
+                let health = node.health();
+                (health.can_serve(), health.to_json())
+            }
+            Self::Gateway(client, _) => {
+                (!client.admin().connected_nodes().is_empty(), self.health().1)
+            }
+        }
+    }
+
     /// Whether the label of a metric names something that is gone. A gateway ends its own lines.
     pub(super) fn is_gone(&self, label: &str, value: &str) -> bool {
         matches!(self, Self::Node(node) if node.is_gone(label, value))

@@ -51,6 +51,7 @@ async fn answers_what_it_knows() {
         ("GET / HTTP/1.1\r\nHost: x\r\n\r\n", "404"),
         ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello", "405"),
         ("GET /health HTTP/1.0\r\n\r\n", "503"),
+        ("GET /ready HTTP/1.0\r\n\r\n", "503"),
     ] {
         let answer = send(http.addr().unwrap(), request.as_bytes()).await;
         assert_eq!(answer.split(' ').nth(1), Some(status), "{request}: {answer}");
