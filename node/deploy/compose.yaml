@@ -42,6 +42,8 @@ services:
     command:
       - |
         [ -s /invitations/n3 ] && exit
+        # After n1 has lost the CA, the members must still start without their invitations.
+        [ -e $$QUORATE_DIR/cluster.json ] && [ ! -e $$QUORATE_DIR/pki/ca.key ] && exit
         for name in n1 n2 n3; do
           until [ -s /invitations/$$name ]; do quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1; done
         done
@@ -104,7 +106,8 @@ configs:
           user: admin
           isDefault: true
           jsonData: { dbName: metrics, httpMode: POST }
-          secureJsonData: { password: "$$__file{/run/secrets/password}" }
+          # Grafana's image fills this variable from the secret. With braces or from a file, a $$ in the value would be expanded too.
+          secureJsonData: { password: $$GF_SECURITY_ADMIN_PASSWORD }
         - name: Prometheus
           type: prometheus
           url: http://prometheus:9090
