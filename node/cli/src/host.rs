@@ -3,7 +3,7 @@
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
 //! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of
 //! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending. `moved` lets a
-//! copy of the directory use its own files.
+//! copy of the directory use its own files. `pods` has the operator's steps for Kubernetes.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
