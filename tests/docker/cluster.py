@@ -1,7 +1,7 @@
 """The Compose file under load, through faults, lost volumes and an upgrade.
 
-Invariant: the file changes only in its images, ports and processor shares. Prometheus is Debian's. Grafana does not run: a container that only waits
-takes its place, and gets its files.
+Invariant: the file changes only in its images, ports and processor shares. Prometheus is Debian's. Grafana does not run: a container
+that only waits takes its place, and gets its files.
 """
 
 import re

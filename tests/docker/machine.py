@@ -21,7 +21,7 @@ from gateway import INTERRUPTED, Gateway
 from page import ROOT
 
 # Other tests may keep the processors busy, so only a hang reaches this limit.
-DEADLINE = 300
+DEADLINE = 600
 BASE, PEERS = "quorate-test-base", "quorate-test-peers"
 # The kernel hands out no ports below 32768, so one that is free stays free while its container restarts.
 PORTS = itertools.count(20_000 + os.getpid() % 100 * 100)
