@@ -60,12 +60,20 @@ class Pods(unittest.TestCase):
     def test_pods_found_once_and_return(self) -> None:
         first, second, third = pods = [Pod(self, number) for number in range(3)]
         first.run(f"{INVITE} db-0 db-1 db-2")
-        # The others must not join, and serve, while the first start is unfinished.
-        (first.home / "scripts").mkdir()
-        (first.home / "scripts/1.iql").write_text("".join(f"CREATE DATABASE d{it}\n" for it in range(200)) + "CREATE DATABASE late\n")
         running = [pod.begin("no other pod answers as a member") for pod in pods]
+        # Waiting pods follow an operator who begins again.
+        first.run("quorate pods invite again --namespace test db-0 db-1 db-2; rm -r /run/secrets; mv again /run/secrets")
         second.refuses(second.named(FOUND), "run this in db-0")
-        self.assertIn("has 3 members", first.run(first.named(FOUND)))
+
+        # The others do not join while the first start is unfinished.
+        (first.home / "scripts").mkdir()
+        (first.home / "scripts/1.iql").write_text("".join(f"CREATE DATABASE d{it}\n" for it in range(100)) + "CREATE DATABSE late\n")
+        order = first.start(["sh", "-c", first.named(FOUND)])
+        self.assertEqual(running[0].wait(90), 1)
+        self.assertEqual([*second.dir.iterdir(), *third.dir.iterdir()], [])
+        (first.home / "scripts/1.iql").write_text("CREATE DATABASE late\n")
+        running[0] = first.begin()
+        self.assertEqual(order.wait(90), 0)
         self.assertEqual(third.members(), ["db-0", "db-1", "db-2"])
         self.assertIn("late", third.run("curl -f -u admin:p localhost:8086/query -d 'q=SHOW DATABASES'"))
         third.run("echo 'm v=1 1' | quorate write d", QUORATE_INVITE_FILE="/run/secrets/invitations/admin")

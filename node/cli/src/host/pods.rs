@@ -89,7 +89,7 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
     loop {
         let answers = all.ask(all.addresses(), env).await?;
         let Some((late, _)) = answers.iter().find(|(_, answer)| *answer != Answer::Member) else {
-            return Ok(format!("The cluster is founded, and has {} members.", answers.len()));
+            return Ok("The cluster is founded, and all pods have joined it.".to_owned());
         };
         patience.pause(&format!("{late} is no member yet; its log says why")).await?;
     }

@@ -6,6 +6,7 @@
 
 use std::{path::Path, time::Duration};
 
+use quorate_certs::Credentials;
 use quorate_client::{Client, ClientConfig, Env};
 use quorate_node::{start::StandIn, tools::Inventory};
 
@@ -20,6 +21,9 @@ use crate::{
     },
     tell,
 };
+
+/// The stand-in of a waiting pod, with the certificate that it shows.
+type Listening = Option<(StandIn, Credentials)>;
 
 pub(super) async fn prepare(
     (args, dir): (&Container, &Path),
@@ -55,8 +59,8 @@ pub(super) async fn prepare(
 }
 
 /// Frees the node's port.
-async fn close(stand_in: &mut Option<StandIn>) {
-    if let Some(stand_in) = stand_in.take() {
+async fn close(stand_in: &mut Listening) {
+    if let Some((stand_in, _)) = stand_in.take() {
         stand_in.close().await;
     }
 }
@@ -96,14 +100,17 @@ async fn found(
 async fn try_to_join(
     dir: &Path,
     host: &Host,
-    stand_in: &mut Option<StandIn>,
+    stand_in: &mut Listening,
     env: &Env,
 ) -> Result<(Record, Advertised), Fail> {
     let all = Invitations::read(dir, env)?;
     let (newest, credentials) = (all.newest()?, all.newest()?.credentials(env)?);
     let listen = listen_address(host, &newest.advertised);
-    if stand_in.is_none() {
-        *stand_in = Some(StandIn::start(env, listen, credentials.clone()).map_err(Fail::failed)?);
+    // The operator may have begun again with another CA.
+    if stand_in.as_ref().is_none_or(|(_, shown)| shown.chain() != credentials.chain()) {
+        close(stand_in).await;
+        let started = StandIn::start(env, listen, credentials.clone()).map_err(Fail::failed)?;
+        *stand_in = Some((started, credentials.clone()));
     }
     let answers = all.ask_others(env).await?;
     let members = answers.iter().filter(|(_, answer)| *answer == Answer::Member);
