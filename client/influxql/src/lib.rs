@@ -67,6 +67,8 @@ mod into;
 mod limits;
 mod loss;
 mod manage;
+#[doc(hidden)]
+pub mod marks;
 mod memory;
 mod operator;
 mod owner;

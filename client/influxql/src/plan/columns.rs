@@ -15,6 +15,7 @@ use super::{
 use crate::{
     ast::{Cast, Expr, Field},
     error::Error,
+    marks::is_mark,
     syntax::Size,
 };
 
@@ -128,7 +129,8 @@ impl Columns {
         })
     }
 
-    /// Adds one call for each field that matches and has a type that the innermost function takes.
+    /// Adds one call for each field that matches and has a type that the innermost function takes. Marks get none,
+    /// because a single one would change the columns, the times or the types of every such statement.
     fn add_calls(
         &mut self,
         call: &Field,
@@ -145,6 +147,7 @@ impl Columns {
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
             if matches!(role, Role::Field(kind) if takes(*kind))
+                && !(*role == Role::Field(FieldType::String) && is_mark(name))
                 && matches(pattern, name, *role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);

@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 use super::{
     attributes::{self, Tag},
-    marks::{DELTA, Mark, STALE},
+    marks::{DELTA, Mark, STALE, START},
     number::{Inexact, fit},
     point::{DataPoint, MOST},
     walk::{Kind, Metric, Step, Walk},
@@ -26,7 +26,6 @@ use crate::{
     write::batching::{self, Batches, Intake},
 };
 
-const START: &str = "start_time_unix_nano";
 const TOTALS: [&str; 4] = ["count", "sum", "min", "max"];
 /// What a field that a batch does not know costs, in bytes.
 const FIELD: usize = 320;
