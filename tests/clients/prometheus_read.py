@@ -102,9 +102,9 @@ class Target(http.server.BaseHTTPRequestHandler):
         """Says nothing."""
 
 
-def evaluate(port: int, expression: str, start: float, end: float) -> Answer:
+def evaluate(port: int, expression: str, start: float, end: float, step: float = STEP_S) -> Answer:
     """The values of an expression at every step, by the labels of their series."""
-    query = urllib.parse.urlencode({"query": expression, "start": start, "end": end, "step": STEP_S})
+    query = urllib.parse.urlencode({"query": expression, "start": start, "end": end, "step": step})
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/query_range?{query}", timeout=30) as response:
         body = json.load(response)
     # Prometheus reports a failed remote read only as a warning.
@@ -150,6 +150,21 @@ def check_lines(gateway: Gateway, reader: int, at: int) -> None:
     }, found
 
 
+def check_series(gateway: Gateway, reader: int, at: int) -> None:
+    """Checks that a series is listed only for the metrics that it has in the range."""
+    lines = [f"prometheus,url=db pg_up=1 {at - 9}", f"prometheus,url=db pg_size=1 {at}", f"prometheus,url=web node_up=1 {at}"]
+    urllib.request.urlopen(gateway.url(f"/write?db={gateway.database}&precision=s"), "\n".join(lines).encode(), timeout=30).close()
+    for selector, start, expected in [
+        ("pg_up", at - 9, ["pg_up db"]),
+        ('{url=~".+"}', at - 9, ["node_up web", "pg_size db", "pg_up db"]),
+        ('{url=~".+"}', at, ["node_up web", "pg_size db"]),
+    ]:
+        query = urllib.parse.urlencode({"match[]": selector, "start": start, "end": at})
+        with urllib.request.urlopen(f"http://127.0.0.1:{reader}/api/v1/series?{query}", timeout=30) as response:
+            found = sorted(f"{series['__name__']} {series['url']}" for series in json.load(response)["data"])
+        assert found == expected, (selector, found)
+
+
 def main() -> None:
     """Compares the two servers."""
     gateway = Gateway.from_env()
@@ -167,6 +182,7 @@ def main() -> None:
             expected, found = (evaluate(port, expression, start, end) for port in (writer, reader))
             assert expected and is_same(expected, found), f"{expression}\nscraped: {expected}\nread: {found}"
         check_lines(gateway, reader, end)
+        check_series(gateway, reader, end)
     print(f"{len(EXPRESSIONS)} expressions agree")
 
 

@@ -1,13 +1,13 @@
 //! `/api/v1/read` and `/api/v1/prom/read`: Prometheus remote read, as samples and as streamed chunks.
 //!
 //! Invariants: an answer has exactly the samples that match, because Prometheus does not filter them again. A request
-//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The only hint
-//! that counts is `func="series"`, whose answer has the labels that the index knows, and no samples.
+//! counts as one query under the limits of InfluxQL, and a failure never looks like a complete answer. The times of the
+//! hints narrow the range, and `func="series"` gets the labels of the series that have samples, without those samples.
 //!
 //! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
-//! them. `select` reads one selector from the cluster, `values` makes samples of its rows, and `order` sorts its series.
-//! `samples` makes a whole answer of them, `chunks` encodes them for streaming, and `resume` streams them.
-//! `buffer` counts encoded bytes.
+//! them. `select` reads one selector from the cluster, `values` makes samples of its rows, `totals` adds up its deltas, and
+//! `order` sorts its series. `samples` makes a whole answer of them, `chunks` encodes them for streaming, and `resume`
+//! streams them. `buffer` counts encoded bytes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,6 +48,7 @@ mod samples;
 mod select;
 #[cfg(test)]
 mod tests;
+mod totals;
 mod values;
 
 use self::{

@@ -38,6 +38,14 @@ pub(super) struct ReadHints {
     /// The function of PromQL around the selector, or `series` if the reader uses only the labels.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) function: Vec<u8>,
+    /// The times that this selector needs, in ms, or 0. Those of the query cover all selectors of a PromQL expression.
+    #[prost(int64, tag = "3")]
+    pub(super) start: i64,
+    #[prost(int64, tag = "4")]
+    pub(super) end: i64,
+    /// The ms in the brackets of a range selector, or 0.
+    #[prost(int64, tag = "7")]
+    pub(super) range: i64,
 }
 
 #[derive(Message)]

@@ -16,7 +16,8 @@ use quorate_influxql::{Budget, Error, Held};
 use super::{
     message::{Label, Sample, Series},
     naming::Metric,
-    values::{self, Found, Meaning},
+    totals::{Delta, Totals},
+    values::{Found, Meaning},
 };
 
 /// What a series takes beside its labels: its entry in a tree, and its slot in a vector that grows by doubling.
@@ -96,13 +97,14 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn new(budget: Budget, only_labels: bool) -> Self {
+    pub(super) fn new(budget: Budget, only_labels: bool, totals: Totals) -> Self {
         let (series, slots, scans) = (BTreeMap::new(), Vec::new(), VecDeque::new());
         let deltas = BTreeMap::new();
         let sorter = Sorter {
             series,
             slots,
             deltas,
+            totals,
             scans,
             held: budget.hold(),
             lent: 0,
@@ -112,8 +114,8 @@ impl Listing {
         Self { sorter, positions: HashMap::new() }
     }
 
-    /// Adds a metric of the stored series with this key to the series with these labels. The keys of a measurement must
-    /// come in ascending order.
+    /// Adds a metric of the stored series with this key to the series with these labels. For a read of samples, the keys of a
+    /// measurement must come in ascending order.
     pub(super) async fn add(
         &mut self,
         labels: SortKey,
@@ -122,8 +124,10 @@ impl Listing {
         metric: &Metric,
     ) -> Result<(), Error> {
         if self.sorter.only_labels {
-            let held = &mut self.sorter.held;
-            held.reserve(held.bytes() + SERIES_BYTES + allocated(labels.0.len())).await?;
+            let Sorter { series, held, .. } = &mut self.sorter;
+            if !series.contains_key(&labels) {
+                held.reserve(held.bytes() + SERIES_BYTES + allocated(labels.0.len())).await?;
+            }
             return self.sorter.slot(labels).map(drop);
         }
         let Sorter { scans, held, .. } = &mut self.sorter;
@@ -152,7 +156,7 @@ impl Listing {
         let scan = &mut self.sorter.scans[position];
         scan.fields.insert(metric.field.clone());
         let (field, meaning) = (metric.field.clone(), metric.meaning);
-        scan.fields.extend(meaning.marks());
+        scan.fields.extend(meaning.companions());
         scan.feeds.push_back(Feed { key: key.into(), field, meaning, is_live: false, slot });
         Ok(())
     }
@@ -171,7 +175,8 @@ pub(super) struct Sorter {
     series: BTreeMap<SortKey, usize>,
     slots: Vec<Slot>,
     /// The deltas of those slots that have any.
-    deltas: BTreeMap<usize, Vec<Sample>>,
+    deltas: BTreeMap<usize, Vec<Delta>>,
+    totals: Totals,
     /// The present scan, and those that follow.
     scans: VecDeque<Scan>,
     budget: Budget,
@@ -231,7 +236,7 @@ impl Sorter {
                 }
                 let store = |found: Found| match (found, &mut increases) {
                     (Found::Absolute(sample), _) => samples.push(sample),
-                    (Found::Delta(sample), Some(list)) => list.push(sample),
+                    (Found::Delta(delta), Some(list)) => list.push(delta),
                     (Found::Delta(_), None) => {}
                 };
                 feed.is_live = feed.meaning.read(rows, &feed.field, feed.is_live, store);
@@ -256,15 +261,8 @@ impl Sorter {
             let (key, slot) = next.remove_entry();
             let mut samples = std::mem::take(&mut self.slots[slot].samples);
             put_in_order(&mut samples, &self.budget).await?;
-            if let Some(mut totals) = self.deltas.remove(&slot) {
-                let sorting = self.budget.reserve(size_of_val(&totals[..])).await?;
-                values::add_up(&mut totals, &samples);
-                drop(sorting);
-                // The totals come last, so that they replace a staleness marker of the same millisecond.
-                grow(&mut samples, totals.len(), &mut self.held).await?;
-                let freed = DELTAS_BYTES + totals.capacity() * size_of::<Sample>();
-                samples.extend(totals);
-                self.held.set(self.held.bytes() - freed)?;
+            if let Some(deltas) = self.deltas.remove(&slot) {
+                self.add_totals(&mut samples, deltas).await?;
                 put_in_order(&mut samples, &self.budget).await?;
             }
             if self.only_labels || !samples.is_empty() {
@@ -276,16 +274,41 @@ impl Sorter {
         }
         Ok(None)
     }
+
+    /// Appends the totals of a series to its other samples. They come last, so that they replace a staleness marker of the
+    /// same millisecond.
+    async fn add_totals(
+        &mut self,
+        samples: &mut Vec<Sample>,
+        mut deltas: Vec<Delta>,
+    ) -> Result<(), Error> {
+        let sorting = self.budget.reserve(size_of_val(&deltas[..])).await?;
+        self.totals.prepare(&mut deltas);
+        drop(sorting);
+        let mut count = 0;
+        self.totals.add_up(&deltas, samples, |_| count += 1);
+        self.budget.count(0, count - deltas.len())?;
+        self.budget.pause().await;
+        let before = samples.len();
+        grow(samples, count, &mut self.held).await?;
+        samples.resize(before + count, Sample::default());
+        let ((stored, room), mut at) = (samples.split_at_mut(before), 0);
+        self.totals.add_up(&deltas, stored, |sample| {
+            room[at] = sample;
+            at += 1;
+        });
+        self.held.set(self.held.bytes() - DELTAS_BYTES - deltas.capacity() * size_of::<Delta>())
+    }
 }
 
 /// Makes room for `more` samples, which `held` counts first.
-async fn grow(samples: &mut Vec<Sample>, more: usize, held: &mut Held) -> Result<(), Error> {
+async fn grow<T>(samples: &mut Vec<T>, more: usize, held: &mut Held) -> Result<(), Error> {
     let (before, old) = (samples.len(), samples.capacity());
     if before + more > old {
         let capacity = (before + more).max(old + old / 4);
-        held.reserve(held.bytes() + capacity * size_of::<Sample>()).await?;
+        held.reserve(held.bytes() + capacity * size_of::<T>()).await?;
         samples.reserve_exact(capacity - before);
-        held.set(held.bytes() - old * size_of::<Sample>())?;
+        held.set(held.bytes() - old * size_of::<T>())?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Finds and reads the series of one selector.
 //!
 //! The cluster map says which fields have a matching name, the index of the nodes says which series have matching labels,
-//! and then each metric that has such series is read, unless the reader wants only labels.
+//! and then each metric that has such series is read. The index knows neither the fields nor the times of a series, so a
+//! reader that wants only labels gets those that a row confirms.
 //!
 //! Invariant: a stream that ends without an error has every matching sample that was stored at the consistency level
 //! before the read began, with the series in order of their labels.
@@ -25,19 +26,27 @@ use quorate_influxql::{
 use quorate_protocol::{
     map::{Measurement, Schema},
     point::key::{measurement_of, unescape_measurement, unescape_tag},
-    select::{Condition, Listed},
+    select::{Condition, Grid, Listed},
 };
 
 use super::{
     matcher::Matcher,
-    message::{ReadQuery, Series},
+    message::{ReadHints, ReadQuery, Series},
     naming::{self, Metric, NAME_LABEL, Origin, Reader},
     order::{Listing, SortKey, Sorter},
+    totals::Totals,
 };
-use crate::{encoding::escape, store::Destination, write::prometheus::NS_PER_MS};
+use crate::{
+    encoding::escape,
+    store::Destination,
+    write::{lines::now, prometheus::NS_PER_MS},
+};
 
 /// The most bytes of the conditions that go to the nodes. Further matchers are applied by a [`SeriesFilter`].
 const CONDITION_BYTES: usize = 32 << 10;
+/// The most bytes of the fields that a request for labels names, and what each takes beside its name. With more, it reads all fields.
+const FIELDS_BYTES: usize = 12 << 10;
+const FIELD_OVERHEAD: usize = 8;
 /// A longer list of names is not compared with each measurement, but searched for each metric.
 const FEW_NAMES: usize = 16;
 /// What a measurement takes in the tables of a read, and what a metric takes beside its name.
@@ -60,8 +69,9 @@ pub(super) struct Selector {
     query: Query,
     matchers: Vec<Matcher>,
     reader: Reader,
-    /// Whether the reader wants no samples, so that the index is enough.
+    /// Whether the reader wants no samples.
     only_labels: bool,
+    totals: Totals,
 }
 
 impl Selector {
@@ -74,10 +84,14 @@ impl Selector {
         let mut query = Query::all(&from.database);
         query.policy.clone_from(&from.policy);
         query.level = from.level;
-        query.from = asked.start.saturating_mul(NS_PER_MS);
-        query.to = asked.end.saturating_add(1).saturating_mul(NS_PER_MS);
-        let only_labels = asked.hints.as_ref().is_some_and(|hints| hints.function == b"series");
-        Self { query, matchers, reader, only_labels }
+        let none = ReadHints::default();
+        let hints = asked.hints.as_ref().unwrap_or(&none);
+        let start = if hints.start == 0 { asked.start } else { asked.start.max(hints.start) };
+        let end = if hints.end == 0 { asked.end } else { asked.end.min(hints.end) };
+        query.from = start.saturating_mul(NS_PER_MS);
+        query.to = end.saturating_add(1).saturating_mul(NS_PER_MS);
+        let totals = Totals::new(start..=end, now() / NS_PER_MS, hints);
+        Self { query, matchers, reader, only_labels: hints.function == b"series", totals }
     }
 
     /// Lists the matching series, or those that sort `after` one.
@@ -98,7 +112,7 @@ impl Selector {
         let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
-        let mut listing = Listing::new(budget.clone(), self.only_labels);
+        let mut listing = Listing::new(budget.clone(), self.only_labels, self.totals.clone());
         let (mut queries, mut known) = (HashMap::new(), HashMap::<Tags, Narrowed>::new());
         for scope in scopes {
             let whole = Query { measurement: scope.clone(), ..query.clone() };
@@ -109,10 +123,17 @@ impl Selector {
             }
             let (query, source) = &*known[&tags];
             let listed = Query { measurement: scope.clone(), ..query.clone() };
-            let mut keys = source.list(listed, Listed::Series);
-            while let Some(key) = keys.try_next().await? {
-                self.add_matching(&key, &candidates, after.as_ref(), (&mut listing, &budget))
-                    .await?;
+            let mut found = Matches {
+                selector: self,
+                candidates: &candidates,
+                after: after.as_ref(),
+                listing: &mut listing,
+                budget: &budget,
+            };
+            if self.only_labels {
+                found.add_confirmed(&**source, listed).await?;
+            } else {
+                found.add_indexed(&**source, listed).await?;
             }
             queries.insert(scope, Arc::clone(&known[&tags]));
         }
@@ -254,43 +275,113 @@ impl Selector {
 
     /// The positions of the matchers for labels that come only from tags, and not from the name of a field.
     fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &Candidates) -> Vec<usize> {
-        let measurements: Vec<&Vec<Metric>> = match scope {
-            Some(measurement) => candidates.get(measurement).into_iter().collect(),
-            None => candidates.values().collect(),
-        };
-        let parts = measurements.into_iter().flatten().filter_map(|metric| metric.part.as_ref());
+        let parts = metrics_in(candidates, scope).filter_map(|metric| metric.part.as_ref());
         let others: BTreeSet<&str> = parts.map(|part| &*part.name).chain([NAME_LABEL]).collect();
         (0..self.matchers.len()).filter(|at| !others.contains(&*self.matchers[*at].name)).collect()
     }
+}
 
-    /// Adds those metrics of a stored series whose labels match.
-    async fn add_matching(
-        &self,
-        key: &[u8],
-        all: &Candidates,
-        after: Option<&SortKey>,
-        (listing, budget): (&mut Listing, &Budget),
-    ) -> Result<(), Error> {
-        budget.pause().await;
-        let measurement = unescape_measurement(measurement_of(key));
-        let Some((measurement, metrics)) = all.get_key_value(&measurement[..]) else {
-            return Ok(());
-        };
-        let series = SeriesName::parse(key);
-        let origin = Origin::of(&series);
-        let shared = naming::shared_labels(series, self.reader);
-        for metric in metrics.iter().filter(|metric| metric.origin == origin) {
-            let labels = metric.labels(shared.clone());
-            if self.matchers.iter().all(|matcher| matcher.accepts_series(&labels)) {
-                let labels = SortKey::of(&labels);
-                if after.is_none_or(|after| labels > *after) {
-                    listing.add(labels, measurement, key, metric).await?;
-                }
-            }
-            budget.pause().await;
+/// Adds the series that match a selector to its listing.
+struct Matches<'a> {
+    selector: &'a Selector,
+    candidates: &'a Candidates,
+    /// The last series that the reader already has.
+    after: Option<&'a SortKey>,
+    listing: &'a mut Listing,
+    budget: &'a Budget,
+}
+
+impl<'a> Matches<'a> {
+    /// Adds every metric for each series of the index. Those without samples drop out when they are read.
+    async fn add_indexed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
+        let mut keys = source.list(query, Listed::Series);
+        while let Some(key) = keys.try_next().await? {
+            self.add(&key, |_| true).await?;
         }
         Ok(())
     }
+
+    /// Adds the metrics that have a value in the range. The first row of each series mostly shows all of them. The fields that
+    /// it leaves in doubt are then counted, which nodes can do from the summaries of their blocks.
+    async fn add_confirmed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
+        let metrics = metrics_in(self.candidates, query.measurement.as_ref());
+        let fields = named(metrics.map(|metric| &metric.field).collect());
+        let mut first = source.rows(Query { fields, limit_per_series: Some(1), ..query.clone() });
+        let mut in_doubt = BTreeMap::<&Bytes, BTreeSet<&Bytes>>::new();
+        while let Some((key, rows)) = first.try_next().await? {
+            let has = |field: &[u8]| rows.column_named(field).is_some_and(|it| it.present.any());
+            if let Some((measurement, lacking)) = self.add(&key, has).await? {
+                in_doubt.entry(measurement).or_default().extend(lacking);
+            }
+        }
+        drop(first);
+        for (measurement, fields) in in_doubt {
+            let (measurement, fields) = (Some(measurement.clone()), named(fields));
+            let mut counted =
+                source.windows(Query { measurement, fields, ..query.clone() }, Grid::WHOLE);
+            while let Some(series) = counted.try_next().await? {
+                let has = |field: &[u8]| {
+                    series.fields.iter().any(|it| it.name == field && !it.windows.is_empty())
+                };
+                self.add(&series.key, has).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds those metrics of a stored series whose labels match and whose field it `has`. If it lacks any metric, this returns
+    /// its measurement and the fields of those metrics.
+    async fn add(
+        &mut self,
+        key: &[u8],
+        has: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<(&'a Bytes, Vec<&'a Bytes>)>, Error> {
+        self.budget.pause().await;
+        let measurement = unescape_measurement(measurement_of(key));
+        let Some((measurement, metrics)) = self.candidates.get_key_value(&measurement[..]) else {
+            return Ok(None);
+        };
+        let series = SeriesName::parse(key);
+        let origin = Origin::of(&series);
+        let shared = naming::shared_labels(series, self.selector.reader);
+        let (present, mut lacking): (Vec<&Metric>, Vec<&Metric>) =
+            metrics.iter().filter(|it| it.origin == origin).partition(|it| has(&it.field));
+        if !lacking.is_empty() {
+            // Several fields can feed one metric, as `value` and `value_bits` do.
+            let shown = BTreeSet::from_iter(present.iter().map(|it| (&it.name, &it.part)));
+            lacking.retain(|it| !shown.contains(&(&it.name, &it.part)));
+        }
+        for metric in present {
+            let labels = metric.labels(shared.clone());
+            if self.selector.matchers.iter().all(|matcher| matcher.accepts_series(&labels)) {
+                let labels = SortKey::of(&labels);
+                if self.after.is_none_or(|after| labels > *after) {
+                    self.listing.add(labels, measurement, key, metric).await?;
+                }
+            }
+            self.budget.pause().await;
+        }
+        Ok((!lacking.is_empty())
+            .then(|| (measurement, lacking.into_iter().map(|it| &it.field).collect())))
+    }
+}
+
+/// The metrics of one measurement, or of all.
+fn metrics_in<'a>(
+    candidates: &'a Candidates,
+    scope: Option<&Bytes>,
+) -> impl Iterator<Item = &'a Metric> + use<'a> {
+    let measurements: Vec<&Vec<Metric>> = match scope {
+        Some(measurement) => candidates.get(measurement).into_iter().collect(),
+        None => candidates.values().collect(),
+    };
+    measurements.into_iter().flatten()
+}
+
+/// The fields for a query, or none to read all if their names do not fit into a request.
+fn named(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
+    let bytes: usize = fields.iter().map(|field| field.len() + FIELD_OVERHEAD).sum();
+    if bytes <= FIELDS_BYTES { fields.into_iter().cloned().collect() } else { Vec::new() }
 }
 
 /// A read whose series have been listed.

@@ -20,6 +20,7 @@ use crate::encoding::escape;
 
 mod decode;
 mod encoding;
+mod hints;
 mod marks;
 mod streams;
 
@@ -311,27 +312,6 @@ fn a_read_beyond_a_limit_names_it_and_a_stream_needs_memory_for_few_series() {
     ] {
         let text = outcome(accepted, limits).unwrap_err();
         assert!(text.contains(setting), "{text}");
-    }
-}
-
-#[test]
-fn the_hint_series_lists_labels_without_reading_rows() {
-    let text: Vec<_> = (0..90).map(|n| format!("m,s={} a=1,b=2 {n}000000", n % 3)).collect();
-    let (memory, matchers) = (lines(text.join("\n")), [("s", "!=", "1")]);
-    let hinted = |function: &str| ReadQuery {
-        hints: Some(ReadHints { function: function.into() }),
-        ..query(&matchers)
-    };
-    let results = read_all(&memory, vec![hinted("rate"), hinted("series")], Reader::Current);
-    assert_eq!(Vec::from_iter(results[0].iter().map(|series| series.1.len())), [30; 4]);
-    let labels: Vec<Decoded> = results[0].iter().map(|it| (it.0.clone(), Vec::new())).collect();
-    assert_eq!(results[1], labels);
-    for accepted in [SAMPLES, STREAMED_XOR_CHUNKS] {
-        let request = ReadRequest { queries: vec![hinted("series")], accepted: vec![accepted] };
-        for (max_series, is_answered) in [(3, false), (4, true)] {
-            let limits = Limits { max_rows: 1, max_series, ..Limits::default() };
-            assert_eq!(ask(&memory, &request, Reader::Current, limits).is_ok(), is_answered);
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Turns the stored values of one field into samples, and OTLP's deltas into running totals.
+//! Turns the stored values of one field into samples and OTLP's deltas.
 //!
 //! Invariants: a value without a mark is returned as it was stored. A staleness marker of OTLP follows only a value of
 //! the same field, so it never makes up a bucket that its series does not have.
@@ -12,9 +12,9 @@ use quorate_client::{
 };
 use quorate_protocol::map::{Field, Measurement};
 
-use super::message::Sample;
+use super::{message::Sample, totals::Delta};
 use crate::write::{
-    otlp::marks::{self, DELTA, Mark, STALE},
+    otlp::marks::{self, DELTA, Mark, STALE, START},
     prometheus::NS_PER_MS,
 };
 
@@ -27,6 +27,7 @@ pub(super) struct Meaning {
     /// Whether the integers of the field are the bits of floats.
     pub(super) is_bits: bool,
     may_be_delta: bool,
+    has_start: bool,
     may_end: bool,
 }
 
@@ -35,8 +36,8 @@ pub(super) struct Meaning {
 pub(super) enum Found {
     /// A sample of the answer.
     Absolute(Sample),
-    /// An increase, which [`add_up`] turns into a sample.
-    Delta(Sample),
+    /// An increase, which becomes a sample when its series is complete.
+    Delta(Delta),
 }
 
 impl Meaning {
@@ -45,13 +46,18 @@ impl Meaning {
             measurement.field(mark.field.as_bytes()).is_some_and(|it| it.kind == FieldType::String)
         };
         let may_be_delta = has(DELTA) && str::from_utf8(&field.name).is_ok_and(marks::is_additive);
-        Self { is_bits, may_be_delta, may_end: has(STALE) }
+        let has_start = may_be_delta && measurement.field(START.as_bytes()).is_some();
+        Self { is_bits, may_be_delta, has_start, may_end: has(STALE) }
     }
 
-    /// The fields of the marks that must be read together with the values.
-    pub(super) fn marks(self) -> impl Iterator<Item = Bytes> {
-        let needed = [self.may_be_delta.then_some(DELTA), self.may_end.then_some(STALE)];
-        needed.into_iter().flatten().map(|mark| Bytes::from_static(mark.field.as_bytes()))
+    /// The other fields that must be read together with the values.
+    pub(super) fn companions(self) -> impl Iterator<Item = Bytes> {
+        let all = [
+            (self.may_be_delta, DELTA.field),
+            (self.has_start, START),
+            (self.may_end, STALE.field),
+        ];
+        all.into_iter().filter(|it| it.0).map(|(_, field)| Bytes::from_static(field.as_bytes()))
     }
 
     /// Calls `each` for the samples of a field in these rows. `is_live` says whether the field has had a value since the
@@ -66,6 +72,7 @@ impl Meaning {
         let values = rows.column_named(field);
         let deltas = rows.column_named(DELTA.field).filter(|_| self.may_be_delta);
         let ends = rows.column_named(STALE.field).filter(|_| self.may_end);
+        let starts = rows.column_named(START).filter(|_| self.has_start);
         if values.is_none() && ends.is_none() {
             return is_live;
         }
@@ -78,8 +85,9 @@ impl Meaning {
             let bits = values.and_then(|it| point.clone().rev().find_map(|row| self.bits(it, row)));
             if let Some(bits) = bits {
                 is_live = true;
-                if is_marked(deltas, point, DELTA) {
-                    each(Found::Delta(Sample { bits, time }));
+                if is_marked(deltas, point.clone(), DELTA) {
+                    let interval = start_ms(starts, point).map_or(0, |start| (time - start).max(0));
+                    each(Found::Delta(Delta { increase: f64::from_bits(bits), time, interval }));
                 } else {
                     each(Found::Absolute(Sample { bits, time }));
                 }
@@ -105,21 +113,9 @@ fn is_marked(column: Option<&Column>, mut rows: Range<usize>, mark: Mark) -> boo
     rows.any(|row| matches!(column.get(row), Some(ValueRef::String(text)) if text == mark.text.as_bytes()))
 }
 
-/// Replaces the deltas of a series by its running totals. `absolute` are its other samples, in order of time.
-///
-/// A total continues from the last absolute value. PromQL then sees exactly the delta as the next increase, also where a
-/// sender has changed its temporality, or an earlier version has stored deltas without their mark.
-pub(super) fn add_up(deltas: &mut [Sample], absolute: &[Sample]) {
-    deltas.sort_by_key(|sample| sample.time);
-    let (mut total, mut absolute) = (0.0, absolute.iter().peekable());
-    for delta in deltas {
-        while let Some(earlier) = absolute.next_if(|it| it.time <= delta.time) {
-            let value = f64::from_bits(earlier.bits);
-            if value.is_finite() {
-                total = value;
-            }
-        }
-        total += f64::from_bits(delta.bits);
-        delta.bits = f64::to_bits(total);
-    }
+fn start_ms(column: Option<&Column>, rows: Range<usize>) -> Option<i64> {
+    rows.rev().find_map(|row| match column?.get(row)? {
+        ValueRef::Integer(start) => Some(start.div_euclid(NS_PER_MS)),
+        _ => None,
+    })
 }

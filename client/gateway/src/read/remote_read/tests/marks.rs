@@ -18,7 +18,7 @@ fn only_the_sums_counts_and_buckets_of_marked_points_become_running_totals() {
          took count=2,sum=5,min=2,max=3,2.5=1,+Inf=2,{DELTA} 2000000"
     ));
     let expected = [
-        "orders shop=a: 3 7",
+        "orders shop=a: 0 3 7",
         "orders shop=b: 5 1",
         "orders_start_time_unix_nano shop=a: 7 8",
         "took_bucket le=+Inf: 3 5",
@@ -94,5 +94,85 @@ fn each_delta_counts_as_one_row() {
     for (max_rows, is_answered) in [(99, false), (100, true)] {
         let limits = Limits { max_rows, ..Limits::default() };
         assert_eq!(ask(&memory, &request, Reader::Current, limits).is_ok(), is_answered);
+    }
+}
+
+/// Deltas of `m`, each with its start, its time and its increase. Times are in seconds, and a start of 0 is left out.
+fn deltas(points: &[(i64, i64, u32)]) -> String {
+    let line = |&(start, time, increase): &(i64, i64, u32)| {
+        let start = if start == 0 {
+            String::new()
+        } else {
+            format!(",start_time_unix_nano={start}000000000i")
+        };
+        format!("m gauge={increase},{DELTA}{start} {time}000000000")
+    };
+    Vec::from_iter(points.iter().map(line)).join("\n")
+}
+
+/// The seconds and values of `m` that a function gets for a selector with this range.
+fn selected(text: &str, function: &str, range: i64, (start, end): (i64, i64)) -> Vec<(i64, f64)> {
+    let hints =
+        ReadHints { function: function.into(), range: range * 1_000, ..ReadHints::default() };
+    let asked = ReadQuery {
+        start: start * 1_000,
+        end: end * 1_000,
+        hints: Some(hints),
+        ..query(&[("__name__", "=", "m")])
+    };
+    let found = read_all(&lines(text), vec![asked], Reader::Current).remove(0).remove(0).1;
+    found.into_iter().map(|(ms, bits)| (ms / 1_000, f64::from_bits(bits))).collect()
+}
+
+fn seconds(samples: &[(i64, f64)]) -> Vec<i64> {
+    samples.iter().map(|sample| sample.0).collect()
+}
+
+#[test]
+fn rare_deltas_get_the_idle_exports_that_share_a_range_with_them() {
+    let text = deltas(&[(100, 110, 2), (130, 140, 1), (140, 150, 4), (300, 310, 3)]);
+    let plain =
+        [(100, 0.0), (110, 2.0), (130, 2.0), (140, 3.0), (150, 7.0), (300, 7.0), (310, 10.0)];
+    assert_eq!(selected(&text, "sum", 0, (0, 1_000)), plain);
+    let exports = [85..=170, 280..=325];
+    let total = |time| {
+        [110, 140, 150, 310]
+            .into_iter()
+            .zip([2.0, 1.0, 4.0, 3.0])
+            .filter(|it| it.0 <= time)
+            .map(|it| it.1)
+            .sum::<f64>()
+    };
+    let times = exports.into_iter().flatten().filter(|time| time % 10 == 0);
+    // The totals begin at twice their sum, so that Prometheus does not cut its extrapolation at zero.
+    let expected = Vec::from_iter(times.map(|time| (time, 20.0 + total(time))));
+    assert_eq!(selected(&text, "rate", 20, (85, 325)), expected);
+}
+
+#[test]
+fn idle_exports_keep_the_usual_interval_and_end_with_their_series() {
+    // The first export and the flush at the end are short.
+    let text = deltas(&[(99, 100, 1), (120, 130, 1), (130, 140, 1), (140, 150, 1), (170, 172, 1)]);
+    let ended = format!("{text}\nm {ENDED} 192000000000");
+    let expected = [79, 89, 99, 100, 110, 120, 130, 140, 150, 160, 170, 172, 182, 192];
+    assert_eq!(seconds(&selected(&ended, "rate", 25, (0, 1_000))), expected);
+    // Without start times, the least distance stands for the interval.
+    let text = deltas(&[(0, 100, 1), (0, 110, 1), (0, 150, 1)]);
+    assert_eq!(
+        seconds(&selected(&text, "rate", 20, (90, 160))),
+        Vec::from_iter((90..=160).step_by(10))
+    );
+}
+
+#[test]
+fn idle_exports_are_bounded_and_never_lie_in_the_future() {
+    let month = 30 * 86_400;
+    let found = selected(&deltas(&[(month, month + 1, 5)]), "increase", month, (0, 9 * month));
+    assert_eq!(found.len(), 102);
+    let now = crate::write::lines::now() / 1_000_000_000;
+    for (age, idle) in [(1_800, 0), (9_000, 2)] {
+        let (start, time) = (now - age - 3_600, now - age);
+        let found = selected(&deltas(&[(start, time, 5)]), "rate", 36_000, (start, now + month));
+        assert_eq!(found.len(), 2 + idle, "{age}");
     }
 }

@@ -1,0 +1,156 @@
+//! Turns the OTLP deltas of one series into the samples that a cumulative sender would have exported.
+//!
+//! A sender of deltas exports nothing for an idle interval. PromQL, however, needs a sample before an increase to see it, and
+//! extrapolates by the spacing of the samples. So the earlier total gets a sample at the start time of a delta, and for a range
+//! selector the idle exports around each delta get theirs too.
+//!
+//! Invariants: every delta is exactly one increase between two samples. An added sample only repeats a total, lies within the
+//! read and not in the future, and never passes a stored sample. A gap gets a bounded number of them, however long it is.
+
+use std::ops::RangeInclusive;
+
+use super::message::{ReadHints, Sample};
+
+/// The most idle exports that are restored within one range of the selector. Prometheus extrapolates by at most one spacing at
+/// each end, so further ones would change a rate by less than 4 %.
+const MOST_IN_RANGE: i64 = 50;
+/// The interval at which OpenTelemetry's SDKs export by default, in ms.
+const USUAL_INTERVAL: i64 = 60_000;
+/// The longest that an export is taken to be on its way, in ms.
+const DELIVERY: i64 = 10_000;
+
+/// What happened in the interval before a time. Times are in ms.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delta {
+    pub(super) increase: f64,
+    pub(super) time: i64,
+    /// The length of the interval, or 0 if the point has no start time.
+    pub(super) interval: i64,
+}
+
+impl Delta {
+    const fn start(&self) -> i64 {
+        self.time - self.interval
+    }
+}
+
+/// How the reader looks at totals. Times are in ms.
+#[derive(Clone, Debug)]
+pub(super) struct Totals {
+    times: RangeInclusive<i64>,
+    now: i64,
+    /// The range of the selector, or 0. Idle exports further than this from a delta share no range with it.
+    reach: i64,
+    /// Whether the reader extrapolates the totals as counters.
+    is_extrapolated: bool,
+}
+
+impl Totals {
+    pub(super) fn new(times: RangeInclusive<i64>, now: i64, hints: &ReadHints) -> Self {
+        let is_extrapolated = matches!(&hints.function[..], b"rate" | b"increase");
+        // No range is longer than all times that a point can have, so sums of times do not overflow.
+        Self { times, now, reach: hints.range.clamp(0, 1 << 45), is_extrapolated }
+    }
+
+    /// Sorts deltas by time, and gives an interval to those without a start time, such as downsampled ones. That is their least
+    /// distance, unless a range would then have too few samples.
+    pub(super) fn prepare(&self, deltas: &mut [Delta]) {
+        deltas.sort_by_key(|delta| delta.time);
+        let distances = deltas.windows(2).map(|pair| pair[1].time - pair[0].time);
+        let least = distances.filter(|it| (1..=self.reach / 2).contains(it)).min();
+        let guess = least.unwrap_or(USUAL_INTERVAL.min(self.reach / 2));
+        deltas.iter_mut().filter(|it| it.interval == 0).for_each(|it| it.interval = guess);
+    }
+
+    /// Calls `each` for the samples that [prepared](Self::prepare) deltas give. `stored` are the other samples of their series,
+    /// in order of time.
+    ///
+    /// A total continues from the last stored value. PromQL then sees exactly the delta as the next increase, also where a
+    /// sender has changed its temporality, or an earlier version has stored deltas without their mark.
+    pub(super) fn add_up(&self, deltas: &[Delta], stored: &[Sample], mut each: impl FnMut(Sample)) {
+        let mut emit = |time, total: f64| each(Sample { bits: total.to_bits(), time });
+        let (mut total, mut stored) = (self.first_total(deltas), stored.iter().peekable());
+        // The time of the latest sample that has a value, and the earliest time that a further sample may have.
+        let (mut latest, mut floor) = (i64::MIN, *self.times.start());
+        for (at, delta) in deltas.iter().enumerate() {
+            while let Some(earlier) = stored.next_if(|it| it.time <= delta.time) {
+                let value = f64::from_bits(earlier.bits);
+                if value.is_finite() {
+                    (total, latest) = (value, earlier.time);
+                }
+                floor = earlier.time;
+            }
+            let start = delta.start();
+            if delta.interval > 0 && start >= floor && start - delta.interval / 2 > latest {
+                let step = self.step(deltas, at);
+                let earliest = (start - self.reach).max(floor).max(latest + step / 2 + 1);
+                for count in (0..=((start - earliest) / step).max(0)).rev() {
+                    emit(start - count * step, total);
+                }
+            }
+            total += delta.increase;
+            latest = delta.time;
+            emit(latest, total);
+            let next = [deltas.get(at + 1).map(Delta::start), stored.peek().map(|it| it.time)];
+            for time in self.idle_after(deltas, at, next.into_iter().flatten().min()) {
+                latest = time;
+                emit(latest, total);
+            }
+        }
+    }
+
+    /// Prometheus cuts its extrapolation where a counter would fall below zero. It extrapolates by less than twice an increase.
+    fn first_total(&self, deltas: &[Delta]) -> f64 {
+        let sizes = deltas.iter().map(|delta| delta.increase.abs());
+        if self.is_extrapolated { 2.0 * sizes.sum::<f64>() } else { 0.0 }
+    }
+
+    /// The spacing of the idle exports around a delta. A sender's first export and a flush have shorter intervals than the
+    /// others, so this is the median of the neighbours.
+    fn step(&self, deltas: &[Delta], at: usize) -> i64 {
+        let near = &deltas[at.saturating_sub(2)..deltas.len().min(at + 3)];
+        let mut intervals = Vec::from_iter(near.iter().map(|delta| delta.interval));
+        intervals.sort_unstable();
+        intervals[intervals.len() / 2].max(self.reach / MOST_IN_RANGE).max(1)
+    }
+
+    /// The times of the idle exports between a delta and the `next` sample.
+    fn idle_after(
+        &self,
+        deltas: &[Delta],
+        at: usize,
+        next: Option<i64>,
+    ) -> impl Iterator<Item = i64> {
+        let Delta { time, interval, .. } = deltas[at];
+        let is_idle = self.reach > 0 && next.is_none_or(|next| next > time + interval);
+        let step = if is_idle { self.step(deltas, at) } else { i64::MAX };
+        let (count, step) = match next {
+            _ if !is_idle => (0, step),
+            // Intervals jitter, so the exports are spread evenly over a gap whose end is known.
+            Some(next) => {
+                let steps = ((next - time + step / 2) / step).max(1);
+                (steps - 1, (next - time) / steps)
+            }
+            // A busy sender must not look idle only because its next export has not arrived yet.
+            None if self.now < time + step + DELIVERY.min(step / 2) => (0, step),
+            None => ((self.now.min(*self.times.end()) - time) / step, step),
+        };
+        (1..=count.min(self.reach / step)).map(move |number| time + number * step)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_that_was_just_due_is_not_taken_for_idle() {
+        let deltas = [Delta { increase: 1.0, time: 60_000, interval: 60_000 }];
+        let hints = ReadHints { range: 300_000, ..ReadHints::default() };
+        for (now, last) in [(129_999, 60_000), (130_000, 120_000), (180_000, 180_000)] {
+            let mut times = Vec::new();
+            Totals::new(0..=i64::MAX, now, &hints).add_up(&deltas, &[], |it| times.push(it.time));
+            assert_eq!(times.last(), Some(&last), "{now}");
+        }
+    }
+}
