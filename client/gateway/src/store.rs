@@ -38,7 +38,7 @@ pub(crate) mod series_cache_memory;
 mod small_writes;
 pub(crate) mod spare_batches;
 
-pub(crate) use reasons::{FieldTypes, Rejected, quoted};
+pub(crate) use reasons::{Conflict, FieldTypes, Line, Rejected, quoted};
 
 /// The most memory of points that wait in one shared writer, in bytes.
 const WRITER_BYTES: usize = 16 << 20;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use quorate_client::{
-    Batch, Code, Point,
+    Code, Point,
     protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
 };
@@ -24,55 +24,94 @@ const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
 const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type";
 
+/// A line of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Line<'a> {
+    /// From 1.
+    pub(crate) number: usize,
+    pub(crate) text: &'a [u8],
+}
+
+/// Why the type of a field does not fit.
+pub(crate) enum Conflict {
+    /// The policy has the field with another type.
+    Stored(String),
+    /// An earlier line gives a new field another type. Only the sender may see the `answer`, which quotes the values.
+    Lines { answer: String, report: String },
+}
+
 /// The types that the fields of a policy would have after the points of a request that were taken so far.
 pub(crate) struct FieldTypes<'a> {
     schema: Schema<'a>,
-    /// By measurement and field.
-    new: HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>,
+    /// By measurement.
+    new: HashMap<Vec<u8>, NewFields<'a>>,
     count: usize,
 }
+
+/// The type of each new field, and the first line that has the field.
+type NewFields<'a> = HashMap<Vec<u8>, (FieldType, Line<'a>)>;
 
 impl<'a> FieldTypes<'a> {
     pub(crate) fn new(schema: Schema<'a>) -> Self {
         Self { schema, new: HashMap::new(), count: 0 }
     }
 
-    fn of(&self, measurement: &[u8], field: &[u8]) -> Option<FieldType> {
-        let known = self.schema.field(measurement, field).map(|it| it.kind);
-        known.or_else(|| self.new.get(measurement)?.get(field).copied())
-    }
-
-    /// Takes the new fields of a point, or else returns its conflict.
-    fn take(&mut self, point: &Point) -> Option<String> {
+    /// Takes the new fields of the point of a line, or else returns its conflict.
+    pub(crate) fn take(&mut self, point: &Point, line: Line<'a>) -> Option<Conflict> {
         let measurement = SeriesName::parse(point.key()).measurement;
-        if let Some(reason) = self.conflict(&measurement, point) {
-            return Some(reason);
+        let stored = stored_conflict(self.schema, &measurement, point).map(Conflict::Stored);
+        if let Some(conflict) = stored.or_else(|| self.disagreement(&measurement, point, line)) {
+            return Some(conflict);
         }
         for (field, value) in point.fields() {
-            if self.count < MOST_NEW && self.of(&measurement, field).is_none() {
+            let is_known = self.schema.field(&measurement, field).is_some()
+                || self.new.get(&measurement).is_some_and(|it| it.contains_key(&field[..]));
+            if self.count < MOST_NEW && !is_known {
                 let fields = self.new.entry(measurement.clone()).or_default();
-                fields.insert(field.to_vec(), value.field_type());
+                fields.insert(field.to_vec(), (value.field_type(), line));
                 self.count += 1;
             }
         }
         None
     }
 
-    /// The field of a point that has another type, as InfluxDB says it.
-    fn conflict(&self, measurement: &[u8], point: &Point) -> Option<String> {
-        point.fields().iter().find_map(|(field, value)| {
-            let (known, given) = (self.of(measurement, field)?, value.field_type());
-            (known != given).then(|| {
-                format!(
-                    "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
-                    String::from_utf8_lossy(field),
-                    String::from_utf8_lossy(measurement),
-                    given.name(),
-                    known.name()
-                )
-            })
+    fn disagreement(&self, measurement: &[u8], point: &Point, line: Line<'_>) -> Option<Conflict> {
+        let new = self.new.get(measurement)?;
+        let (field, given, (known, first)) = point.fields().iter().find_map(|(field, value)| {
+            let (given, earlier) = (value.field_type(), *new.get(&field[..])?);
+            (given != earlier.0).then_some((field, given, earlier))
+        })?;
+        let what = format!(
+            "the new field \"{}\" on measurement \"{}\"",
+            quoted(field),
+            quoted(measurement)
+        );
+        let (known, given) = (known.name(), given.name());
+        let [one, other] = [first, line]
+            .map(|it| format!("line {} '{}'", it.number, quoted(it.text.trim_ascii())));
+        Some(Conflict::Lines {
+            answer: format!(
+                "field type conflict: {what} is type {known} in {one}, but type {given} in {other}; send one type in both"
+            ),
+            report: format!("two lines of a request give {what} the types {known} and {given}"),
         })
     }
+}
+
+/// The field of a point that the policy has with another type, as InfluxDB says it.
+fn stored_conflict(schema: Schema<'_>, measurement: &[u8], point: &Point) -> Option<String> {
+    point.fields().iter().find_map(|(field, value)| {
+        let (known, given) = (schema.field(measurement, field)?.kind, value.field_type());
+        (known != given).then(|| {
+            format!(
+                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
+                String::from_utf8_lossy(field),
+                String::from_utf8_lossy(measurement),
+                given.name(),
+                known.name()
+            )
+        })
+    })
 }
 
 /// Points that the cluster will never take.
@@ -134,13 +173,6 @@ impl Rejected {
         let others = dropped.points.saturating_sub(1);
         self.points += others;
         self.tallies.add(Cause::Expired, others, String::new);
-    }
-
-    /// The points of a batch that have a field of another type than the policy or an earlier point gives it.
-    pub(crate) fn add_conflicts(&mut self, batch: &Batch, types: &mut FieldTypes<'_>) {
-        for reason in batch.points().filter_map(|point| types.take(&point)) {
-            self.refuse(Cause::TypeConflict, 1, || reason);
-        }
     }
 
     /// What was refused of another part of the request.
@@ -211,7 +243,7 @@ pub(super) fn of(code: Code, point: &Point, known: Option<Schema<'_>>) -> Option
     let series = || quoted(point.key());
     match code {
         Code::TypeConflict => {
-            FieldTypes::new(known?).conflict(&SeriesName::parse(point.key()).measurement, point)
+            stored_conflict(known?, &SeriesName::parse(point.key()).measurement, point)
         }
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
         Code::Deleted => Some(format!(

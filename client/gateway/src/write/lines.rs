@@ -28,7 +28,7 @@ use crate::{
     request::{Request, destination},
     shared::Shared,
     store::{
-        FieldTypes, Rejected, quoted,
+        Conflict, FieldTypes, Line, Rejected, quoted,
         spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
     },
 };
@@ -181,19 +181,51 @@ impl<'a> Lines<'a> {
             let name = quoted(text.get(..length).unwrap_or_default());
             format!("{} in a line that begins with '{name}'", reason(error.reason))
         });
-        if self.bad.len() >= MAX_QUOTED {
+        self.quote(|| format!("unable to parse '{}': {}", quoted(line), reason(error.reason)));
+    }
+
+    /// Adds a bad line to the answer, or only counts it if enough are quoted.
+    fn quote(&mut self, fault: impl FnOnce() -> String) {
+        if self.bad.len() < MAX_QUOTED {
+            self.bad.push(fault());
+        } else {
             self.more += 1;
-            return;
         }
-        let line = quoted(line);
-        self.bad.push(format!("unable to parse '{line}': {}", reason(error.reason)));
+    }
+
+    /// Parses the rest of the text, and notes its conflicts of types. Returns whether lines disagree with each other. Those
+    /// are named rightly only if each batch has one line.
+    fn note_conflicts(&mut self, schema: Schema<'_>) -> bool {
+        let (mut types, mut number, mut disagree) = (FieldTypes::new(schema), 1, false);
+        loop {
+            let before = self.rest;
+            let Ok(Some(batch)) = self.next_batch() else { return disagree };
+            let line = Line { number, text: &before[..before.len() - self.rest.len()] };
+            for conflict in batch.points().filter_map(|point| types.take(&point, line)) {
+                let rejected = &mut self.intake.rejected;
+                match conflict {
+                    Conflict::Stored(reason) => rejected.refuse(Cause::TypeConflict, 1, || reason),
+                    Conflict::Lines { answer, report } => {
+                        rejected.tallies.add(Cause::TypeConflict, 1, || report);
+                        self.quote(|| answer);
+                        // Like a line that does not parse, it counts as a bad line and not as a point.
+                        self.points -= 1;
+                        disagree = true;
+                    }
+                }
+            }
+            number += line.text.iter().filter(|byte| **byte == b'\n').count();
+        }
     }
 
     /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
     fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
-        let mut types = FieldTypes::new(schema.unwrap_or_default());
-        while let Ok(Some(batch)) = self.next_batch() {
-            self.intake.rejected.add_conflicts(&batch, &mut types);
+        let (text, mut settings, schema) = (self.rest, self.settings, schema.unwrap_or_default());
+        if self.note_conflicts(schema) {
+            // A batch does not know the lines of its points, so the text is read again, a line at a time.
+            settings.portion.bytes = 1;
+            self = Self::new(text, settings);
+            self.note_conflicts(schema);
         }
         let faults = self.faults();
         if faults.is_empty() {
