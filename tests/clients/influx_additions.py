@@ -99,7 +99,8 @@ def calendar_cases(influx: Server) -> Iterator[tuple[str, Answer]]:
         yield f"SELECT s FROM (SELECT sum(n) AS s FROM meter {rest} {zone}) GROUP BY host", want
         if len(whole) > 3:
             inner = want["a"][1:-1]
-            rates = [[at, (value - before) / ((at - since) / DAY)] for (since, before), (at, value) in pairwise(inner)]
+            middle = {start: (start + end) // 2 for start, end in whole}
+            rates = [[at, (value - before) / ((middle[at] - middle[since]) / DAY)] for (since, before), (at, value) in pairwise(inner)]
             cut = between(inner[1][0], want["a"][-1][0])
             yield f"SELECT derivative(sum(n), 1d) FROM meter {cut} AND host = 'a' GROUP BY time({text}) {zone}", {"": rates}
 

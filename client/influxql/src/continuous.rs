@@ -2,9 +2,10 @@
 //!
 //! The rule: an open window is computed as in InfluxDB. A finished result changes only if its query has written it, and its
 //! source is still complete. `rule` states it for one result. `lineage` knows the source of a result, `history` and `losses`
-//! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule.
+//! know what that source has lost, and `stored` reads what the target has. `pass` executes runs under the rule, and
+//! `stride` chooses those of a backfill.
 //!
-//! Invariant: this file and `rule`, `lineage` and `history` are pure.
+//! Invariant: this file and `rule`, `lineage`, `history` and `stride` are pure.
 
 mod history;
 mod lineage;
@@ -13,6 +14,7 @@ mod overwrite;
 mod pass;
 mod rule;
 mod stored;
+mod stride;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +34,7 @@ pub use self::{
     overwrite::Overwrite,
     pass::{Computer, Executor, Outcome, Times},
     rule::{Purpose, REASONS, left_alone},
+    stride::{Step, Stride},
 };
 use crate::{
     Need, Owner, Schedule,
@@ -45,6 +48,9 @@ use crate::{
 /// The versions of a query's results agree in so many low bits, which are a millisecond. A value that somebody else has
 /// written passes for one of them once in a million times.
 const MARK_BITS: u32 = 20;
+
+/// Why a query with `holt_winters` gets no late points. Each would need a new fit for every run that has read its window.
+const FORECASTS: &str = "it makes forecasts";
 
 /// The names of a database and a policy.
 pub type Place = (String, String);
@@ -87,7 +93,7 @@ impl Query {
         } else if calls(select, &["top", "bottom", "distinct"]) || samples(select) {
             Some("it chooses its own rows")
         } else {
-            None
+            schedule.forecasts().then_some(FORECASTS)
         };
         Ok(Self {
             schedule,
@@ -134,9 +140,12 @@ impl Query {
             && self.lineage.may_write_what(&other.lineage)
     }
 
-    /// Warns if the source keeps its points for less time than they have to wait for their run.
+    /// Warns if the source keeps its points for less time than they have to wait for their run, or if a column can get no results.
     #[must_use]
     pub fn warning(&self, map: &ClusterMap) -> Option<String> {
+        if let Some(why) = self.schedule.why_no_column() {
+            return Some(format!("a column gets no results, because {why}"));
+        }
         let needed = self.schedule.longest_wait();
         self.sources().find_map(|place| {
             let (_, policy) = find(map, place)?;

@@ -80,7 +80,7 @@ fn begin(source: Arc<dyn Source>, select: &Select, budget: Budget) -> Arc<Run> {
     let descending = select.order == Some(Order::Descending);
     let together = Together::new(budget.reading(source), budget.clone(), descending);
     let (source, has_read) = (Arc::new(together.clone()), AtomicBool::new(false));
-    Arc::new(Run { source, together, budget, descending, has_read })
+    Arc::new(Run { source, together, budget, descending, has_read, seeds: seed::Credit::default() })
 }
 
 /// The chunks of a statement, measurement by measurement.

@@ -20,7 +20,7 @@ pub(crate) use self::{
     holt_winters::{Fit, Forecast, Model, Observation},
     indicator::{Formula, Indicator, WarmUp},
     math::Math,
-    transform::{Transform, Transformer},
+    transform::{Place, Transform, Transformer},
 };
 use quorate_protocol::{point::Value, schema::FieldType};
 

@@ -38,7 +38,8 @@ use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{
-    calendar::Months, grouping::grid, kinds::Kinds, lookups::Lookups, resolve::Plan, time::is_time,
+    calendar::Months, call::least_windows, grouping::grid, kinds::Kinds, lookups::Lookups,
+    resolve::Plan, time::is_time,
 };
 use self::{
     condition::{Division, Part},

@@ -8,37 +8,20 @@
 //! Invariant: the runs that this module returns leave the same results as all scheduled runs would,
 //! in their order. The module is pure. Times are in ns since the Unix epoch.
 
+mod reach;
+
 use std::{ops::Range, time::Duration};
 
 use chrono_tz::Tz;
 
 use crate::{
     admin::ContinuousQuery,
-    ast::{Expr, Fill, Input, Operator, Page, Select, Statement},
+    ast::{Expr, Fill, Input, Operator, Order, Page, Select, Statement},
     error::Error,
-    operator::Math,
     plan::{self, Months},
     syntax::duration::short,
 };
 
-/// The functions whose result in a window depends only on the points of that window.
-const WINDOW_LOCAL_FUNCTIONS: [&str; 15] = [
-    "count",
-    "sum",
-    "mean",
-    "median",
-    "mode",
-    "spread",
-    "stddev",
-    "min",
-    "max",
-    "first",
-    "last",
-    "percentile",
-    "top",
-    "bottom",
-    "distinct",
-];
 /// Joined runs cover at most this time and this many windows, so that they take little more memory than one run does.
 const MAX_JOINED_RUN: (i64, i64) = (3_600_000_000_000, 1_000);
 /// A late point may wait this long for a scheduled run that covers its window.
@@ -62,6 +45,10 @@ pub struct Schedule {
     reach: i64,
     /// How long before that `fill(previous, 30d)` may read, for the gaps at the beginning of a run.
     fill_reach: i64,
+    /// How long after its range a run may write forecasts.
+    ahead: i64,
+    /// Whether a shorter look-back of `fill(previous, 30d)` gives each result either unchanged or not at all.
+    can_shorten: bool,
     /// Whether each window has the same result in any run, so that runs may be joined and divided.
     is_separable: bool,
     /// Whether a result may rest on the points of other windows of its run.
@@ -104,16 +91,18 @@ impl Schedule {
                 "FOR duration must be >= GROUP BY time duration: must be a minimum of {least}, got {span}"
             )));
         }
-        let (windows, longest) = lookback(&select)?;
-        let follows_now = follows_now(&select);
+        let (reach, ahead) = (reach::behind(&select)?, reach::ahead(&select)?);
+        let (follows_now, fill_reach) = (reach::follows_now(&select), reach::fill_reach(&select));
         let has_subquery = select.from.iter().any(|input| matches!(input, Input::Subquery(_)));
-        let reads_neighbours = has_subquery || matches!(select.fill, Fill::Previous | Fill::Linear);
-        let is_separable = windows == 0
-            && !follows_now
-            && matches!(select.fill, Fill::Null | Fill::None)
-            && (select.rows, select.series) == (Page::default(), Page::default())
-            && !has_subquery;
-        let (conditions, reach) = (plan::without_times(&select)?, windows.saturating_mul(longest));
+        let reads_neighbours =
+            has_subquery || ahead > 0 || matches!(select.fill, Fill::Previous | Fill::Linear);
+        let is_plain = !follows_now
+            && !has_subquery
+            && (select.rows, select.series) == (Page::default(), Page::default());
+        let is_separable =
+            is_plain && (reach, ahead) == (0, 0) && matches!(select.fill, Fill::Null | Fill::None);
+        let can_shorten = is_plain && fill_reach > 0 && reach::has_bounded_calls(&select);
+        let conditions = plan::without_times(&select)?;
         select.condition = None;
         Ok(Self {
             window,
@@ -125,7 +114,9 @@ impl Schedule {
             every,
             span,
             reach,
-            fill_reach: fill_reach(&select),
+            fill_reach,
+            ahead,
+            can_shorten,
             is_separable,
             reads_neighbours,
             follows_now,
@@ -227,8 +218,53 @@ impl Schedule {
         self.follows_now
     }
 
-    /// Whether a run may cover a window that an earlier one has written.
+    pub(crate) const fn is_separable(&self) -> bool {
+        self.is_separable
+    }
+
+    pub(crate) const fn forecasts(&self) -> bool {
+        self.ahead > 0
+    }
+
+    /// Whether it has `fill(previous, 30d)`, also in a subquery.
+    pub(crate) const fn looks_back(&self) -> bool {
+        self.fill_reach > 0
+    }
+
+    pub(crate) const fn can_shorten(&self) -> bool {
+        self.can_shorten
+    }
+
+    /// Why no run can give any result, and what to do.
+    pub(crate) fn why_no_results(&self) -> Option<String> {
+        if reach::forecasts_in_vain(&self.select) {
+            return Some("holt_winters gives no rows with ORDER BY time DESC; remove that".into());
+        }
+        self.why_too_short(i64::min).and_then(|_| self.why_no_column())
+    }
+
+    /// Why no run can give a result in one of the columns, and what to do.
+    pub(crate) fn why_no_column(&self) -> Option<String> {
+        self.why_too_short(i64::max)
+    }
+
+    fn why_too_short(&self, pick: fn(i64, i64) -> i64) -> Option<String> {
+        let length = self.longest();
+        let lacking = reach::too_short(&self.select, (length, self.offset), pick).ok()?;
+        let needed = (lacking / length).saturating_add(1).saturating_mul(length);
+        (self.neighbour_reach().saturating_add(length) <= lacking).then(|| {
+            format!(
+                "a function needs more windows than one run computes; write RESAMPLE FOR {} or longer before BEGIN",
+                short(Duration::from_nanos(needed.unsigned_abs()))
+            )
+        })
+    }
+
+    /// Whether a run may write a window that an earlier one has written.
     pub(crate) const fn overlaps_earlier_runs(&self) -> bool {
+        if self.forecasts() {
+            return true;
+        }
         if self.months.is_some() {
             return self.is_resampled;
         }
@@ -240,12 +276,45 @@ impl Schedule {
         Duration::from_nanos(self.every.max(self.longest()).unsigned_abs())
     }
 
-    /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them.
+    /// The times whose points go into these windows. With `neighbours`, also those that only fill the gaps in them, and
+    /// those from which they are forecast.
     pub(crate) fn read_by(&self, windows: Range<i64>, neighbours: bool) -> Range<i64> {
         let around = if neighbours && self.reads_neighbours { self.neighbour_reach() } else { 0 };
-        let reach = self.reach.saturating_add(if neighbours { self.fill_reach } else { 0 });
+        let far = if neighbours { self.fill_reach.saturating_add(self.ahead) } else { 0 };
+        let reach = self.reach.saturating_add(far);
         let start = windows.start.saturating_sub(around).saturating_sub(reach);
         start..windows.end.saturating_add(around)
+    }
+
+    /// How long before and after its times a run may read.
+    pub(crate) fn margins(&self) -> (i64, i64) {
+        // Only such windows all have the length with which the reach was computed, and begin where the run does.
+        let is_exact = self.zone.is_none()
+            && self.select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
+        let reach = self.reach.saturating_mul(if is_exact { 1 } else { 2 });
+        let after = if self.select.order == Some(Order::Descending) { reach } else { 0 };
+        (reach.saturating_add(self.fill_reach), after)
+    }
+
+    /// The times of a run, and those of its forecasts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn written_by(&self, run: &Run) -> Range<i64> {
+        let ahead = if run.times.is_empty() { 0 } else { self.ahead };
+        run.times.start..run.times.end.saturating_add(ahead)
+    }
+
+    /// The end of the windows whose runs look back to a point, if one run may stand for them. That needs the point to be
+    /// the oldest that the first of them reads, so that none leaves the look-back meanwhile.
+    pub(crate) fn carried_until(&self, oldest: i64) -> Option<i64> {
+        (self.can_shorten && self.reach == 0 && !self.is_resampled)
+            .then(|| self.window(oldest.saturating_add(self.fill_reach)).end)
+    }
+
+    /// One run for all of these windows that the runs up to `until` have reached.
+    pub(crate) fn joined(&self, windows: Range<i64>, until: i64) -> Option<Run> {
+        let times = windows.start..windows.end.min(self.times(self.last_due(until)).end);
+        (!times.is_empty()).then_some(Run { due: until, times })
     }
 
     /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
@@ -296,7 +365,8 @@ impl Schedule {
 
     /// The runs up to `until` that write into these windows, in their order. Their results outside must be left out.
     pub fn runs_into(&self, windows: Range<i64>, until: i64) -> impl Iterator<Item = Run> {
-        let (mut due, mut from) = (self.last_due(windows.start), windows.start);
+        let mut due = self.last_due(windows.start.saturating_sub(self.ahead));
+        let mut from = windows.start;
         let end = windows.end.min(self.times(self.last_due(until)).end);
         std::iter::from_fn(move || {
             if self.is_separable {
@@ -311,7 +381,7 @@ impl Schedule {
             while due <= until && self.times(due).start < windows.end {
                 let run = self.run(due, until);
                 due = self.next_due(run.due);
-                if run.times.end > windows.start && !run.times.is_empty() {
+                if self.written_by(&run).end > windows.start && !run.times.is_empty() {
                     return Some(run);
                 }
             }
@@ -323,7 +393,7 @@ impl Schedule {
     #[must_use]
     pub fn affected(&self, times: Range<i64>) -> Range<i64> {
         let around = if self.is_separable { 0 } else { self.neighbour_reach() };
-        let reach = self.reach.saturating_add(self.fill_reach);
+        let reach = self.reach.saturating_add(self.fill_reach).saturating_add(self.ahead);
         let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(reach);
         self.window(times.start.saturating_sub(around)).start..self.window(last).end
     }
@@ -331,224 +401,49 @@ impl Schedule {
     /// The statement of a run. Its times take the place of any condition on time.
     #[must_use]
     pub fn statement(&self, times: &Range<i64>) -> Statement {
+        Statement::Select(Box::new(self.select_in(times)))
+    }
+
+    /// The statement for those windows of a run that can do without the points before `floor`, with a look-back that ends there.
+    /// `floor` is the start of a window. Returns `None` if there are no such windows, or if the run reads nothing before it.
+    pub(crate) fn statement_from(&self, times: &Range<i64>, floor: i64) -> Option<Statement> {
+        let first = self.window(floor.saturating_add(self.reach).saturating_sub(1)).end;
+        let times = times.start.max(first)..times.end;
+        // The windows that a transformation reads before the range are a part of the look-back.
+        let lookback = times.start.saturating_sub(floor);
+        if times.is_empty() || lookback > self.fill_reach {
+            return None;
+        }
+        let fill_lookback = (lookback > 0).then(|| Duration::from_nanos(lookback.unsigned_abs()));
+        Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_in(&times) })))
+    }
+
+    /// A statement that reads all points that any run within these times reads.
+    pub(crate) fn widest_statement(&self, times: &Range<i64>) -> Result<Statement, Error> {
+        let mut widest = self.select_in(times);
+        let mut open = vec![&mut widest];
+        while let Some(select) = open.pop() {
+            select.series = Page::default();
+            for input in &mut select.from {
+                if let Input::Subquery(inner) = input {
+                    // A condition on time may follow `now()`, which differs from run to run.
+                    let parts = plan::without_times(inner)?;
+                    inner.condition = (!parts.is_empty()).then_some(Expr::And(parts));
+                    open.push(inner);
+                }
+            }
+        }
+        Ok(Statement::Select(Box::new(widest)))
+    }
+
+    fn select_in(&self, times: &Range<i64>) -> Select {
         let time = || Expr::Name { name: "time".to_owned(), cast: None };
         let bounds = [(Operator::AtLeast, times.start), (Operator::Less, times.end)];
         let bounds = bounds.map(|(op, at)| Expr::binary(op, time(), Expr::Integer(at)));
         let condition = Some(Expr::And(self.conditions.iter().cloned().chain(bounds).collect()));
-        Statement::Select(Box::new(Select { condition, ..self.select.clone() }))
+        Select { condition, ..self.select.clone() }
     }
-}
-
-/// Whether a statement or one of its subqueries has `now()` as the offset of its windows.
-fn follows_now(select: &Select) -> bool {
-    let is_now = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "now");
-    select.group_by.iter().any(|dimension| dimension.find(&is_now).is_some())
-        || select.from.iter().any(|input| matches!(input, Input::Subquery(it) if follows_now(it)))
-}
-
-/// How long before its range a statement and its subqueries may look for a value to fill with.
-fn fill_reach(select: &Select) -> i64 {
-    let inner = select.from.iter().map(|input| match input {
-        Input::Subquery(inner) => fill_reach(inner),
-        Input::Measurement(_) => 0,
-    });
-    select.fill_reach().unwrap_or(0).saturating_add(inner.max().unwrap_or(0))
-}
-
-/// How many earlier windows the calls of a statement and its subqueries may read, and the longest of those windows.
-fn lookback(select: &Select) -> Result<(i64, i64), Error> {
-    fn windows(expr: &Expr) -> i64 {
-        let own = match expr {
-            Expr::Call { name, arguments }
-                if !WINDOW_LOCAL_FUNCTIONS.contains(&name.as_str())
-                    && Math::named(name).is_none() =>
-            {
-                match arguments.last() {
-                    Some(Expr::Integer(count)) => (*count).max(1),
-                    _ => 1,
-                }
-            }
-            _ => 0,
-        };
-        expr.children().map(windows).fold(own, i64::saturating_add)
-    }
-    let count = select.fields.iter().map(|field| windows(&field.expr)).max().unwrap_or(0);
-    let mut all = (count, plan::windows_of(select)?.map_or(0, |(length, _)| length));
-    for input in &select.from {
-        if let Input::Subquery(inner) = input {
-            let (count, length) = lookback(inner)?;
-            all = (all.0.saturating_add(count), all.1.max(length));
-        }
-    }
-    Ok(all)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::{Bound, Command, admin::Admin, parse_commands};
-
-    const SECOND: i64 = 1_000_000_000;
-    const HOUR: i64 = 3_600 * SECOND;
-
-    fn schedule(resample: &str, rest: &str) -> Result<Schedule, Error> {
-        let text = format!(
-            "CREATE CONTINUOUS QUERY c ON d {resample} BEGIN SELECT mean(v) INTO n FROM m {rest} END"
-        );
-        let Command::Admin(Admin::CreateQuery(query)) =
-            parse_commands(&text, &Bound::default()).unwrap().remove(0)
-        else {
-            panic!("{text}")
-        };
-        Schedule::of(&query)
-    }
-
-    #[test]
-    fn runs_cover_what_they_cover_in_influxdb() {
-        let minutes = |resample, rest, due: i64| {
-            let times = schedule(resample, rest).unwrap().times(due * 60 * SECOND);
-            times.start / (60 * SECOND)..times.end / (60 * SECOND)
-        };
-        assert_eq!(minutes("", "GROUP BY time(1h)", 480), 420..480);
-        assert_eq!(minutes("", "GROUP BY time(1h, 15m)", 495), 435..495);
-        assert_eq!(minutes("RESAMPLE EVERY 30m", "GROUP BY time(1h)", 510), 480..540);
-        assert_eq!(minutes("RESAMPLE EVERY 30m", "GROUP BY time(1h)", 540), 480..540);
-        assert_eq!(minutes("RESAMPLE FOR 1h", "GROUP BY time(30m)", 480), 420..480);
-        assert_eq!(minutes("RESAMPLE EVERY 1h FOR 90m", "GROUP BY time(30m)", 540), 450..540);
-        assert!(
-            minutes("", "GROUP BY time(1h)", 490).is_empty(),
-            "a new query waits for the end of its window"
-        );
-    }
-
-    #[test]
-    fn a_day_with_a_change_of_the_clock_is_one_run() {
-        let schedule = schedule("", "GROUP BY time(1d) tz('Europe/Berlin')").unwrap();
-        // Noon of 31 March 2024, and of 27 October 2024.
-        for (noon, hours) in [(1_711_879_200, 23), (1_730_026_800, 25)] {
-            let due = schedule.next_due(noon * SECOND);
-            assert_eq!(schedule.times(due), due - hours * HOUR..due);
-        }
-    }
-
-    #[test]
-    fn a_daily_run_covers_all_hours_of_a_long_day() {
-        let schedule =
-            schedule("RESAMPLE EVERY 1d", "GROUP BY time(1h) tz('Europe/Berlin')").unwrap();
-        let due = schedule.next_due(1_730_026_800 * SECOND);
-        assert_eq!(schedule.times(due), due - 25 * HOUR..due);
-    }
-
-    #[test]
-    fn runs_cover_whole_months() {
-        let at = |text: &str| {
-            let time = chrono::DateTime::parse_from_rfc3339(&format!("2024-{text}:00:00+09:00"));
-            time.unwrap().timestamp_nanos_opt().unwrap()
-        };
-        for (resample, windows, now, due, start, end) in [
-            ("", "1mo", "02-10T00", "03-01T00", "02-01T00", "03-01T00"),
-            ("", "1mo", "03-01T00", "04-01T00", "03-01T00", "04-01T00"),
-            ("", "3mo, 14d", "04-14T00", "04-15T00", "01-15T00", "04-15T00"),
-            ("RESAMPLE FOR 62d", "1mo", "08-31T00", "09-01T00", "07-01T00", "09-01T00"),
-            ("RESAMPLE EVERY 1h", "1mo", "03-31T22", "03-31T23", "03-01T00", "04-01T00"),
-            ("RESAMPLE EVERY 1h", "1mo", "03-31T23", "04-01T00", "03-01T00", "04-01T00"),
-            ("RESAMPLE EVERY 1h", "1mo", "04-01T00", "04-01T01", "04-01T00", "05-01T00"),
-            ("RESAMPLE EVERY 1w", "1mo", "04-01T00", "04-04T00", "03-01T00", "05-01T00"),
-        ] {
-            let rest = format!("GROUP BY time({windows}) tz('Asia/Tokyo')");
-            let (schedule, due) = (schedule(resample, &rest).unwrap(), at(due));
-            assert_eq!(schedule.next_due(at(now)), due, "{resample} {now}");
-            assert_eq!(schedule.run(due, due).times, at(start)..at(end), "{resample} {now}");
-        }
-        for fill in ["none", "previous"] {
-            let rest = format!("GROUP BY time(1mo) fill({fill}) tz('Asia/Tokyo')");
-            let schedule = schedule("", &rest).unwrap();
-            let months = [at("01-01T00"), at("02-01T00"), at("03-01T00"), at("04-01T00")];
-            assert_eq!(schedule.affected(months[2] - 1..months[2]), months[1]..months[2]);
-            let runs = schedule.runs_into(months[0]..i64::MAX, at("04-20T00"));
-            let expected = months.windows(2).map(|two| two[0]..two[1]);
-            assert_eq!(Vec::from_iter(runs.map(|run| run.times)), Vec::from_iter(expected));
-        }
-    }
-
-    #[test]
-    fn a_late_point_affects_the_windows_that_look_back_to_it() {
-        let schedule = schedule("", "GROUP BY time(1h) fill(previous, 3h)").unwrap();
-        assert_eq!(schedule.affected(HOUR..HOUR + 1), HOUR..5 * HOUR);
-        assert_eq!(schedule.read_by(4 * HOUR..5 * HOUR, true), HOUR..5 * HOUR);
-    }
-
-    #[test]
-    fn the_missed_runs_of_one_long_window_are_one_run() {
-        let schedule = schedule("RESAMPLE EVERY 10s", "GROUP BY time(1d)").unwrap();
-        let expected = Run { due: 9 * HOUR, times: 0..24 * HOUR };
-        assert_eq!(schedule.run(10 * SECOND, 9 * HOUR + SECOND), expected);
-    }
-
-    #[test]
-    fn a_query_that_could_not_run_is_refused() {
-        let why = |resample, rest| schedule(resample, rest).unwrap_err().to_string();
-        assert!(why("", "").contains("GROUP BY time"));
-        assert!(why("RESAMPLE FOR 30m", "GROUP BY time(1h)").ends_with("minimum of 1h, got 30m"));
-        assert!(
-            why("RESAMPLE EVERY 2h FOR 1h", "GROUP BY time(1h)").ends_with("minimum of 2h, got 1h")
-        );
-    }
-
-    #[test]
-    fn the_times_of_a_run_replace_those_of_the_condition() {
-        let schedule =
-            schedule("", "WHERE time < now() - 1w AND host = 'a' GROUP BY time(1h)").unwrap();
-        let expected = "SELECT mean(v) INTO n FROM m WHERE host = 'a' AND time >= 1 AND time < 2 GROUP BY time(1h)";
-        assert_eq!(schedule.statement(&(1..2)).to_string(), expected);
-    }
-
-    /// For each window, what the last run that wrote it has read, as far as that can change its result.
-    fn traces(schedule: &Schedule, runs: impl Iterator<Item = Run>) -> BTreeMap<i64, Range<i64>> {
-        let mut traces = BTreeMap::new();
-        for Run { times, .. } in runs {
-            for start in times.clone().step_by(schedule.window as usize) {
-                traces.insert(
-                    start,
-                    if schedule.is_separable { schedule.window(start) } else { times.clone() },
-                );
-            }
-        }
-        traces
-    }
-
-    proptest! {
-        #[test]
-        fn runs_that_are_made_up_or_repeated_leave_what_the_scheduled_ones_leave(
-            (window, every, more, offset) in (1..8_i64, 1..8_i64, 0..9_i64, 0..3_i64),
-            fill in prop::sample::select(vec!["none", "linear"]),
-            (first, length, late) in (100..120_i64, 0..60_i64, 100..180_i64),
-        ) {
-            let resample = format!("RESAMPLE EVERY {every}s FOR {}s", window.max(every) + more);
-            let schedule = schedule(&resample, &format!("GROUP BY time({window}s, {offset}s) fill({fill})")).unwrap();
-            let (first, until) = (schedule.next_due(first * SECOND), (first + length) * SECOND);
-            let dues = |first| (first..=until).step_by((every * SECOND) as usize);
-            let on_time = |first| dues(first).map(|due| Run { due, times: schedule.times(due) });
-            let next = |run: &Run| Some(schedule.next_due(run.due)).filter(|due| *due <= until).map(|due| schedule.run(due, until));
-            let made_up = std::iter::successors((first <= until).then(|| schedule.run(first, until)), next);
-            prop_assert_eq!(traces(&schedule, made_up), traces(&schedule, on_time(first)));
-
-            let runs = Vec::from_iter(on_time(first));
-            prop_assert!(runs.windows(2).all(|two| two[1].times.start <= two[0].times.end), "a gap");
-
-            let windows = schedule.affected(late * SECOND..late * SECOND + 1);
-            let mut expected = traces(&schedule, on_time(schedule.last_due(0)));
-            for (start, read) in &expected {
-                prop_assert!(!read.contains(&(late * SECOND)) || windows.contains(start));
-            }
-            expected.retain(|start, _| windows.contains(start));
-            let mut repeated = traces(&schedule, schedule.runs_into(windows.clone(), until));
-            repeated.retain(|start, _| windows.contains(start));
-            prop_assert_eq!(repeated, expected);
-        }
-    }
-}
+mod tests;

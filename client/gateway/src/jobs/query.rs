@@ -11,7 +11,7 @@ use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
 use quorate_client::Client;
 use quorate_influxql::{
     Error, Limits, Schedule,
-    continuous::{Outcome, Purpose},
+    continuous::{Outcome, Purpose, Stride},
 };
 use quorate_protocol::definition::{Backfill, Tally};
 use tokio::{
@@ -57,8 +57,13 @@ impl Slots {
     }
 
     async fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        let (_running, slot) = (self.running.acquire().await, self.beginning.acquire().await);
         metrics::counter!("quorate_gateway_continuous_runs_total").increment(1);
+        self.read(work).await
+    }
+
+    /// Does some work in the place of a run, without counting it as one.
+    async fn read<T>(&self, work: impl Future<Output = T>) -> T {
+        let (_running, slot) = (self.running.acquire().await, self.beginning.acquire().await);
         within(slot, work).await
     }
 
@@ -109,6 +114,7 @@ pub(super) async fn run(
         missed_until: job.missed_until,
         retry,
         retry_length: i64::MAX,
+        stride: (0, Stride::default()),
     };
     loop {
         task.correct_progress();
@@ -134,6 +140,8 @@ struct Task<'a> {
     retry: (Instant, (String, i64)),
     /// The most time that the next retry covers, in ns.
     retry_length: i64,
+    /// The id of the latest backfill, and what that has learnt about the source.
+    stride: (u64, Stride),
 }
 
 impl<'a> Task<'a> {
@@ -188,7 +196,7 @@ impl<'a> Task<'a> {
         } else {
             Purpose::Punctual(schedule.open_before(due))
         };
-        let kept = job.from.max(run.times.start)..run.times.end;
+        let kept = job.from.max(run.times.start)..schedule.written_by(&run).end;
         let outcome = self.slots.run(job.executor.run(purpose, run.clone(), kept.clone())).await;
         if !self.settle(&kept, None, &outcome).await {
             self.resumed_until = self.resumed_until.max(run.due);
@@ -288,7 +296,7 @@ impl<'a> Task<'a> {
         if !lock(&self.job.backlog).failed.is_empty() {
             wake = wake.min(self.retry.0);
         }
-        let (backfill, slots) = (self.backfill_step(), self.slots);
+        let (backfill, slots) = (self.open_backfill(), self.slots);
         let slot = tokio::select! {
             () = sleep_until(wake) => return,
             () = self.job.wake.notified() => return,
@@ -297,42 +305,51 @@ impl<'a> Task<'a> {
         // A long backfill must not keep late points waiting.
         let step = async {
             self.count_late(false).await;
-            if let Some(step) = backfill {
-                self.backfill(step).await;
+            if let Some(open) = backfill {
+                self.backfill(open).await;
             }
         };
         within(slot, step).await;
     }
 
-    /// The next windows of the backfill, with its id and what it has done.
-    fn backfill_step(&self) -> Option<(u64, Range<i64>, Tally)> {
+    /// The times that the backfill has left, with its id and what it has done.
+    fn open_backfill(&self) -> Option<(u64, Range<i64>, Tally)> {
         let backlog = lock(&self.job.backlog);
         let Backfill { id, from, to } = backlog.backfill?;
         let (_, done, tally) =
             backlog.backfilled.filter(|it| it.0 == id).unwrap_or((id, from, Tally::default()));
-        (done < to).then(|| (id, self.schedule().step_from(done..to), tally))
+        (done < to).then_some((id, done..to, tally))
     }
 
-    async fn backfill(&mut self, (id, windows, mut tally): (u64, Range<i64>, Tally)) {
+    /// Computes one step of the backfill.
+    async fn backfill(&mut self, (id, times, mut tally): (u64, Range<i64>, Tally)) {
+        if self.stride.0 != id {
+            self.stride = (id, Stride::default());
+        }
+        let (job, slots, due) = (self.job, self.slots, self.due());
+        let step = slots.read(job.executor.next_step(&mut self.stride.1, (times, due))).await;
+        let windows = step.windows.clone();
         // The user may just have removed the cause of a failure, and must not be told of it again.
         let failed = lock(&self.job.backlog).failed.clone();
         for (name, (all, _)) in &failed {
             for windows in all.within(windows.clone()) {
-                let outcome = self.repeat(Purpose::Retry, &windows, Some(name)).await;
+                let part = step.within(self.schedule(), windows.clone());
+                let only = Some(name.as_str()).filter(|name| !name.is_empty());
+                let outcome = slots.run(job.executor.compute(Purpose::Retry, part, only)).await;
                 self.job.settle(&windows, Some(name), &outcome);
                 if let Ok(Outcome { tally: Tally { added, replaced, .. }, .. }) = outcome {
                     tally += Tally { added, replaced, ..Tally::default() };
                 }
             }
         }
-        let outcome = self.repeat(Purpose::Again, &windows, None).await;
+        let outcome = slots.run(job.executor.compute(Purpose::Again, step, None)).await;
         if !self.settle(&windows, None, &outcome).await {
             return;
         }
         tally += outcome.map(|it| it.tally).unwrap_or_default();
         // Nothing is left to do where the source has no shard group, or after the runs that have ended.
         let end = self.job.executor.query.first_window(&self.client.map(), windows.end);
-        let end = if end >= self.due() { i64::MAX } else { end };
+        let end = if end >= due { i64::MAX } else { end };
         lock(&self.job.backlog).backfilled = Some((id, end, tally));
     }
 

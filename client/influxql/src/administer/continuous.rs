@@ -148,6 +148,9 @@ impl Engine {
         }
         let mut answer = self.run(&trial, &Context { now, ..Context::default() });
         while answer.try_next().await?.is_some() {}
+        if let Some(why) = schedule.why_no_results() {
+            return Err(Error::statement(format!("the query would never write, because {why}")));
+        }
 
         let due = from.map_or(now, |from| schedule.next_due(from).min(now));
         let continues = from.is_some();

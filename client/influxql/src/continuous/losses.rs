@@ -1,19 +1,32 @@
 //! Applies the deletions and the history of a query to its results: which have an incomplete source, and which were deleted.
 //!
-//! Invariant: a deletion concerns only the windows that had ended when it was made.
+//! Invariants: a deletion concerns only the windows that had ended when it was made. Points that expire within the look-back of
+//! `fill(previous, 30d)` concern only the results that were written before.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use quorate_protocol::{
     definition::History,
     deletion::{Deletion, Deletions, Reach},
+    hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, PolicyId, Version},
     map::ClusterMap,
     point::key::SeriesName,
     select::Matcher,
 };
 
-use super::{Origin, Place, Purpose, Query, find, history::GRACE, is_ahead, moment, signed};
+use super::{
+    MARK_BITS, Origin, Place, Purpose, Query, find, history::GRACE, is_ahead, moment, signed,
+};
+
+/// How long a map lists a deleted shard group by default, in ns.
+const LISTED: i64 = 86_400_000_000_000;
+/// The most losses at which a run cuts its look-back. Each costs a statement.
+const FLOORS: usize = 16;
 
 /// The deletions of the databases that a query reads and writes, by the name of the database.
 pub(super) type Recorded = BTreeMap<String, Arc<Deletions>>;
@@ -29,6 +42,33 @@ pub(super) struct Losses<'a> {
     of_target: Option<(PolicyId, &'a Deletions)>,
     /// Whether dropping a result's field or measurement has mended the failure that kept it from being written.
     ignores_drops: bool,
+    /// The time before which the run has read nothing, if its look-back was cut.
+    floor: Option<i64>,
+    expiry: Option<Expiry>,
+}
+
+/// What the source of a query with a look-back has lost by its retention.
+#[derive(Clone, Copy)]
+struct Expiry {
+    /// The points before this time are older than the source keeps them.
+    edge: i64,
+    /// The source has lost no shard group since a result with this version was written.
+    quiet_from: Version,
+}
+
+impl Expiry {
+    fn of(query: &Query, map: &ClusterMap, Present { now, defined, .. }: Present) -> Option<Self> {
+        let policies = Vec::from_iter(query.sources().filter_map(|it| Some(find(map, it)?.1)));
+        let kept = policies.iter().map(|it| it.duration).filter(|it| *it > 0).min()?;
+        let stones = policies.iter().flat_map(|it| &it.deleted).map(|it| signed(it.at_ns));
+        // A version may be ahead of the clocks, and a restored policy does not list what it lost in its earlier life.
+        let lost = stones.fold(now.saturating_sub(LISTED), i64::max);
+        let quiet = lost
+            .saturating_add_unsigned(MAX_CLOCK_SKEW_NS)
+            .max(defined.saturating_sub(1 << MARK_BITS));
+        let quiet_from = Version(quiet.max(0).unsigned_abs());
+        Some(Self { edge: now.saturating_sub_unsigned(kept), quiet_from })
+    }
 }
 
 /// The losses of one series of results.
@@ -44,6 +84,8 @@ pub(super) struct Present {
     pub(super) now: i64,
     /// The time from which the query has gone on in this turn.
     pub(super) resumed: i64,
+    /// When the query was created or restored.
+    pub(super) defined: i64,
 }
 
 impl Present {
@@ -89,7 +131,39 @@ impl<'a> Losses<'a> {
             }
         }
         let of_target = of_place(&query.target);
-        Some(Self { query, history, purpose, present, times, of_source, of_target, ignores_drops })
+        let expiry = query.schedule.looks_back().then(|| Expiry::of(query, map, present)).flatten();
+        Some(Self {
+            query,
+            history,
+            purpose,
+            present,
+            times,
+            of_source,
+            of_target,
+            ignores_drops,
+            floor: None,
+            expiry,
+        })
+    }
+
+    /// The losses of a run that reads nothing before this time.
+    pub(super) fn above(self, floor: Option<i64>) -> Self {
+        Self { floor, ..self }
+    }
+
+    /// The start of the first window after each loss that these windows look back to, the latest first. A result that a
+    /// run still gives with its look-back cut there does not depend on that loss.
+    pub(super) fn floors(&self) -> Vec<i64> {
+        let schedule = &self.query.schedule;
+        let lost = self.history.incomplete.within(schedule.read_by(self.times.clone(), true));
+        // Further points may expire while the run is under way.
+        let lost = lost.flat_map(|it| [it.end, it.end.saturating_add(GRACE)]);
+        let lost = lost.filter(|_| !self.purpose.is_scheduled());
+        let ends = lost.chain(self.of_source.iter().map(|(_, it, _)| it.predicate().to));
+        let ends = ends.filter(|end| *end < self.times.end);
+        let floors =
+            BTreeSet::from_iter(ends.map(|end| schedule.window(end.saturating_sub(1)).end));
+        floors.into_iter().rev().take(FLOORS).collect()
     }
 
     /// Whether the source of any window before this time may be incomplete.
@@ -125,19 +199,24 @@ impl<'a> Losses<'a> {
 }
 
 impl SeriesLosses<'_> {
-    /// Whether the source of a field's result in this window may have lost points.
-    pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8]) -> bool {
-        let Losses { query, history, purpose, present, .. } = self.all;
-        // What a function looks back to, and the range of `RESAMPLE FOR`, may always have expired. That must not stop the
-        // newest windows, which their punctual runs compute without it too.
-        let read = match window.end.saturating_add(GRACE) > present.now {
-            true => window.clone(),
-            false => query.schedule.read_by(window.clone(), !purpose.is_scheduled()),
+    /// Whether the source of a field's result in this window may have lost points. `stored` is the version of the result.
+    pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8], stored: Version) -> bool {
+        let Losses { query, history, purpose, present, floor, expiry, .. } = self.all;
+        let own = query.schedule.read_by(window.clone(), false);
+        let all =
+            floor.map_or_else(|| query.schedule.read_by(window.clone(), true), |it| it..window.end);
+        let read = match expiry {
+            // What a function looks back to, and the range of `RESAMPLE FOR`, may always have expired. That must not stop the
+            // newest windows, which their punctual runs compute without it too.
+            _ if window.end.saturating_add(GRACE) > present.now => window.clone(),
+            _ if purpose.is_scheduled() => own,
+            Some(it) if stored >= it.quiet_from => all.start.max(it.edge).min(own.start)..all.end,
+            _ => all.clone(),
         };
         let has_taken = |(origin, deletion): &(&Origin, &Deletion)| {
             let only = deletion.predicate().field.as_ref();
             window.end <= self.all.present.made_at(deletion)
-                && overlaps(deletion, &query.schedule.read_by(window.clone(), true))
+                && overlaps(deletion, &all)
                 && only.is_none_or(|it| query.lineage.is_input(origin, it, field))
         };
         history.incomplete.overlaps(&read) || self.of_source.iter().any(has_taken)

@@ -15,7 +15,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Computer, Executor, Outcome, Purpose, Query, Relations, Times, signed};
+use super::{Computer, Executor, Outcome, Purpose, Query, Relations, Stride, Times, signed};
 use crate::{Engine, Limits, error::Error};
 
 /// Tells the versions of imported values from others.
@@ -110,15 +110,15 @@ impl Overwrite {
     pub async fn run(&self, writes: bool, mut progress: impl FnMut(u64)) -> Result<Outcome, Error> {
         let (Range { start, end }, mut all) = (self.times.clone(), Outcome::default());
         self.client.read_version_floor().await;
-        let mut done = start;
+        let (mut done, mut stride) = (start, Stride::default());
         while done < end {
             progress(
                 (100 * u128::from(done.abs_diff(start)) / u128::from(end.abs_diff(start))) as u64,
             );
-            let step = (self.executor.query.schedule.step_from(done..end), self.due);
-            done = step.0.end;
+            let step = self.executor.next_step(&mut stride, (done..end, self.due)).await;
+            done = step.windows.end;
             let outcome = match writes {
-                true => self.executor.repeat(self.purpose, step, None).await?,
+                true => self.executor.compute(self.purpose, step, None).await?,
                 false => self.executor.preview(step).await?,
             };
             all.tally += outcome.tally;

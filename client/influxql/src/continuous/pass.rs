@@ -5,21 +5,19 @@
 //! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
 //! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
 
+mod probe;
+mod running;
+
 use std::{
     collections::{BTreeMap, HashSet},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{TryStreamExt, future::BoxFuture};
-use quorate_client::{
-    Batch, Client, ClusterMap, Code, Level, WriteOptions,
-    admin::Definitions,
-    error::RowId,
-    read::{Reduced, Rows, SeriesWindows},
-};
+use futures_util::TryStreamExt;
+use quorate_client::{Batch, Client, ClusterMap, admin::Definitions};
 use quorate_protocol::{
     boxed,
     cold::ColdSort,
@@ -29,23 +27,18 @@ use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
     point::key::SeriesName,
-    select::{Grid, Grouping, Listed},
 };
 
+use self::{probe::Probe, running::Running};
 use super::{
     MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{Losses, Present, Recorded},
     signed,
-    stored::{Cell, Cells, Comparison, Selected},
+    stored::{Cell, Cells},
+    stride::{Next, Step, Stride},
 };
-use crate::{
-    Context, Engine, Held, Run,
-    error::Error,
-    source::{self, Items, Source, forward},
-};
+use crate::{Context, Engine, Held, Run, Statement, error::Error, source::Source};
 
-/// While results are compared, they take this many times the size of their batch.
-const COMPARED: usize = 12;
 /// The most measurements that are named when they fail.
 const NAMED: usize = 16;
 /// How long a node may take to list the users.
@@ -155,7 +148,8 @@ pub struct Executor {
     computer: Arc<Computer>,
     history: Mutex<History>,
     relations: Mutex<Relations>,
-    /// The highest version that was taken.
+    /// The first and the highest version that were taken.
+    first_version: OnceLock<Version>,
     version: Mutex<Version>,
     /// Until this time, a result of another gateway may be ahead of the clocks.
     wary_until: i64,
@@ -198,6 +192,7 @@ impl Executor {
             computer,
             history: Mutex::new(history),
             relations: Mutex::default(),
+            first_version: OnceLock::new(),
             version: Mutex::default(),
             defined: signed(definition.at_ns),
             resumed,
@@ -243,7 +238,7 @@ impl Executor {
         run: Run,
         kept: Range<i64>,
     ) -> Result<Outcome, Error> {
-        let newest = self.query.schedule.open_before(run.due)..kept.end;
+        let newest = self.query.schedule.open_before(run.due)..kept.end.min(run.times.end);
         let outcome = self.pass(Pass::new(self, purpose, kept), vec![run]).await?;
         let now = self.computer.times()?.now;
         if outcome.tally.incomplete == 0 && !is_ahead(now, newest.end) {
@@ -266,18 +261,54 @@ impl Executor {
         (windows, due): (Range<i64>, i64),
         only: Option<&str>,
     ) -> Result<Outcome, Error> {
-        let runs = self.query.schedule.runs_into(windows.clone(), due.saturating_sub(1)).collect();
+        let step = Step::of(&self.query.schedule, windows, due.saturating_sub(1));
+        self.compute(purpose, step, only).await
+    }
+
+    /// Chooses the first step of a backfill of these times, as the runs before `due` would compute them. It writes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn next_step(&self, stride: &mut Stride, (times, due): (Range<i64>, i64)) -> Step {
+        let schedule = &self.query.schedule;
+        loop {
+            match stride.next(schedule, times.clone(), due.saturating_sub(1)) {
+                Next::Step(step) => return step,
+                // If the failure lasts, the steps get short, and then meet it themselves.
+                Next::Probe(times) => {
+                    let points = self.probe(&times, due).await.ok();
+                    stride.learn(schedule, times.end, points);
+                }
+            }
+        }
+    }
+
+    /// The times of the points that the runs within these times read. It fails if they are many.
+    async fn probe(&self, times: &Range<i64>, now: i64) -> Result<Vec<i64>, Error> {
+        let client = &self.computer.client;
+        self.computer.check_owner(&self.query, &client.map()).await?;
+        let (probe, statement) = (Probe::new(client), self.query.schedule.widest_statement(times)?);
+        self.execute(Arc::new(probe.clone()), &statement, now).await?;
+        Ok(probe.into_times())
+    }
+
+    /// Like [`Self::repeat`], for a step of a backfill.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn compute(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        step: Step,
+        only: Option<&str>,
+    ) -> Result<Outcome, Error> {
+        let Step { windows, runs } = step;
         self.pass(Pass { only: only.map(str::to_owned), ..Pass::new(self, purpose, windows) }, runs)
             .await
     }
 
     /// Counts what [`Purpose::Overwrite`] would do, and writes nothing.
     #[boxed]
-    pub(super) async fn preview(
-        self: &Arc<Self>,
-        (windows, due): (Range<i64>, i64),
-    ) -> Result<Outcome, Error> {
-        let runs = self.query.schedule.runs_into(windows.clone(), due.saturating_sub(1)).collect();
+    pub(super) async fn preview(self: &Arc<Self>, step: Step) -> Result<Outcome, Error> {
+        let Step { windows, runs } = step;
         self.pass(Pass { writes: false, ..Pass::new(self, Purpose::Overwrite, windows) }, runs)
             .await
     }
@@ -291,35 +322,76 @@ impl Executor {
                 .start
                 .max(self.computer.times()?.trusted.saturating_sub_unsigned(duration));
         }
-        if pass.kept.is_empty() {
+        if pass.kept.is_empty() || runs.is_empty() {
             return Ok(Outcome::default());
         }
-        if runs.windows(2).any(|two| two[0].times.end > two[1].times.start)
+        let (schedule, floors) = (&self.query.schedule, self.floors(&pass).await?);
+        if runs.windows(2).any(|two| schedule.written_by(&two[0]).end > two[1].times.start)
             || self.query.lineage.may_collide()
+            || !floors.is_empty()
         {
             pass.decided = Some(Mutex::new((HashSet::new(), engine.governor().budget().hold())));
         }
         let pass = Arc::new(pass);
-        // Of two runs with a result in one place, the later one decides.
+        // Of two runs with a result in one place, the later one decides. Within a run, the shortest look-back does.
         for run in runs.into_iter().rev() {
-            let map = client.map();
-            self.computer.check_owner(&self.query, &map).await?;
-            let recorded = self.computer.deletions(&self.query, &map).await?;
-            let deleted = recorded.get(&self.query.target.0).map(|set| set.version());
-            let (version, times) =
-                (self.version_above(deleted.unwrap_or_default())?, run.times.clone());
-            let context = Context {
-                database: Some(self.query.target.0.clone()),
-                now: self.query.schedule.now_of(&run),
-                ..Context::default()
-            };
-            let source = Running { pass: Arc::clone(&pass), run, index: map.index, version };
-            let answer = engine
-                .through(Arc::new(source))
-                .run(&self.query.schedule.statement(&times), &context);
-            answer.try_for_each(|_| std::future::ready(Ok(()))).await?;
+            for floor in floors.iter().copied().map(Some).chain([None]) {
+                let statement = match floor {
+                    Some(floor) => schedule.statement_from(&run.times, floor),
+                    None => Some(schedule.statement(&run.times)),
+                };
+                let Some(statement) = statement else { continue };
+                let map = client.map();
+                self.computer.check_owner(&self.query, &map).await?;
+                let recorded = self.computer.deletions(&self.query, &map).await?;
+                let deleted = recorded.get(&self.query.target.0).map(|set| set.version());
+                let (version, index) =
+                    (self.version_above(deleted.unwrap_or_default())?, map.index);
+                let source =
+                    Running { pass: Arc::clone(&pass), run: run.clone(), index, version, floor };
+                self.execute(Arc::new(source), &statement, schedule.now_of(&run)).await?;
+            }
         }
         Ok(lock(&pass.outcome).clone())
+    }
+
+    /// The times at which the runs of a pass first cut the look-back of `fill(previous, 30d)`. So a result depends only on the
+    /// losses since the value that it repeats.
+    async fn floors(&self, pass: &Pass) -> Result<Vec<i64>, Error> {
+        let Self { query, computer, .. } = self;
+        if !query.schedule.can_shorten()
+            || pass.purpose == Purpose::Overwrite
+            || !self.is_repeatable()
+            || query.lineage.may_collide()
+        {
+            return Ok(Vec::new());
+        }
+        let map = computer.client.map();
+        let (recorded, history) = (computer.deletions(query, &map).await?, self.history(&map));
+        let losses = Losses::of(
+            (query, &history),
+            (&map, &recorded),
+            (pass.purpose, false),
+            pass.kept.clone(),
+            (map.index, self.present(computer.times()?.now)),
+        );
+        Ok(losses.ok_or(Error::Interrupted)?.floors())
+    }
+
+    async fn execute(
+        &self,
+        source: Arc<dyn Source>,
+        statement: &Statement,
+        now: i64,
+    ) -> Result<(), Error> {
+        let database = Some(self.query.target.0.clone());
+        let context = Context { database, now, ..Context::default() };
+        let answer = self.computer.engine.through(source).run(statement, &context);
+        answer.try_for_each(|_| std::future::ready(Ok(()))).await
+    }
+
+    const fn present(&self, now: i64) -> Present {
+        Present { now, resumed: self.resumed, defined: self.defined }
     }
 
     fn version_above(&self, other: Version) -> Result<Version, Error> {
@@ -334,6 +406,7 @@ impl Executor {
         let own = Some(*last).filter(|last| last.0 <= now.saturating_add(MAX_CLOCK_SKEW_NS));
         let above = other.max(own.unwrap_or_default()).0.saturating_add(1);
         *last = self.query.version_from(above.max(now.saturating_sub(1 << MARK_BITS)));
+        self.first_version.get_or_init(|| *last);
         Ok(*last)
     }
 }
@@ -404,155 +477,5 @@ impl Pass {
         );
         all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(all)
-    }
-}
-
-/// The cluster as one run sees it: its writes go through the rule.
-struct Running {
-    pass: Arc<Pass>,
-    run: Run,
-    /// The index of the map and the version with which the run began.
-    index: MetaIndex,
-    version: Version,
-}
-
-impl Running {
-    fn client(&self) -> &Client {
-        &self.pass.executor.computer.client
-    }
-
-    async fn store(&self, level: Level, batch: &Batch) -> Result<(), Error> {
-        let Pass { executor, purpose, kept, only, .. } = &*self.pass;
-        let Executor { query, computer, .. } = &**executor;
-        // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
-        let map = self.client().map();
-        computer.check_owner(query, &map).await?;
-        let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
-        let ignores_drops =
-            *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
-        let now = computer.times()?.now;
-        let losses = Losses::of(
-            (query, &history),
-            (&map, &recorded),
-            (*purpose, ignores_drops),
-            kept.clone(),
-            (self.index, Present { now, resumed: executor.resumed }),
-        );
-        let (losses, present) = (losses.ok_or(Error::Interrupted)?, computer.version_at(now));
-        let may_lose = now < executor.wary_until || signed(present.0) > now;
-        let is_wary = may_lose && query.schedule.overlaps_earlier_runs()
-            || kept.start < executor.defined && history.restores().next().is_some();
-        if matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open)) {
-            if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
-                return self.send(level, batch, self.version).await.map(drop);
-            }
-            let mut inside = Batch::new();
-            batch.points().filter(|it| kept.contains(&it.time())).for_each(|it| inside.push(&it));
-            return self.send(level, &inside, self.version).await.map(drop);
-        }
-        let budget = computer.engine.governor().budget();
-        let _held = budget.reserve(COMPARED * batch.approximate_bytes()).await?;
-        let Relations { unrepeatable, reads_itself, .. } = lock(&executor.relations).clone();
-        let comparison = Comparison {
-            client: self.client(),
-            query,
-            losses: &losses,
-            purpose: *purpose,
-            history: &history,
-            // Versions advance no faster than the clock.
-            executed: (*purpose == Purpose::Resumed)
-                .then(|| Version(present.0.saturating_sub(now.abs_diff(self.run.due)))),
-            pending: query.schedule.pending_after(self.run.due),
-            begun: self.version,
-            latest: Version(present.0.saturating_add(MAX_CLOCK_SKEW_NS)),
-            is_repeatable: unrepeatable.is_none(),
-            reads_itself,
-            import: computer.import,
-        };
-        let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
-        let is_read = comparison.read_together(&map, &mut all).await?;
-        for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
-            comparison.select(series, is_read, &mut selected).await?;
-            if std::mem::take(&mut selected.is_blocked) {
-                let why = "a result was written while the clocks were ahead, and cannot be replaced before that time";
-                self.pass.fail_result(&series[0].1.measurement, &why);
-            }
-        }
-        let version = match selected.replaced {
-            replaced if replaced >= self.version => executor.version_above(replaced)?,
-            _ => self.version,
-        };
-        let refused = self.send(level, &selected.batch, version).await?;
-        lock(&self.pass.outcome).tally += selected.tally(&refused);
-        Ok(())
-    }
-
-    /// Writes results, and returns the rows that the cluster has refused for good.
-    async fn send(
-        &self,
-        consistency: Level,
-        batch: &Batch,
-        version: Version,
-    ) -> Result<Vec<RowId>, Error> {
-        if batch.is_empty() || !self.pass.writes {
-            return Ok(Vec::new());
-        }
-        let (database, policy) = &self.pass.executor.query.target;
-        let map = self.client().map();
-        let policy = source::policy(source::database(&map, Some(database))?, Some(policy))?;
-        let (retention_policy, version) = (Some(policy.name.clone()), Some(version));
-        let options = WriteOptions {
-            consistency,
-            retention_policy,
-            version,
-            ..self.client().options().clone()
-        };
-        let Err(error) = self.client().write(database, batch, &options).await else {
-            return Ok(Vec::new());
-        };
-        // A deletion is newer than this run. The next attempt is another run, with another version.
-        if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
-            return Err(Error::Interrupted);
-        }
-        if error.retryable() || error.blocked().is_some() {
-            return Err(error.into());
-        }
-        for failed in &error.failed {
-            let mut measurements =
-                Vec::from_iter(failed.rows.iter().map(|row| row.measurement as usize));
-            measurements.dedup();
-            for measurement in
-                measurements.into_iter().filter_map(|at| batch.measurements().get(at))
-            {
-                self.pass.fail_result(
-                    measurement.name(),
-                    &format_args!("{}: {}", failed.code, failed.detail),
-                );
-            }
-        }
-        Ok(error.rows().collect())
-    }
-}
-
-impl Source for Running {
-    forward!(|it| it.client() => map, confirm, rows, windows, groups, list, within, narrowed);
-
-    fn write<'a>(
-        &'a self,
-        _: &'a str,
-        _: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.store(level, batch))
-    }
-
-    fn copies(&self, measurement: &[u8]) -> bool {
-        self.pass.only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
-    }
-
-    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
-        self.pass.fail(Some(measurement), &error);
-        Ok(())
     }
 }

@@ -78,14 +78,17 @@ pub(super) struct Comparison<'a> {
     pub(super) losses: &'a Losses<'a>,
     pub(super) purpose: Purpose,
     pub(super) history: &'a History,
-    /// If the run may have been executed before, the lowest version that it can have had then.
-    pub(super) executed: Option<Version>,
+    /// If the run may have been executed before, the versions that it and later runs can have had then.
+    pub(super) executed: Option<Range<Version>>,
+    /// The start of the window that is open now.
+    pub(super) open: i64,
     /// The start of the windows that later runs cover too.
     pub(super) pending: i64,
     /// The lowest version that the run writes.
     pub(super) begun: Version,
     /// The highest version that the nodes accept.
     pub(super) latest: Version,
+    /// Whether computing a window again gives results in the same places.
     pub(super) is_repeatable: bool,
     pub(super) reads_itself: bool,
     /// See [`Computer::import`](super::Computer::import).
@@ -218,7 +221,7 @@ impl Comparison<'_> {
 
     /// Whether an earlier execution of this run, or a run after that, may have written this version.
     fn may_have_written(&self, version: Version) -> bool {
-        self.executed.is_some_and(|lowest| version >= lowest)
+        self.executed.as_ref().is_some_and(|versions| versions.contains(&version))
     }
 
     fn select_in(
@@ -232,12 +235,16 @@ impl Comparison<'_> {
         let (schedule, losses) = (&self.query.schedule, self.losses.of_series(key, name, span));
         let judged = Vec::from_iter(cells.iter().map(|((time, field), cell)| {
             let window = schedule.window(*time);
+            let stored = cell.stored.map(|it| it.0);
+            // A forecast counts as finished when its window has ended.
+            let forecast = stored.filter(|_| schedule.forecasts() && *time < self.open);
+            let earlier = windows.get(&window.start).copied().or(forecast);
             let facts = Facts {
                 time: *time,
                 stored: cell.stored.map(|it| it.1),
-                is_incomplete: losses.is_incomplete(&window, field),
+                is_incomplete: losses.is_incomplete(&window, field, stored.unwrap_or_default()),
                 is_deleted: self.import.is_none() && losses.is_deleted(&window, *time, field),
-                window: windows.get(&window.start).map(|it| self.may_have_written(*it)),
+                window: earlier.map(|it| self.may_have_written(it)),
             };
             (*time, field, cell, judge(self.purpose, facts))
         }));

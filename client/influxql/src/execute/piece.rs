@@ -10,7 +10,7 @@ use std::sync::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::{empty_windows::is_complete, together::Together};
+use super::{empty_windows::is_complete, seed::Credit, together::Together};
 use crate::{
     column::Frame,
     error::Error,
@@ -36,6 +36,8 @@ pub(super) struct Run {
     pub(super) descending: bool,
     /// Whether the source was read, which has confirmed its map.
     pub(super) has_read: AtomicBool,
+    /// What the measurements so far have shown about the cost of their seeds.
+    pub(super) seeds: Credit,
 }
 
 impl Run {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the result does not depend on where the rows of a group were cut into frames.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use quorate_protocol::select::Grid;
 
@@ -14,8 +14,8 @@ use crate::{
     column::Frame,
     error::Error,
     limits::Budget,
-    operator::{Aggregator, Overflow, Reduction, Transformer},
-    plan::tree::Step,
+    operator::{Aggregator, Overflow, Place, Reduction, Transform, Transformer},
+    plan::tree::{Seeded, Step},
 };
 
 /// What the steps of a pipeline remember of the current group.
@@ -24,6 +24,8 @@ pub(super) struct Memory {
     steps: Vec<Remembered>,
     /// Whether the last rows of the group have come in.
     has_all: bool,
+    /// The times of the selected points whose rows have not reached their derivative yet.
+    points: VecDeque<i64>,
 }
 
 #[derive(Default)]
@@ -54,13 +56,18 @@ impl Memory {
                     memory.reduce(*reduction, grid, frame, position)?
                 }
                 Step::Fill(filling) => memory.filler.push(filling, frame, position, budget)?,
-                Step::Transform(transform) => {
-                    let transformer =
-                        memory.transformer.get_or_insert_with(|| Transformer::new(*transform));
-                    match frame.columns.first() {
-                        Some(column) => transformer.push(&frame.times, column)?,
-                        None => Frame::default(),
+                Step::Transform(transform) => memory.transform(*transform, &frame, &[])?,
+                Step::NotePoints(months, zone) => {
+                    for time in frame.times.iter_mut().filter(|time| **time != Seeded::TIME) {
+                        self.points.push_back(*time);
+                        *time = months.window(*zone, *time).start;
                     }
+                    frame
+                }
+                Step::CalendarDerivative(transform, months, zone) => {
+                    let windows = frame.times.iter().map(|time| months.window(*zone, *time));
+                    let places = Vec::from_iter(windows.map(|it| place(it, &mut self.points)));
+                    memory.transform(*transform, &frame, &places)?
                 }
                 Step::Forecast(forecast, grid) => {
                     memory.forecaster.push(*forecast, grid, &frame, position, budget)?
@@ -74,6 +81,7 @@ impl Memory {
     /// Forgets the group.
     pub(super) fn reset(&mut self) {
         self.steps.clear();
+        self.points.clear();
         self.has_all = false;
     }
 
@@ -95,13 +103,33 @@ impl Memory {
                 + it.aggregator.as_ref().map_or(0, Aggregator::bytes)
                 + it.transformer.as_ref().map_or(0, Transformer::bytes)
         };
-        self.steps.iter().map(bytes).sum()
+        self.steps.iter().map(bytes).sum::<usize>() + self.points.capacity() * size_of::<i64>()
     }
+}
+
+/// Where the value of a calendar window lies. It takes the next of the selected points, unless the window was filled.
+fn place(window: Range<i64>, points: &mut VecDeque<i64>) -> Place {
+    let has_point = points.front().is_some_and(|time| window.contains(time));
+    let point = if has_point { points.pop_front() } else { None };
+    Place { middle: window.start.midpoint(window.end), point }
 }
 
 impl Remembered {
     fn has_more(&self) -> bool {
         self.filler.has_more() || self.forecaster.has_more()
+    }
+
+    fn transform(
+        &mut self,
+        transform: Transform,
+        frame: &Frame,
+        places: &[Place],
+    ) -> Result<Frame, Overflow> {
+        let transformer = self.transformer.get_or_insert_with(|| Transformer::new(transform));
+        match frame.columns.first() {
+            Some(column) => transformer.push(&frame.times, column, places),
+            None => Ok(Frame::default()),
+        }
     }
 
     /// A reduction needs ascending rows, so a descending group is turned round when it is complete.

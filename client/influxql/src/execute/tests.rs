@@ -16,9 +16,11 @@ use quorate_protocol::{
 use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
 
+mod advice;
 mod exact;
 mod explained;
 mod forecasts;
+mod marks;
 mod months;
 mod seeds;
 mod shared_chunks;

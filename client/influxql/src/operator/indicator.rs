@@ -65,7 +65,7 @@ pub(crate) struct Indicator {
 
 impl Indicator {
     /// How many of the first values give no row.
-    fn held(self) -> usize {
+    pub(super) fn held(self) -> usize {
         let filling = self.period.saturating_sub(1);
         let nested =
             |depth| filling.saturating_mul(if self.warm_up == WarmUp::Simple { depth } else { 1 });

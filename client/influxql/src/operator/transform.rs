@@ -46,6 +46,24 @@ pub(crate) enum Transform {
 }
 
 impl Transform {
+    /// How many values it must get to give so many rows.
+    pub(crate) fn values_for(self, rows: usize) -> usize {
+        match self {
+            Self::Derivative { .. } | Self::Difference { .. } | Self::Elapsed { .. } => {
+                rows.saturating_add(1)
+            }
+            Self::CumulativeSum => rows,
+            Self::MovingAverage(count) => rows.saturating_add(count - 1),
+            Self::Indicator(indicator) => rows.saturating_add(indicator.held()),
+            Self::Forecast(forecast) => forecast.season.max(2),
+        }
+    }
+
+    /// How many rows it gives after that of its last value.
+    pub(crate) const fn added_rows(self) -> usize {
+        if let Self::Forecast(forecast) = self { forecast.count } else { 0 }
+    }
+
     /// The type of the result, or `None` if the function does not take values of this type.
     #[must_use]
     pub(crate) const fn result(self, input: FieldType) -> Option<FieldType> {
@@ -61,11 +79,29 @@ impl Transform {
     }
 }
 
+/// Where the value of a row lies in time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Place {
+    /// The middle of the times that the row stands for.
+    pub(crate) middle: i64,
+    /// The time of the point that was selected among them, if there is one.
+    pub(crate) point: Option<i64>,
+}
+
+impl Place {
+    /// The ns between two rows. A filled value follows from its neighbours' windows and not from their points, so points
+    /// count only if both rows have one.
+    fn distance(self, other: Self) -> u64 {
+        let (one, other) = self.point.zip(other.point).unwrap_or((self.middle, other.middle));
+        one.abs_diff(other)
+    }
+}
+
 /// Computes one [`Transform`] for one group of series.
 #[derive(Debug)]
 pub(crate) struct Transformer {
     transform: Transform,
-    previous: Option<(i64, Value)>,
+    previous: Option<(Place, Value)>,
     /// The sum of all values, or of those in `recent`.
     sum: Option<Sum>,
     /// The values of a moving average.
@@ -84,17 +120,24 @@ impl Transformer {
         Self { transform, previous: None, sum: None, recent: VecDeque::new(), analysis }
     }
 
-    /// Takes in the next rows, and gives a frame of one column with the rows that have a result.
-    pub(crate) fn push(&mut self, times: &[i64], column: &Column) -> Result<Frame, Overflow> {
+    /// Takes in the next rows, and gives a frame of one column with the rows that have a result. Without `places`,
+    /// each value lies at the time of its row.
+    pub(crate) fn push(
+        &mut self,
+        times: &[i64],
+        column: &Column,
+        places: &[Place],
+    ) -> Result<Frame, Overflow> {
         let mut results =
             Column::new(self.transform.result(column.kind()).unwrap_or(column.kind()));
         let mut kept = Vec::with_capacity(times.len());
         for (row, time) in times.iter().enumerate() {
             let Some(value) = column.value(row) else { continue };
+            let place = places.get(row).copied().unwrap_or(Place { middle: *time, point: None });
             // Only an indicator has rows whose result is null.
             let result = match &mut self.analysis {
                 Some(analysis) => value.as_f64().and_then(|it| analysis.step(it)).map(finite),
-                None => self.step(*time, value)?.map(Some),
+                None => self.step(place, value)?.map(Some),
             };
             if let Some(result) = result {
                 kept.push(*time);
@@ -111,15 +154,15 @@ impl Transformer {
         size_of::<Self>() + self.recent.capacity() * size_of::<Sum>() + analysis
     }
 
-    fn step(&mut self, time: i64, value: Value) -> Result<Option<Value>, Overflow> {
+    fn step(&mut self, place: Place, value: Value) -> Result<Option<Value>, Overflow> {
         Ok(match self.transform {
             Transform::Derivative { unit, non_negative } => {
-                self.advance(time, &value, non_negative).and_then(|(since, from)| {
-                    finite(distance(&from, &value) / (time.abs_diff(since) as f64 / unit as f64))
+                self.advance(place, &value, non_negative).and_then(|(since, from)| {
+                    finite(distance(&from, &value) / (place.distance(since) as f64 / unit as f64))
                 })
             }
             Transform::Difference { non_negative } => {
-                match self.advance(time, &value, non_negative) {
+                match self.advance(place, &value, non_negative) {
                     Some((_, from)) => difference(&from, &value, "difference()")?,
                     None => None,
                 }
@@ -130,8 +173,8 @@ impl Transformer {
             },
             Transform::MovingAverage(count) => self.average(Sum::of(value.as_ref()), count),
             Transform::Elapsed { unit } => {
-                self.previous.replace((time, value)).and_then(|(since, _)| {
-                    time.checked_sub(since)?.checked_div(unit).map(Value::Integer)
+                self.previous.replace((place, value)).and_then(|(since, _)| {
+                    place.middle.checked_sub(since.middle)?.checked_div(unit).map(Value::Integer)
                 })
             }
             Transform::Indicator(_) | Transform::Forecast(_) => None,
@@ -139,11 +182,16 @@ impl Transformer {
     }
 
     /// Moves on to a row, and gives the one before it if the change between them is wanted.
-    fn advance(&mut self, time: i64, value: &Value, non_negative: bool) -> Option<(i64, Value)> {
-        if self.previous.as_ref().is_some_and(|(since, _)| *since == time) {
+    fn advance(
+        &mut self,
+        place: Place,
+        value: &Value,
+        non_negative: bool,
+    ) -> Option<(Place, Value)> {
+        if self.previous.as_ref().is_some_and(|(since, _)| since.middle == place.middle) {
             return None;
         }
-        let previous = self.previous.replace((time, value.clone()));
+        let previous = self.previous.replace((place, value.clone()));
         previous.filter(|(_, from)| !non_negative || distance(from, value) >= 0.0)
     }
 

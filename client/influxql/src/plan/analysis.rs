@@ -4,11 +4,14 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{allowance::Allowance, lower::arity, refuse, resolve::Plan, tree::Step};
+use super::{
+    allowance::Allowance, call::Call, grouping::Windows, lower::arity, refuse, resolve::Plan,
+    tree::Step,
+};
 use crate::{
     ast::Expr,
     error::{Error, Limit},
-    operator::{Forecast, Formula, Indicator, Transform, WarmUp},
+    operator::{Aggregate, Forecast, Formula, Indicator, Transform, WarmUp},
 };
 
 /// Finding the end of so many windows costs as much as a field.
@@ -76,15 +79,23 @@ fn integer(name: &str, what: &str, argument: Option<&Expr>, least: i64) -> Resul
 }
 
 impl Plan {
+    /// The step that keeps the times of the points of `first` or `last`, if a derivative over calendar windows needs them.
+    pub(super) fn noting_points(&self, call: &Call) -> Option<Step> {
+        let Windows { months, zone, .. } = self.windows?;
+        let needs_points = matches!(call.aggregate, Some(Aggregate::First | Aggregate::Last))
+            && matches!(call.transforms.first(), Some(Transform::Derivative { .. }));
+        months.filter(|_| needs_points).map(|months| Step::NotePoints(months, zone))
+    }
+
     /// The steps for the transformations of one call, whose rows lie within `times`.
     pub(super) fn transforming(
         &self,
-        transforms: &[Transform],
+        call: &Call,
         mut times: Range<i64>,
         allowance: &Allowance,
     ) -> Result<Vec<Step>, Error> {
         let mut steps = Vec::new();
-        for transform in transforms {
+        for transform in &call.transforms {
             steps.push(match (*transform, self.windows) {
                 (Transform::Forecast(forecast), Some(windows)) => {
                     let count = forecast.count;
@@ -98,6 +109,12 @@ impl Plan {
                     allowance.spend(windows.cost(&times, count))?;
                     times = windows.widened(&times, count, true);
                     Step::Forecast(forecast, Arc::new(windows.grid(times.clone())))
+                }
+                (
+                    Transform::Derivative { .. },
+                    Some(Windows { months: Some(months), zone, .. }),
+                ) if call.has_rows_by_window() => {
+                    Step::CalendarDerivative(*transform, months, zone)
                 }
                 (transform, _) => Step::Transform(transform),
             });

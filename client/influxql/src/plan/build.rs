@@ -34,6 +34,8 @@ use crate::{
 pub(super) struct Demand<'a> {
     pub(super) measurement: &'a Bytes,
     pub(super) times: Range<i64>,
+    /// No point before this time is read. Unlike the start of `times`, it decides nothing about filling.
+    pub(super) floor: i64,
     pub(super) dimensions: Vec<String>,
     /// Conditions that all rows must meet.
     pub(super) conditions: Vec<Arc<condition::Part>>,
@@ -67,6 +69,7 @@ impl Plan {
         let stage = self.stage(Demand {
             measurement,
             times: ALWAYS,
+            floor: i64::MIN,
             dimensions,
             conditions,
             allowance: &paid,
@@ -153,9 +156,10 @@ impl Plan {
                 reductions.extend(reduction);
                 Part::Frame(reductions.len() - 1)
             };
+            steps.extend(self.noting_points(call));
             steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
             steps.extend(self.transforming(
-                &call.transforms,
+                call,
                 self.reach_of(&times, demand),
                 demand.allowance,
             )?);
@@ -174,9 +178,17 @@ impl Plan {
         if self.has_months() && !self.scope.has_subquery(demand.measurement) {
             times = self.span(&times);
         }
-        let input =
-            Input { demand: Demand { times, ..demand.clone() }, arguments, variables, work };
+        let input = Input { demand: self.demand_for(times, demand), arguments, variables, work };
         self.seeded(input, demand.times.start)
+    }
+
+    /// What the sources are asked for these times. Without a start, subqueries keep to the months of the grid by a floor.
+    pub(super) fn demand_for<'a>(&self, times: Range<i64>, demand: &Demand<'a>) -> Demand<'a> {
+        let mut floor = demand.floor;
+        if self.has_months() && times.start == i64::MIN {
+            floor = floor.max(self.span(&times).start.saturating_sub(self.scope.overhang));
+        }
+        Demand { times, floor, ..demand.clone() }
     }
 
     fn has_months(&self) -> bool {
@@ -187,10 +199,28 @@ impl Plan {
         span(times, self.scope.extent.as_ref().unwrap_or(&(0..0)))
     }
 
-    /// The times for which a grid is made. It has only those months, and a subquery can have rows far outside the range.
+    /// The times for which a grid is made. It has only those months, and a subquery can have rows outside the range.
     fn reach_of(&self, times: &Range<i64>, demand: &Demand<'_>) -> Range<i64> {
-        let is_open = self.has_months() && self.scope.has_subquery(demand.measurement);
-        if is_open { ALWAYS } else { self.span(times) }
+        let Range { start, end } = self.span(times);
+        if !self.has_months() || !self.scope.has_subquery(demand.measurement) {
+            return start..end;
+        }
+        // The floor lies one overhang before the start, and a point at the floor may give a row before it.
+        let overhang = self.scope.overhang;
+        start.min(end).saturating_sub(overhang.saturating_mul(2))..end.saturating_add(overhang)
+    }
+
+    /// How far outside its range the statement may have rows, in ns. A window begins before its points, a transformation
+    /// reads other windows, and a forecast adds some.
+    pub(super) fn overhang(&self) -> i64 {
+        let windows = self.outputs.calls.iter().map(|call| {
+            let forecasts = call.transforms.iter().map(|it| it.added_rows());
+            // One more window allows for changes of the clock.
+            forecasts.fold(call.lookback() + 2, usize::saturating_add)
+        });
+        let windows = i64::try_from(windows.max().unwrap_or(0)).unwrap_or(i64::MAX);
+        let own = self.windows.map_or(0, |it| it.every.saturating_mul(windows));
+        own.saturating_add(self.scope.overhang)
     }
 
     /// The grid of the statement for the rows that are read for these times, if it has windows.
@@ -213,6 +243,7 @@ impl Plan {
             _ if self.windows.is_none() && self.outputs.calls.len() == 1 && call.is_selector() => {
                 Stamp::Point
             }
+            _ if self.noting_points(call).is_some() => Stamp::Point,
             // InfluxDB gives a total the start of its range, but an integral of floats the time 0.
             Aggregate::Integral { .. } if call.input == FieldType::Float => Stamp::Window(0),
             _ => Stamp::Window(if times.start == i64::MIN { 0 } else { times.start }),

@@ -43,13 +43,20 @@ impl Call {
         scope: &Scope,
         windows: Option<Windows>,
     ) -> Result<Self, Error> {
-        if matches!(name, "derivative" | "non_negative_derivative")
-            && matches!(arguments, [Expr::Call { .. }])
-            && windows.is_some_and(|it| it.months.is_some())
-        {
+        let lacks_unit = matches!(name, "derivative" | "non_negative_derivative")
+            && arguments.len() == 1
+            && windows.is_some_and(|it| it.months.is_some());
+        // An example must have the further arguments, or it would be refused in turn.
+        let around = |inner: &str| {
+            let rest = arguments.iter().skip(1).map(|it| format!(", {it}"));
+            let unit = if lacks_unit { ", 1d" } else { "" };
+            format!("{name}({inner}(field){}{unit})", String::from_iter(rest))
+        };
+        if lacks_unit && matches!(arguments, [Expr::Call { .. }]) {
             refuse!(
-                "months and years differ in length, so {name}() needs a unit, as in {name}(last(field), 1d); \
-                 difference() gives the change from one window to the next"
+                "months and years differ in length, so {name}() needs a unit, as in {}; \
+                 difference() gives the change from one window to the next",
+                around("last")
             );
         }
         let unit = match (arguments.first(), windows) {
@@ -71,7 +78,8 @@ impl Call {
             }
             (_, Some(Windows { is_inherited: false, .. })) => {
                 refuse!(
-                    "aggregate function required inside the call to {name}, as in {name}(mean(field))"
+                    "aggregate function required inside the call to {name}, as in {}",
+                    around("mean")
                 )
             }
             (field, _) => {
@@ -82,6 +90,13 @@ impl Call {
         {
             // The texts that `last` would pass on are of no use here, and a missing field is not an error.
             (call.input, call.result) = (FieldType::Float, FieldType::Float);
+        }
+        if call.aggregate.is_some() && transform.result(call.result).is_none() {
+            refuse!(
+                "{name}() does not take a field of type {}; give it a number, as in {}",
+                call.result.name(),
+                around("count")
+            );
         }
         call.result = typed(name, call.result, transform.result(call.result))?;
         call.transforms.push(transform);
@@ -99,19 +114,15 @@ impl Call {
         self.transforms.is_empty() && self.aggregate.is_some_and(Aggregate::is_selector)
     }
 
+    /// Whether the rows that the call transforms stand for windows, and have no times of their own.
+    pub(super) fn has_rows_by_window(&self) -> bool {
+        self.aggregate.is_some_and(|it| !matches!(it, Aggregate::Sample(_)))
+    }
+
     /// How many windows before the range are read, so that the first window in the range has a result. InfluxDB reads
     /// one for each transformation, but more than one only for a moving average or an indicator.
     pub(super) fn lookback(&self) -> usize {
-        let looking = self
-            .transforms
-            .iter()
-            .filter(|it| !matches!(it, Transform::CumulativeSum | Transform::Forecast(_)));
-        let most = looking.clone().map(|it| match it {
-            Transform::MovingAverage(count) => *count,
-            Transform::Indicator(indicator) => indicator.period,
-            _ => 1,
-        });
-        self.aggregate.and(most.max()).map_or(0, |most| most.min(looking.count()))
+        self.aggregate.map_or(0, |_| lookback(&self.transforms))
     }
 
     /// A call that only reads. What is not a field can only hold texts, and gives nothing to a function of numbers.
@@ -252,6 +263,38 @@ fn count(name: &str, arguments: &[Expr], least: i64) -> Result<usize, Error> {
             Ok(usize::try_from(*count).unwrap_or(usize::MAX))
         }
         _ => refuse!("the last argument to {name} must be an integer of at least {least}"),
+    }
+}
+
+fn lookback(transforms: &[Transform]) -> usize {
+    let looking = transforms
+        .iter()
+        .filter(|it| !matches!(it, Transform::CumulativeSum | Transform::Forecast(_)));
+    let most = looking.clone().map(|it| match it {
+        Transform::MovingAverage(count) => *count,
+        Transform::Indicator(indicator) => indicator.period,
+        _ => 1,
+    });
+    most.max().map_or(0, |most| most.min(looking.count()))
+}
+
+/// How many windows the range must have at least, for an expression to get a value.
+pub(crate) fn least_windows(expr: &Expr) -> usize {
+    let (mut transforms, mut inner) = (Vec::new(), expr);
+    while let Expr::Call { name, arguments } = inner
+        && let (Ok(Some(found)), Some(first)) = (transform(name, arguments, 1), arguments.first())
+    {
+        transforms.push(found);
+        inner = first;
+    }
+    match inner {
+        _ if transforms.is_empty() => expr.children().map(least_windows).max().unwrap_or(1),
+        Expr::Call { name, .. } if !matches!(name.as_str(), "distinct" | "sample") => {
+            let values = transforms.iter().fold(1, |rows, it| it.values_for(rows));
+            values.saturating_sub(lookback(&transforms)).max(1)
+        }
+        // One window may have any number of rows.
+        _ => 1,
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Windows {
     pub(super) offset: i64,
     /// Set if they are calendar months or years.
     pub(super) months: Option<Months>,
-    zone: Option<Tz>,
+    pub(super) zone: Option<Tz>,
     /// Whether a subquery has taken them from the statement around it.
     pub(super) is_inherited: bool,
 }

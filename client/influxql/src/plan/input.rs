@@ -155,7 +155,7 @@ impl Input<'_> {
             measurement: Some(measurement.name.clone()),
             fields: fields.into_iter().collect(),
             condition,
-            from: self.demand.times.start,
+            from: self.demand.times.start.max(self.demand.floor).min(self.demand.times.end - 1),
             to: self.demand.times.end,
             ..base.clone()
         };
@@ -298,9 +298,10 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
         }
         Work::Reduce { reductions, grid, beside } => {
             if let Some(fields) = reduced_fields(&scan, reductions, measurement) {
-                let needs_rows =
-                    !beside.is_empty() || reductions.iter().any(|it| it.stamp == Stamp::Point);
                 let whole = grid.is_none();
+                // In windows, only first and last values keep their times, and a partial aggregate has those.
+                let needs_rows = !beside.is_empty()
+                    || whole && reductions.iter().any(|it| it.stamp == Stamp::Point);
                 let grid = grid.as_deref().cloned().unwrap_or(Grid::WHOLE);
                 // A node stops reading at the first or last value, whereas a partial aggregate covers the whole range.
                 let pays = |it: &Selector| {

@@ -83,6 +83,8 @@ pub(super) struct Scope {
     pub(super) listed_tags: Option<(Range<i64>, Arc<BTreeSet<String>>)>,
     /// Times outside of which there are no rows; `None` if there are none at all.
     pub(super) extent: Option<Range<i64>>,
+    /// How far outside the times that they are asked for the subqueries may have rows, in ns.
+    pub(super) overhang: i64,
 }
 
 impl Scope {
@@ -157,6 +159,7 @@ impl Scope {
         let covered =
             |extent| if is_filled { span(&times, extent) } else { intersect(&times, extent) };
         self.widen(plan.scope.extent.as_ref().map(covered));
+        self.overhang = self.overhang.max(plan.overhang());
         self.origins.push(Origin::Subquery(Box::new(plan)));
     }
 

@@ -3,7 +3,7 @@
 //! | The branch has | The times before the range are read as |
 //! |---|---|
 //! | only `last()` | one lookup of the last values |
-//! | one stored source | that lookup, and then the window of each last value |
+//! | one stored source | that lookup, and then the windows of the last values |
 //! | subqueries, or several sources | all windows, of which the last is kept |
 //!
 //! Invariant: the range itself is read as under plain `fill(previous)`, so its windows with points are the same.
@@ -57,18 +57,27 @@ impl Plan {
         if is_needless || !filled.contains(&true) {
             return input.node(self);
         }
-        let demand = Demand { times, ..input.demand.clone() };
-        let reduce = |grid| {
+        let demand = self.demand_for(times, &Demand { floor: i64::MIN, ..input.demand.clone() });
+        let reduce = |reductions: &[Reduction], grid| {
             let work =
-                Work::Reduce { reductions: reductions.clone(), grid, beside: beside.clone() };
+                Work::Reduce { reductions: reductions.to_vec(), grid, beside: beside.clone() };
             Input { demand: demand.clone(), arguments, variables, work }.node(self)
         };
         let (earlier, window) = if reductions.iter().all(|it| it.aggregate == Aggregate::Last) {
-            (reduce(None)?, None)
+            (reduce(reductions, None)?, None)
         } else if self.scope.has_subquery(demand.measurement) {
-            (reduce(self.grid(&demand.times, &demand)?)?, None)
+            (reduce(reductions, self.grid(&demand.times, &demand)?)?, None)
         } else {
-            match (reduce(None)?, self.grid(&demand.times, &demand)?) {
+            let count = |it: &Reduction| Reduction {
+                aggregate: Aggregate::Count,
+                stamp: Stamp::Window(0),
+                ..*it
+            };
+            // A count cannot stand beside a selector that has other columns.
+            let count = reductions.first().filter(|_| beside.is_empty()).map(count);
+            let counted = Vec::from_iter(reductions.iter().copied().chain(count));
+            let grid = self.grid(&demand.times, &demand)?;
+            match (reduce(&counted, grid.clone())?, grid) {
                 (Node::Scan(scan), Some(grid)) => {
                     let last = |it: &Reduction| Reduction {
                         aggregate: Aggregate::Last,
@@ -80,7 +89,7 @@ impl Plan {
                     let lookup = Input { demand: demand.clone(), arguments, variables: &[], work };
                     (lookup.node(self)?, Some((scan, grid)))
                 }
-                (_, grid) => (reduce(grid)?, None),
+                (_, grid) => (reduce(reductions, grid)?, None),
             }
         };
         Ok(Node::Seeded(Box::new(Seeded { range: input.node(self)?, earlier, window, filled })))

@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use chrono_tz::Tz;
 use quorate_client::Query;
 use quorate_protocol::{
     id::FieldId,
@@ -15,6 +16,7 @@ use quorate_protocol::{
     select::{Grid, Grouping},
 };
 
+use super::Months;
 use crate::{
     SeriesFilter,
     ast::Page,
@@ -65,6 +67,10 @@ pub(crate) enum Step {
     Reduce(Reduction, Option<Arc<Grid>>),
     Fill(Filling),
     Transform(Transform),
+    /// Moves selected points to the starts of their calendar windows, and notes their own times for the derivative that follows.
+    NotePoints(Months, Option<Tz>),
+    /// A derivative over calendar windows. They differ in length, so the distance of their starts is not that of their values.
+    CalendarDerivative(Transform, Months, Option<Tz>),
     /// A forecast, with a grid that also has the windows that it adds.
     Forecast(Forecast, Arc<Grid>),
 }
@@ -95,7 +101,8 @@ pub(crate) struct Seeded {
     pub(crate) range: Node,
     /// Reads the times before the range. Its last rows in each group are the seeds, unless there is a `window`.
     pub(crate) earlier: Node,
-    /// With this, `earlier` only finds the time of the last point. The scan then reduces that point's window of the grid.
+    /// With this, `earlier` only finds the time of the last point. The scan then reduces that point's window of the grid. It may
+    /// have one more reduction than the branch, which counts the points that it reads.
     pub(crate) window: Option<(Box<Scan>, Arc<Grid>)>,
     /// Whether the empty windows of each reduction are filled. The others get no seed.
     pub(crate) filled: Vec<bool>,

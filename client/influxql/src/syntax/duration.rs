@@ -24,17 +24,27 @@ const UNITS: [(&str, u64); 9] = [
 pub(crate) enum DurationError {
     #[error("invalid duration")]
     Invalid,
-    #[error(
-        "invalid duration: months are written 1mo and years 1y, without smaller units, as in GROUP BY time(1mo) or time(1y, 3mo)"
-    )]
-    LikeCalendar,
-    #[error("overflowed duration: choose a smaller duration or INF")]
+    #[error("overflowed duration: choose a smaller duration")]
     TooLong,
+    /// Months or years in any spelling, with about their number of days.
     #[error(
-        "invalid duration: months and years have no fixed length, so they can only be the length of windows, as in GROUP BY time(1mo), \
-         or the offset of such windows; write days such as 30d or 365d, or compare time with a date such as '2024-01-01' (1m is a minute)"
+        "invalid duration: months and years have no fixed length; write days such as {0}d (1m is a minute)"
     )]
-    Calendar,
+    Calendar(u32),
+}
+
+/// Whether a text seems to mean months or years, such as `1mo`, `6M` or `2years`.
+pub(crate) fn is_like_months(text: &str) -> bool {
+    text.contains(['M', 'y', 'Y']) || text.contains("mo")
+}
+
+/// The days that can stand for such a text. They are at least as many as the shortest window of those months has.
+fn days(text: &str) -> u32 {
+    let (count, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let each = if unit.starts_with(['y', 'Y']) { 12 } else { 1 };
+    let meant = months(text).or_else(|| count.parse::<u32>().ok()?.checked_mul(each));
+    let months = meant.unwrap_or(1).clamp(1, 1_200);
+    months / 12 * 365 + months % 12 * 30
 }
 
 /// Reads a number of months, such as `3mo`, `1y` or `1y6mo`. It saturates.
@@ -56,11 +66,8 @@ pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
     if text.is_empty() {
         return Err(DurationError::Invalid);
     }
-    if months(text).is_some() {
-        return Err(DurationError::Calendar);
-    }
-    if text.contains(['M', 'y', 'Y']) || text.contains("mo") {
-        return Err(DurationError::LikeCalendar);
+    if is_like_months(text) {
+        return Err(DurationError::Calendar(days(text)));
     }
     let mut rest = text;
     let mut total = 0;

@@ -35,7 +35,7 @@ async fn functions_use_the_real_length_of_each_month() {
         ("max(s) FROM (SELECT sum(v) AS s FROM m)", [31.0, 29.0, 31.0]),
         // The last point of the range is at the start of 31 March.
         ("integral(v, 1d) FROM m", [31.0, 29.0, 30.0]),
-        ("derivative(sum(v), 1d) FROM m", [0.0, -2.0 / 31.0, 2.0 / 29.0]),
+        ("derivative(sum(v), 1d) FROM m", [0.0, -2.0 / 30.0, 2.0 / 30.0]),
     ] {
         let (found, _) = values(&source, &format!("SELECT {select} {rest}")).await;
         assert_eq!(found, months(expected), "{select}");
@@ -52,6 +52,78 @@ async fn functions_use_the_real_length_of_each_month() {
         values(&source, &format!("SELECT sum(v) FROM m {rest} ORDER BY time DESC")).await;
     found.reverse();
     assert_eq!((found, calls), (months([31.0, 29.0, 31.0]), 1));
+}
+
+#[tokio::test]
+async fn a_steady_counter_has_the_same_derivative_in_every_month() {
+    let mut batch = Batch::new();
+    // One meter is read at uneven times, and the other one every day except in March.
+    let uneven = [-20, -9, 3, 29, 40, 41, 60, 75, 100, 118].map(|day| ("uneven", day));
+    let daily = (-31..121).filter(|day| !(60..91).contains(day)).map(|day| ("daily", day));
+    for (meter, day) in uneven.into_iter().chain(daily) {
+        let point = Point::builder(meter).field("v", 10.0 * day as f64);
+        batch.push(&point.at((YEAR + day) * DAY).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let rest = "WHERE time >= '2024-01-01' AND time < '2024-05-01' GROUP BY time(1mo)";
+    let steady = |days: &[i64]| Vec::from_iter(days.iter().map(|day| (YEAR + day, 10.0)));
+    let (all, with_gap) = (steady(&[0, 31, 60, 91]), steady(&[0, 31, 91]));
+    // The filled March has half of the 610 from the end of February to that of April, and its middle is 30 and 30.5 days from theirs.
+    let mut on_a_line = all.clone();
+    on_a_line[2].1 = 305.0 / 30.0;
+    let mut repeated = all.clone();
+    (repeated[2].1, repeated[3].1) = (0.0, 20.0);
+    for source in [memory.clone(), memory.without_pushdown()].map(|it| Watched::new(it, u32::MAX)) {
+        for (select, fill, expected) in [
+            ("non_negative_derivative(last(v), 1d) FROM uneven", "null", &all),
+            ("derivative(first(v), 1d), derivative(max(v), 1d) FROM uneven", "none", &all),
+            ("derivative(last(v), 1d) FROM (SELECT v FROM uneven)", "previous, 90d", &all),
+            ("derivative(last(v), 1d) FROM daily", "null", &with_gap),
+            ("derivative(mean(v), 1d) FROM daily", "null", &with_gap),
+            ("derivative(median(v), 1d) FROM daily", "none", &with_gap),
+            ("derivative(last(v), 1d) FROM daily", "linear", &on_a_line),
+            ("derivative(last(v), 1d) FROM daily", "previous, 90d", &repeated),
+        ] {
+            let text = format!("SELECT {select} {rest} fill({fill})");
+            assert_eq!(values(&source, &text).await.0, *expected, "{text}");
+        }
+        let text = format!("SELECT derivative(last(v), 1d) FROM uneven {rest} ORDER BY time DESC");
+        assert_eq!(values(&source, &text).await.0, [60, 31, 0].map(|day| (YEAR + day, -10.0)));
+    }
+}
+
+#[tokio::test]
+async fn rows_of_a_subquery_outside_the_range_fall_into_their_own_months() {
+    let source = days(YEAR - 800..YEAR + 100).await;
+    let day = |text: &str| {
+        let midnight = text.parse::<chrono::NaiveDate>().unwrap().and_time(chrono::NaiveTime::MIN);
+        midnight.and_utc().timestamp() / 86_400
+    };
+    let (bounded, open) = ("time >= '2024-02-01' AND", "");
+    for (inner, start, first, last) in [
+        ("sum(v) AS s FROM m GROUP BY time(10y)", bounded, "2020-01-01", "2020-01-01"),
+        ("sum(v) AS s FROM m GROUP BY time(10y)", open, "2020-01-01", "2020-01-01"),
+        ("sum(v) AS s FROM m GROUP BY time(1d)", open, "2021-10-01", "2024-02-01"),
+        (
+            "holt_winters(sum(v), 1000, 0) AS s FROM m GROUP BY time(1d)",
+            bounded,
+            "2024-03-01",
+            "2026-11-01",
+        ),
+        (
+            "sum(s) AS s FROM (SELECT sum(v) AS s FROM m GROUP BY time(10y)) GROUP BY time(1d)",
+            bounded,
+            "2020-01-01",
+            "2020-01-01",
+        ),
+    ] {
+        let text = format!(
+            "SELECT count(s) FROM (SELECT {inner} fill(none)) WHERE {start} time < '2024-03-01' GROUP BY time(1mo) fill(none)"
+        );
+        let (found, _) = values(&source, &text).await;
+        assert_eq!([found[0].0, found[found.len() - 1].0], [first, last].map(day), "{text}");
+    }
 }
 
 #[tokio::test]

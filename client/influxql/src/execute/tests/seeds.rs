@@ -61,13 +61,51 @@ async fn only_the_last_window_is_read() {
     let source = sensors().await;
     let text = format!("SELECT median(v) FROM m {REST} fill(previous, 1d)");
     let (_, calls) = ask(&source, Limits::default(), &text).await.unwrap();
-    // These are the range, the lookup, and the three windows that the hosts end in.
-    assert_eq!(calls, 5);
+    // These are the range, the lookup, the newest window that a host ends in, and the two older ones.
+    assert_eq!(calls, 4);
     // The fifty early points of `c` add nothing to what is delivered.
     let far = source.delivered.swap(0, Relaxed);
     let near = text.replace("1d", "54s");
     ask(&source, Limits::default(), &near).await.unwrap();
     assert_eq!(source.delivered.load(Relaxed), far);
+}
+
+/// A source with these seconds of each host, at which the value is the second.
+async fn hosts(all: impl Iterator<Item = (i64, Vec<i64>)>) -> Arc<Watched> {
+    let mut batch = Batch::new();
+    for (host, seconds) in all {
+        for second in seconds {
+            let point = Point::builder("m").tag("host", host.to_string()).field("v", second as f64);
+            batch.push(&point.at(second * SECOND).unwrap());
+        }
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Watched::new(memory, u32::MAX)
+}
+
+#[tokio::test]
+async fn series_that_end_at_different_times_share_their_reads() {
+    let end = |host: i64| -(host * 7_919 % 1_000) * 2_000;
+    let source =
+        hosts((0..1_000).map(|it| (it, vec![end(it) - 50_000, end(it) + 1, end(it) + 4]))).await;
+    for calls in ["mean(v)", "median(v), first(v)", "max(v), v"] {
+        let text = |from| format!("SELECT {calls} FROM {from} {REST} fill(previous, 30d)");
+        let (rows, reads) = ask(&source, Limits::default(), &text("m")).await.unwrap();
+        let around = text("(SELECT v FROM m GROUP BY host)");
+        assert_eq!(rows, ask(&source, Limits::default(), &around).await.unwrap().0, "{calls}");
+        assert!(rows.len() == 3_000 && reads <= 12, "{calls}: {reads} reads");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_series_does_not_widen_the_read_of_busy_ones() {
+    let busy = (1..5).map(|host| (host, Vec::from_iter(-2_000..100)));
+    let source = hosts(busy.chain([(0, vec![-1_900])])).await;
+    let text = format!("SELECT median(v) FROM m {REST} fill(previous, 30d)");
+    let (rows, _) = ask(&source, Limits::default(), &text).await.unwrap();
+    let delivered = source.delivered.load(Relaxed);
+    assert!(rows.len() == 15 && delivered < 2_000, "{delivered}");
 }
 
 #[tokio::test]

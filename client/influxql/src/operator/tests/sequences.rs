@@ -13,7 +13,7 @@ fn transformed(transform: Transform, input: &Frame) -> Frame {
     let cut_at = |cut| {
         let (mut transformer, mut result) = (Transformer::new(transform), Frame::default());
         for piece in [input.slice(0..cut), input.slice(cut..input.len())] {
-            result.append(transformer.push(&piece.times, &piece.columns[0]).unwrap());
+            result.append(transformer.push(&piece.times, &piece.columns[0], &[]).unwrap());
         }
         result
     };

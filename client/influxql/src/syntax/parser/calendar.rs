@@ -18,7 +18,7 @@ impl Parser<'_, '_> {
         }
         self.expect(Keyword::By)?;
         loop {
-            match self.months_ahead() {
+            match self.months_ahead()? {
                 Some(_) if calendar.is_some() => {
                     return Err(self.refuse("multiple time dimensions not allowed"));
                 }
@@ -33,15 +33,15 @@ impl Parser<'_, '_> {
     }
 
     /// The months of the next dimension, if it begins like `time(1mo`.
-    fn months_ahead(&self) -> Option<u32> {
+    fn months_ahead(&self) -> Parsed<Option<u32>> {
         if self.next.kind != Kind::Name || !self.next.text.eq_ignore_ascii_case("time") {
-            return None;
+            return Ok(None);
         }
         let mut lexer = self.lexer.clone();
         if lexer.token().kind != Kind::Symbol(Symbol::Open) {
-            return None;
+            return Ok(None);
         }
-        months_of(&lexer.token())
+        self.months_of(&lexer.token())
     }
 
     /// The dimension of which [`Self::months_ahead`] has seen the first three tokens.
@@ -59,7 +59,7 @@ impl Parser<'_, '_> {
 
     fn calendar_offset(&mut self) -> Parsed<CalendarOffset> {
         let sign: i32 = if self.accept(Symbol::Minus) { -1 } else { 1 };
-        if let Some(months) = months_of(&self.next) {
+        if let Some(months) = self.months_of(&self.next)? {
             self.take();
             return Ok(CalendarOffset::Months(sign * i32::try_from(months).unwrap_or(i32::MAX)));
         }
@@ -70,8 +70,16 @@ impl Parser<'_, '_> {
             )),
         }
     }
-}
 
-fn months_of(token: &Token<'_>) -> Option<u32> {
-    duration::months(&token.text).filter(|_| token.kind == Kind::Duration)
+    /// The months of a token that stands where months are allowed. Only here does a misspelling get the advice to write them.
+    fn months_of(&self, token: &Token<'_>) -> Parsed<Option<u32>> {
+        if token.kind != Kind::Duration || !duration::is_like_months(&token.text) {
+            return Ok(None);
+        }
+        duration::months(&token.text).map(Some).ok_or_else(|| {
+            self.refuse(
+                "invalid duration: months are written 1mo and years 1y, without smaller units, as in GROUP BY time(1mo) or time(1y, 3mo)",
+            )
+        })
+    }
 }

@@ -9,7 +9,7 @@ use quorate_client::PolicyOptions;
 use super::{Parsed, Parser};
 use crate::syntax::{
     ast::{Action, Manage, PolicyChange, Statement},
-    duration,
+    duration::{self, DurationError},
     token::{Keyword, Kind},
 };
 
@@ -53,7 +53,7 @@ impl Parser<'_, '_> {
     /// `DURATION d REPLICATION n [SHARD DURATION d] [DEFAULT]`.
     pub(super) fn create_policy(&mut self, name: String) -> Parsed<Action> {
         self.expect(Keyword::Duration)?;
-        let retention = Some(self.duration()?);
+        let retention = Some(self.retention()?);
         self.expect(Keyword::Replication)?;
         let replication = Some(self.replication()?);
         let shard_duration = self.first_shard_duration()?;
@@ -73,7 +73,7 @@ impl Parser<'_, '_> {
             given.push(word);
             self.take();
             match word {
-                Keyword::Duration => options.retention = Some(self.duration()?),
+                Keyword::Duration => options.retention = Some(self.retention()?),
                 Keyword::Replication => options.replication = Some(self.replication()?),
                 Keyword::Shard => options.shard_duration = Some(self.shard_duration()?),
                 _ => {}
@@ -97,6 +97,17 @@ impl Parser<'_, '_> {
         self.expect(Keyword::Duration)?;
         if self.next.kind == Kind::Keyword(Keyword::Inf) {
             return Err(self.wrong("invalid duration INF for shard duration"));
+        }
+        self.duration()
+    }
+
+    /// How long a policy keeps its points. No other duration may be `INF`.
+    fn retention(&mut self) -> Parsed<Duration> {
+        let too_long = DurationError::TooLong;
+        if self.next.kind == Kind::Duration
+            && duration::parse(&self.next.text).as_ref() == Err(&too_long)
+        {
+            return Err(self.wrong(&format!("{too_long} or INF")));
         }
         self.duration()
     }

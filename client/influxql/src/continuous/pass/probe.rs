@@ -1,0 +1,104 @@
+//! A source that notes the times of the points which a statement would read, and gives the statement none of them.
+//!
+//! Invariant: the nodes send at most a few more rows than [`FEW_POINTS`], however many the times of the statement hold.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use quorate_client::{
+    Batch, Client, Level, Query,
+    read::{Rows, SeriesWindows},
+};
+use quorate_protocol::select::{Condition, Grid, Listed};
+
+use super::lock;
+use crate::{
+    continuous::stride::FEW_POINTS,
+    error::Error,
+    source::{self, Items, Keys, Source, forward},
+};
+
+#[derive(Clone)]
+pub(super) struct Probe {
+    source: Arc<dyn Source>,
+    times: Arc<Mutex<Vec<i64>>>,
+}
+
+impl Probe {
+    pub(super) fn new(client: &Client) -> Self {
+        Self { source: Arc::new(client.clone()), times: Arc::default() }
+    }
+
+    /// The times of the points, in ascending order.
+    pub(super) fn into_times(self) -> Vec<i64> {
+        let mut times = std::mem::take(&mut *lock(&self.times));
+        times.sort_unstable();
+        times
+    }
+
+    fn over(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+        Arc::new(Self { source, times: Arc::clone(&self.times) })
+    }
+
+    fn note<T: Send + 'static>(&self, query: Query) -> Items<T> {
+        let probe = self.clone();
+        let read = async move {
+            probe.read(query).await?;
+            Ok::<_, Error>(stream::empty::<Result<T, Error>>())
+        };
+        read.try_flatten_stream().boxed()
+    }
+
+    async fn read(&self, mut query: Query) -> Result<(), Error> {
+        let room = FEW_POINTS.saturating_sub(lock(&self.times).len());
+        let mut items = self.source.rows(Query {
+            condition: query.condition.take().and_then(on_tags),
+            limit: Some(room + 1),
+            limit_per_series: None,
+            newest_first: false,
+            pick: None,
+            ..query
+        });
+        while let Some((_, rows)) = items.try_next().await? {
+            let mut times = lock(&self.times);
+            times.extend_from_slice(&rows.times);
+            if times.len() > FEW_POINTS {
+                return Err(Error::Interrupted);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The parts of a condition that test only tags. A point that fails another test has cost its node as much as any.
+fn on_tags(condition: Condition) -> Option<Condition> {
+    match condition {
+        Condition::All(parts) => parts.into_iter().filter_map(on_tags).reduce(Condition::and),
+        other => other.fields().is_empty().then_some(other),
+    }
+}
+
+impl Source for Probe {
+    forward!(|it| &*it.source => map, confirm, list);
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        self.note(query)
+    }
+
+    fn windows(&self, query: Query, _: Grid) -> Items<SeriesWindows> {
+        self.note(query)
+    }
+
+    fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        self.source.within(query, bytes).map(|(source, bytes)| (self.over(source), bytes))
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        self.source.narrowed(keys).map(|source| self.over(source))
+    }
+
+    fn write<'a>(&'a self, _: &'a str, _: &'a str, _: Level, _: &'a Batch) -> source::Done<'a> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}

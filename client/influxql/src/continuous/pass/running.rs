@@ -1,0 +1,191 @@
+//! The source of one run: it reads from the cluster, and passes each batch of results through the rule.
+//!
+//! Invariant: a batch is judged by a map that has every loss which the reads of its run have seen.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_client::{
+    Batch, Client, Code, Level, WriteOptions,
+    error::RowId,
+    read::{Reduced, Rows, SeriesWindows},
+};
+use quorate_protocol::{
+    hlc::MAX_CLOCK_SKEW_NS,
+    id::{MetaIndex, Version},
+    select::{Grid, Grouping, Listed},
+};
+
+use super::{Executor, Pass, lock};
+use crate::{
+    Run,
+    continuous::{
+        FORECASTS, Purpose, Relations,
+        losses::Losses,
+        signed,
+        stored::{Comparison, Selected},
+    },
+    error::Error,
+    source::{self, Items, Source, forward},
+};
+
+/// While results are compared, they take this many times the size of their batch.
+const COMPARED: usize = 12;
+
+/// The cluster as one run sees it: its writes go through the rule.
+pub(super) struct Running {
+    pub(super) pass: Arc<Pass>,
+    pub(super) run: Run,
+    /// The index of the map and the version with which the run began.
+    pub(super) index: MetaIndex,
+    pub(super) version: Version,
+    /// The time at which its look-back was cut, if it was.
+    pub(super) floor: Option<i64>,
+}
+
+impl Running {
+    fn client(&self) -> &Client {
+        &self.pass.executor.computer.client
+    }
+
+    async fn store(&self, level: Level, batch: &Batch) -> Result<(), Error> {
+        let Pass { executor, purpose, kept, only, .. } = &*self.pass;
+        let Executor { query, computer, .. } = &**executor;
+        // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
+        let map = self.client().map();
+        computer.check_owner(query, &map).await?;
+        let (recorded, history) = (computer.deletions(query, &map).await?, executor.history(&map));
+        let ignores_drops =
+            *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
+        let now = computer.times()?.now;
+        let losses = Losses::of(
+            (query, &history),
+            (&map, &recorded),
+            (*purpose, ignores_drops),
+            kept.clone(),
+            (self.index, executor.present(now)),
+        );
+        let losses = losses.ok_or(Error::Interrupted)?.above(self.floor);
+        let present = computer.version_at(now);
+        let may_lose = now < executor.wary_until || signed(present.0) > now;
+        let is_wary = may_lose && query.schedule.overlaps_earlier_runs()
+            || kept.start < executor.defined && history.restores().next().is_some();
+        if matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open)) {
+            if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
+                return self.send(level, batch, self.version).await.map(drop);
+            }
+            let mut inside = Batch::new();
+            batch.points().filter(|it| kept.contains(&it.time())).for_each(|it| inside.push(&it));
+            return self.send(level, &inside, self.version).await.map(drop);
+        }
+        let budget = computer.engine.governor().budget();
+        let _held = budget.reserve(COMPARED * batch.approximate_bytes()).await?;
+        let Relations { unrepeatable, reads_itself, .. } = lock(&executor.relations).clone();
+        // Versions advance no faster than the clock.
+        let lowest = Version(present.0.saturating_sub(now.abs_diff(self.run.due)));
+        // The runs of one turn go in order, so a forecast of this turn is never that of a later run.
+        let own = executor.first_version.get().filter(|_| query.schedule.forecasts());
+        let executed = lowest..own.copied().unwrap_or(Version(u64::MAX));
+        let comparison = Comparison {
+            client: self.client(),
+            query,
+            losses: &losses,
+            purpose: *purpose,
+            history: &history,
+            executed: (*purpose == Purpose::Resumed).then_some(executed),
+            open: query.schedule.window(now).start,
+            pending: query.schedule.pending_after(self.run.due),
+            begun: self.version,
+            latest: Version(present.0.saturating_add(MAX_CLOCK_SKEW_NS)),
+            is_repeatable: unrepeatable.is_none_or(|why| why == FORECASTS && !reads_itself),
+            reads_itself,
+            import: computer.import,
+        };
+        let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
+        let is_read = comparison.read_together(&map, &mut all).await?;
+        for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
+            comparison.select(series, is_read, &mut selected).await?;
+            if std::mem::take(&mut selected.is_blocked) {
+                let why = "a result was written while the clocks were ahead, and cannot be replaced before that time";
+                self.pass.fail_result(&series[0].1.measurement, &why);
+            }
+        }
+        let version = match selected.replaced {
+            replaced if replaced >= self.version => executor.version_above(replaced)?,
+            _ => self.version,
+        };
+        let refused = self.send(level, &selected.batch, version).await?;
+        lock(&self.pass.outcome).tally += selected.tally(&refused);
+        Ok(())
+    }
+
+    /// Writes results, and returns the rows that the cluster has refused for good.
+    async fn send(
+        &self,
+        consistency: Level,
+        batch: &Batch,
+        version: Version,
+    ) -> Result<Vec<RowId>, Error> {
+        if batch.is_empty() || !self.pass.writes {
+            return Ok(Vec::new());
+        }
+        let (database, policy) = &self.pass.executor.query.target;
+        let map = self.client().map();
+        let policy = source::policy(source::database(&map, Some(database))?, Some(policy))?;
+        let (retention_policy, version) = (Some(policy.name.clone()), Some(version));
+        let options = WriteOptions {
+            consistency,
+            retention_policy,
+            version,
+            ..self.client().options().clone()
+        };
+        let Err(error) = self.client().write(database, batch, &options).await else {
+            return Ok(Vec::new());
+        };
+        // A deletion is newer than this run. The next attempt is another run, with another version.
+        if error.failed.iter().any(|failed| failed.code == Code::Deleted) {
+            return Err(Error::Interrupted);
+        }
+        if error.retryable() || error.blocked().is_some() {
+            return Err(error.into());
+        }
+        for failed in &error.failed {
+            let mut measurements =
+                Vec::from_iter(failed.rows.iter().map(|row| row.measurement as usize));
+            measurements.dedup();
+            for measurement in
+                measurements.into_iter().filter_map(|at| batch.measurements().get(at))
+            {
+                self.pass.fail_result(
+                    measurement.name(),
+                    &format_args!("{}: {}", failed.code, failed.detail),
+                );
+            }
+        }
+        Ok(error.rows().collect())
+    }
+}
+
+impl Source for Running {
+    forward!(|it| it.client() => map, confirm, rows, windows, groups, list, within, narrowed);
+
+    fn write<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.store(level, batch))
+    }
+
+    fn copies(&self, measurement: &[u8]) -> bool {
+        self.pass.only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
+    }
+
+    fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
+        self.pass.fail(Some(measurement), &error);
+        Ok(())
+    }
+}

@@ -1,0 +1,243 @@
+//! Divides a backfill into steps, so that its cost follows the points of the source, and not the length of its times.
+//!
+//! A *probe* lists the times of the points ahead, and gives up if they are more than a few. Runs that would read none of
+//! them are left out, and the others are joined where that changes no result. Each probe that finds little looks further than the
+//! one before. Where the points are dense, the steps are those of [`Schedule::step_from`].
+//!
+//! Invariants: the steps leave the same results as all runs would. A step is longer than that of the schedule only if it reads
+//! at most [`FEW_POINTS`]. The module is pure.
+
+use std::{collections::VecDeque, ops::Range};
+
+use crate::{Run, Schedule};
+
+/// The most points that a probe lists.
+pub(super) const FEW_POINTS: usize = 10_000;
+/// The factor by which a probe looks further than the one before, or less far.
+const GROWTH: i64 = 4;
+/// The most steps between two probes, while those find too many points.
+const LONGEST_PAUSE: u32 = 32;
+
+/// Some windows, and the runs that may write into them.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Step {
+    /// The windows. The next step begins at their end.
+    pub windows: Range<i64>,
+    pub(super) runs: Vec<Run>,
+}
+
+impl Step {
+    /// These windows with all their runs up to `until`.
+    pub(super) fn of(schedule: &Schedule, windows: Range<i64>, until: i64) -> Self {
+        Self { runs: schedule.runs_into(windows.clone(), until).collect(), windows }
+    }
+
+    /// The same step for some of its windows.
+    #[must_use]
+    pub fn within(&self, schedule: &Schedule, windows: Range<i64>) -> Self {
+        let writes = |run: &&Run| {
+            let written = schedule.written_by(run);
+            written.start < windows.end && windows.start < written.end
+        };
+        Self { runs: self.runs.iter().filter(writes).cloned().collect(), windows }
+    }
+}
+
+/// What a backfill needs next.
+pub(super) enum Next {
+    Step(Step),
+    /// The times of the points that the runs within these times read.
+    Probe(Range<i64>),
+}
+
+/// What one backfill has learnt about the points of its source.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Stride {
+    /// How far the next probe looks, in ns.
+    length: i64,
+    /// The end of the last probe, and the times of those of its points that the next runs may read.
+    known: Option<(i64, VecDeque<i64>)>,
+    /// How many steps are still taken without a probe, and how many those were at first.
+    blind: u32,
+    pause: u32,
+}
+
+impl Stride {
+    /// The first step through these times with the runs up to `until`, or the probe that it needs.
+    pub(super) fn next(&mut self, schedule: &Schedule, times: Range<i64>, until: i64) -> Next {
+        let usual = schedule.step_from(times.clone());
+        let (start, end) = (usual.start, schedule.window(times.end.saturating_sub(1)).end);
+        let step = |end, runs| Next::Step(Step { windows: start..end, runs });
+        let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
+        let Some(first) = first_run(start) else { return step(end, Vec::new()) };
+        let Some((seen, mut points)) = self.known.take().filter(|(seen, _)| *seen > start) else {
+            if self.blind > 0 || usual.end >= end {
+                self.blind = self.blind.saturating_sub(1);
+                return Next::Step(Step::of(schedule, usual, until));
+            }
+            let whole = end.saturating_sub(start);
+            self.length = self.length.min(whole).max(schedule.step().saturating_mul(GROWTH));
+            // The runs into the last windows reach beyond them.
+            let more = if schedule.is_separable() { 0 } else { schedule.step() };
+            let last = start.saturating_add(self.length).min(end).saturating_add(more) - 1;
+            return Next::Probe(first.times.start..schedule.window(last).end);
+        };
+        let (before, after) = schedule.margins();
+        let oldest = first.times.start.saturating_sub(before);
+        points.drain(..points.partition_point(|time| *time < oldest));
+        if schedule.is_separable() {
+            let ends = points.front().zip(points.back());
+            let windows =
+                ends.map(|(one, other)| schedule.window(*one).start..schedule.window(*other).end);
+            return step(seen, Vec::from_iter(windows.and_then(|it| schedule.joined(it, until))));
+        }
+        // Beyond the probe there may be a point at once.
+        let point = points.front().copied();
+        let reader = first_run(schedule.window(point.unwrap_or(seen).saturating_sub(after)).start);
+        let from = reader.map_or(end, |run| run.times.start.clamp(start, end));
+        if from == end || point.is_none() && from > start {
+            return step(from, Vec::new());
+        }
+        let mut some = Step::of(schedule, schedule.step_from(from..end), until);
+        if let Some(carried) = point.and_then(|oldest| schedule.carried_until(oldest)) {
+            // Each point may be of another series, which then has a result in each window.
+            let windows = FEW_POINTS / points.partition_point(|time| *time < carried).max(1);
+            let most = from.saturating_add(schedule.step().saturating_mul(windows as i64));
+            let last = schedule.window(carried.min(most).min(seen).min(end)).start;
+            if last > some.windows.end {
+                let runs = Vec::from_iter(schedule.joined(from..last, until));
+                some = Step { windows: from..last, runs };
+            }
+        }
+        self.known = point.map(|_| (seen, points));
+        step(some.windows.end, some.runs)
+    }
+
+    /// Takes in the ascending times that a probe has found up to `end`, or `None` if it has given up.
+    pub(super) fn learn(&mut self, schedule: &Schedule, end: i64, points: Option<Vec<i64>>) {
+        let Some(points) = points else {
+            if self.length <= schedule.step().saturating_mul(GROWTH) {
+                self.pause = (2 * self.pause).clamp(1, LONGEST_PAUSE);
+                self.blind = self.pause;
+            }
+            self.length /= GROWTH;
+            return;
+        };
+        if points.len() <= FEW_POINTS / GROWTH as usize {
+            self.length = self.length.saturating_mul(GROWTH);
+        }
+        (self.known, self.pause) = (Some((end, points.into())), 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::{collection::btree_set, prelude::*};
+
+    use super::*;
+    use crate::admin::ContinuousQuery;
+
+    const HOUR: i64 = 3_600_000_000_000;
+
+    fn schedule(resample: &str, call: &str, fill: &str) -> Schedule {
+        let text = format!(
+            "CREATE CONTINUOUS QUERY c ON d {resample} BEGIN SELECT {call} INTO n FROM m GROUP BY time(1h) fill({fill}) END"
+        );
+        Schedule::of(&ContinuousQuery::parse(&text).unwrap()).unwrap()
+    }
+
+    /// The steps of a backfill over ascending points, and the number of its probes. A probe gives up above `most` points.
+    fn walk(
+        schedule: &Schedule,
+        times: Range<i64>,
+        points: &[i64],
+        most: usize,
+    ) -> (Vec<Step>, usize) {
+        let (mut stride, mut steps, mut probes) = (Stride::default(), Vec::<Step>::new(), 0);
+        loop {
+            let done = steps.last().map_or(times.start, |it| it.windows.end);
+            if done >= times.end {
+                return (steps, probes);
+            }
+            match stride.next(schedule, done..times.end, times.end) {
+                Next::Step(step) => {
+                    assert!(step.windows.start == done && step.windows.end > done, "{step:?}");
+                    steps.push(step);
+                }
+                Next::Probe(asked) => {
+                    let found = read(schedule, &asked, points);
+                    stride.learn(schedule, asked.end, Some(found).filter(|it| it.len() <= most));
+                    probes += 1;
+                }
+            }
+        }
+    }
+
+    fn read(schedule: &Schedule, times: &Range<i64>, points: &[i64]) -> Vec<i64> {
+        let read = times.start - schedule.margins().0..times.end;
+        points.iter().copied().filter(|it| read.contains(it)).collect()
+    }
+
+    /// For each window, the points that the last run which may write it has read for it.
+    fn traces(schedule: &Schedule, steps: &[Step], points: &[i64]) -> BTreeMap<i64, Vec<i64>> {
+        let mut traces = BTreeMap::new();
+        for Step { windows, runs } in steps {
+            for run in runs {
+                let starts = schedule.written_by(run).step_by(HOUR as usize);
+                for start in starts.filter(|it| windows.contains(it)) {
+                    let own = match schedule.carried_until(0) {
+                        _ if schedule.is_separable() => start..start + HOUR,
+                        Some(_) => run.times.start..start + HOUR,
+                        None => run.times.clone(),
+                    };
+                    let found = read(schedule, &own, points);
+                    traces.extend((!found.is_empty()).then_some((start, found)));
+                }
+            }
+        }
+        traces
+    }
+
+    proptest! {
+        #[test]
+        fn the_steps_leave_what_all_runs_leave(
+            resample in prop::sample::select(vec!["", "RESAMPLE FOR 3h", "RESAMPLE EVERY 30m", "RESAMPLE EVERY 2h FOR 5h"]),
+            call in prop::sample::select(vec!["sum(v)", "difference(sum(v))", "holt_winters(sum(v), 2, 0)"]),
+            fill in prop::sample::select(vec!["none", "0", "linear", "previous, 7h", "previous, 450m"]),
+            quarters in btree_set(-40..500_i64, 0..12),
+            most in 0..14_usize,
+        ) {
+            let (schedule, times) = (schedule(resample, call, fill), 0..120 * HOUR);
+            let points = Vec::from_iter(quarters.iter().map(|it| it * HOUR / 4));
+            let hours = (0..120).map(|it| Step::of(&schedule, it * HOUR..(it + 1) * HOUR, times.end));
+            let expected = traces(&schedule, &Vec::from_iter(hours), &points);
+            let (steps, _) = walk(&schedule, times, &points, most);
+            prop_assert_eq!(traces(&schedule, &steps, &points), expected);
+        }
+    }
+
+    #[test]
+    fn runs_and_probes_follow_the_points() {
+        let points = Vec::from_iter((0..200).map(|day| day * 24 * HOUR));
+        for (fill, most) in [("none", 10), ("0", 200), ("previous, 30d", 200)] {
+            let schedule = schedule("", "sum(v)", fill);
+            let (steps, probes) = walk(&schedule, 0..4_800 * HOUR, &points, FEW_POINTS);
+            let runs: usize = steps.iter().map(|it| it.runs.len()).sum();
+            assert!(runs <= most && probes <= 12, "{fill}: {runs} runs and {probes} probes");
+        }
+    }
+
+    #[test]
+    fn dense_points_are_read_in_the_usual_steps_and_seldom_probed() {
+        let schedule = schedule("", "sum(v)", "none");
+        let points = Vec::from_iter((3_000..4_000).map(|hour| hour * HOUR));
+        let (steps, probes) = walk(&schedule, 0..4_000 * HOUR, &points, 0);
+        let mut runs = steps.iter().flat_map(|it| &it.runs);
+        assert!(runs.all(|it| it.times.end - it.times.start == HOUR));
+        assert!(steps.len() < 1_050 && probes < 100, "{} steps and {probes} probes", steps.len());
+    }
+}

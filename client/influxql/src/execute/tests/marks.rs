@@ -1,0 +1,43 @@
+//! The marks of OTLP change no call on a wildcard or a pattern, but raw rows and named calls have them.
+
+use quorate_protocol::line::{self, Options};
+
+use super::*;
+
+async fn stored(text: &str) -> Arc<Watched> {
+    let (memory, mut batch) = (Memory::new("db", &["autogen"]), Batch::new());
+    line::parse_into(&mut batch, text.as_bytes(), Options::default());
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Watched::new(memory, u32::MAX)
+}
+
+#[tokio::test]
+async fn marks_change_no_call_on_a_wildcard_or_a_pattern() {
+    let plain = stored("m,pod=a gauge=1 10\nm,pod=a gauge=3 20\nm,pod=b gauge=5 20").await;
+    let marked = stored(
+        "m,pod=a gauge=1 10\nm,pod=a gauge=3,otel_temporality=\"delta\" 20\nm,pod=b gauge=5 20\n\
+         m,pod=b otel_flags=\"no_recorded_value\" 30\nm,pod=c otel_flags=\"no_recorded_value\" 30",
+    )
+    .await;
+    let rows = async |source: &Arc<Watched>, text: &str| {
+        ask(source, Limits::default(), text).await.unwrap().0
+    };
+    for text in [
+        "SELECT last(*) FROM m",
+        "SELECT first(/./), count(*::field), mode(*) FROM m GROUP BY *",
+        "SELECT sample(*, 9) FROM m GROUP BY pod",
+        "SELECT elapsed(*) FROM m GROUP BY pod",
+        "SELECT last(*) FROM (SELECT * FROM m)",
+        "SELECT non_negative_difference(last(*)) FROM m WHERE time >= 0 AND time < 40 GROUP BY time(10ns)",
+    ] {
+        let expected = rows(&plain, text).await;
+        assert!(!expected.is_empty(), "{text}");
+        assert_eq!(rows(&marked, text).await, expected, "{text}");
+    }
+    let raw = rows(&marked, "SELECT * FROM m GROUP BY *").await;
+    assert_eq!((raw.len(), raw[0].2.len()), (5, 3));
+    assert_eq!(
+        rows(&marked, "SELECT count(otel_flags) FROM m").await[0].2,
+        [Some(Value::Integer(2))]
+    );
+}

@@ -1,0 +1,155 @@
+//! Finds, from the text of a statement, which times beside its own window a result may depend on.
+//!
+//! Invariant: a reach may be too long, but never too short. A need may be too small, but never too large.
+
+use crate::{
+    ast::{Expr, Input, Order, Select},
+    error::Error,
+    operator::Math,
+    plan,
+};
+
+/// The functions whose result in a window depends only on the points of that window.
+const WINDOW_LOCAL_FUNCTIONS: [&str; 15] = [
+    "count",
+    "sum",
+    "mean",
+    "median",
+    "mode",
+    "spread",
+    "stddev",
+    "min",
+    "max",
+    "first",
+    "last",
+    "percentile",
+    "top",
+    "bottom",
+    "distinct",
+];
+/// The transformations that take a fixed number of values, and give no row from fewer.
+const BOUNDED_FUNCTIONS: [&str; 6] = [
+    "derivative",
+    "non_negative_derivative",
+    "difference",
+    "non_negative_difference",
+    "elapsed",
+    "moving_average",
+];
+
+fn is_local(name: &str) -> bool {
+    WINDOW_LOCAL_FUNCTIONS.contains(&name) || Math::named(name).is_some()
+}
+
+fn is_forecast(name: &str) -> bool {
+    matches!(name, "holt_winters" | "holt_winters_with_fit")
+}
+
+/// Whether a statement or one of its subqueries has `now()` as the offset of its windows.
+pub(super) fn follows_now(select: &Select) -> bool {
+    let is_now = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "now");
+    select.group_by.iter().any(|dimension| dimension.find(&is_now).is_some())
+        || select.from.iter().any(|input| matches!(input, Input::Subquery(it) if follows_now(it)))
+}
+
+/// How long before its range a statement and its subqueries may look for a value to fill with.
+pub(super) fn fill_reach(select: &Select) -> i64 {
+    let inner = select.from.iter().map(|input| match input {
+        Input::Subquery(inner) => fill_reach(inner),
+        Input::Measurement(_) => 0,
+    });
+    select.fill_reach().unwrap_or(0).saturating_add(inner.max().unwrap_or(0))
+}
+
+/// Whether each call of a statement gives either the same row or none if the statement reads less of the past.
+pub(super) fn has_bounded_calls(select: &Select) -> bool {
+    let is_unbounded = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !is_local(name) && !BOUNDED_FUNCTIONS.contains(&name.as_str()));
+    select.fields.iter().all(|field| field.expr.find(&is_unbounded).is_none())
+}
+
+/// How many earlier windows a call may read.
+fn earlier_windows(name: &str, arguments: &[Expr]) -> i64 {
+    match arguments.last() {
+        _ if is_local(name) || is_forecast(name) => 0,
+        Some(Expr::Integer(count)) => (*count).max(1),
+        _ => 1,
+    }
+}
+
+/// How long before its range a statement may read for its transformations.
+pub(super) fn behind(select: &Select) -> Result<i64, Error> {
+    let (count, length) = windows(select, earlier_windows)?;
+    Ok(count.saturating_mul(length))
+}
+
+/// How long after its range a statement may have forecasts.
+pub(super) fn ahead(select: &Select) -> Result<i64, Error> {
+    let (count, length) = windows(select, |name, arguments| match arguments.get(1) {
+        // One more window allows for changes of the clock.
+        Some(Expr::Integer(count)) if is_forecast(name) => (*count).max(0).saturating_add(1),
+        _ => 0,
+    })?;
+    Ok(count.saturating_mul(length))
+}
+
+/// The windows of one call, by its name and its arguments.
+type Count = fn(&str, &[Expr]) -> i64;
+
+/// The most windows that one column of a statement has for all its calls.
+fn own_windows(select: &Select, count: Count) -> i64 {
+    fn of(expr: &Expr, count: Count) -> i64 {
+        let own =
+            if let Expr::Call { name, arguments } = expr { count(name, arguments) } else { 0 };
+        expr.children().map(|it| of(it, count)).fold(own, i64::saturating_add)
+    }
+    select.fields.iter().map(|field| of(&field.expr, count)).max().unwrap_or(0)
+}
+
+/// The windows of the calls of a statement and its subqueries, and the longest of those windows.
+fn windows(select: &Select, count: Count) -> Result<(i64, i64), Error> {
+    let length = plan::windows_of(select)?.map_or(0, |(length, _)| length);
+    let mut all = (own_windows(select, count), length);
+    for input in &select.from {
+        if let Input::Subquery(inner) = input {
+            let (more, length) = windows(inner, count)?;
+            all = (all.0.saturating_add(more), all.1.max(length));
+        }
+    }
+    Ok(all)
+}
+
+/// The longest range in which a statement surely lacks the windows for its functions. `outer` are the length and the offset of
+/// the windows around it. `pick` is `min` if it counts only when all columns lack them, and `max` if one is enough.
+pub(super) fn too_short(
+    select: &Select,
+    outer: (i64, i64),
+    pick: fn(i64, i64) -> i64,
+) -> Result<i64, Error> {
+    let (length, offset) = plan::windows_of(select)?.unwrap_or(outer);
+    // A range that cuts through windows touches one more of them.
+    let touched = if outer.0 % length == 0 && outer.1 == offset { 1 } else { 2 };
+    let (mut inputs, mut gets_forecasts) = (Vec::new(), false);
+    for input in &select.from {
+        inputs.push(match input {
+            Input::Measurement(_) => 0,
+            Input::Subquery(inner) => {
+                gets_forecasts |= ahead(inner)? > 0;
+                too_short(inner, (length, offset), pick)?
+            }
+        });
+    }
+    let columns = select.fields.iter().map(|field| {
+        let windows = if gets_forecasts { 1 } else { plan::least_windows(&field.expr) };
+        (i64::try_from(windows).unwrap_or(i64::MAX) - touched).saturating_mul(length)
+    });
+    let widened = own_windows(select, earlier_windows).saturating_mul(length);
+    let inner = inputs.into_iter().reduce(pick).unwrap_or(0).saturating_sub(widened);
+    Ok(columns.reduce(pick).unwrap_or(0).max(inner))
+}
+
+/// Whether all columns of a statement are forecasts in a descending answer, which has none.
+pub(super) fn forecasts_in_vain(select: &Select) -> bool {
+    let forecasts = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if is_forecast(name));
+    select.order == Some(Order::Descending)
+        && select.fields.iter().all(|field| field.expr.find(&forecasts).is_some())
+}
