@@ -4,6 +4,7 @@ mod alter;
 mod create;
 mod delete_group;
 mod drop;
+mod followers;
 mod groups;
 mod ls;
 mod truncate;
@@ -43,6 +44,7 @@ Examples:
 Existing shard groups keep their time range, and without --existing their copies. Settings apply to new groups;
 'rp truncate' ends the present groups early. A shorter retention applies to new writes at once, and to
 stored points some minutes later. 'alter' says how much data that deletes, and on a terminal it asks first.
+Continuous queries and subscriptions stay with their policy. '--default' and 'drop' name them, and how to move them.
 In a duration, m is minutes and y is 365 days.";
 
 /// Manage retention policies: how long points are kept, and in how many copies
@@ -114,18 +116,6 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
             shell_word(database)
         ))
     })
-}
-
-/// Applies changes to one database in order, and reports them.
-async fn change(
-    connect: &Connect,
-    env: &Env,
-    database: &str,
-    changes: Vec<Change>,
-    done: (&str, &str),
-) -> Result<(), Fail> {
-    connect.with(env, async |client| make(client, database, changes).await).await?;
-    report(connect, database, done)
 }
 
 /// Reports that a policy was created, altered or dropped.

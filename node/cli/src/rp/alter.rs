@@ -14,9 +14,9 @@ use quorate_protocol::{
     placement::default_group_duration,
 };
 
-use super::{make, parse_shard_duration, policy, report};
+use super::{followers::Followers, make, parse_shard_duration, policy, report};
 use crate::{
-    connect::{Connect, map_with},
+    connect::{Connect, database, map_with},
     deletion::{Sizes, delete},
     fail::Fail,
     node_ctl,
@@ -107,7 +107,11 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
                 "groups can grow only when every node runs 0.1.6 or later; 'quorate status' shows the versions",
             ));
         }
-        make(client, &args.database, changes).await
+        let followers = match args.default {
+            true => Followers::of_default(client, database(&map, &args.database)?, &old.name).await,
+            false => Followers::default(),
+        };
+        make(client, &args.database, changes).await.map(|()| followers.tell())
     };
     // A retention of 0 keeps points forever.
     let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);

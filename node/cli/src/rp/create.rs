@@ -4,8 +4,12 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
-use super::{change, parse_shard_duration};
-use crate::{connect::Connect, fail::Fail, time::parse_retention};
+use super::{followers::Followers, make, parse_shard_duration, report};
+use crate::{
+    connect::{self, Connect, map_with},
+    fail::Fail,
+    time::parse_retention,
+};
 
 /// Create a policy; succeeds if it exists with the same settings
 #[derive(Args, Debug)]
@@ -42,5 +46,15 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
     };
     let (database, default) = (args.database.clone(), args.default);
     let create = Change::CreatePolicy { database, policy, default };
-    change(&args.connect, &env, &args.database, vec![create], ("created", &args.name)).await
+    let created = args.connect.with(&env, async |client| {
+        let map = map_with(client, &args.database).await?;
+        let database = connect::database(&map, &args.database)?;
+        let followers = match default {
+            true => Followers::of_default(client, database, &args.name).await,
+            false => Followers::default(),
+        };
+        make(client, &args.database, vec![create]).await.map(|()| followers.tell())
+    });
+    created.await?;
+    report(&args.connect, &args.database, ("created", &args.name))
 }

@@ -4,9 +4,9 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::Change;
 
-use super::{make, policy, report};
+use super::{followers::Followers, make, policy, report};
 use crate::{
-    connect::{Connect, map_with},
+    connect::{self, Connect, map_with},
     deletion::{Sizes, delete},
     fail::Fail,
 };
@@ -37,10 +37,14 @@ pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
     let drop = Change::DropPolicy { database, name };
     let dropped = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
-        let groups = &policy(&map, &args.database, Some(&args.name))?.groups;
-        let data = Sizes::ask(client).await.describe(groups);
+        let old = policy(&map, &args.database, Some(&args.name))?;
+        let data = Sizes::ask(client).await.describe(&old.groups);
+        let database = connect::database(&map, &args.database)?;
+        let followers = Followers::of_dropped(client, database, old).await;
         let effect = format!("dropping policy '{}' deletes {data}", args.name);
-        delete(&effect, args.yes, make(client, &args.database, vec![drop])).await
+        delete(&effect, args.yes, make(client, &args.database, vec![drop])).await?;
+        followers.tell();
+        Ok::<_, Fail>(())
     });
     dropped.await?;
     report(&args.connect, &args.database, ("dropped", &args.name))
