@@ -10,7 +10,7 @@ from hosts import ROOT
 
 def section(page: str, heading: str) -> str:
     """The text below a heading, up to the next one."""
-    found = re.search(rf"^#+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    found = re.search(rf"^#+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
     assert found, f"{page} has no section {heading!r}"
     return found[1]
 

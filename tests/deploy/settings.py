@@ -13,7 +13,7 @@ from pathlib import Path
 from hosts import Host, main, wait_until
 from manual import blocks, inline
 
-NETWORK, LISTENERS = "operating/network.md", "using/listeners.md"
+NETWORK, LISTENERS = "docs/operating/network.md", "docs/using/listeners.md"
 NGINX = """
 daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {{}}
 http {{
@@ -62,11 +62,11 @@ class Settings(unittest.TestCase):
         for host in [n2, n3]:
             (host.home / "invite").write_text(n1.run(f"quorate invite {host.name} --advertise {host.address}"))
             host.run("quorate join invite")
-        telegraf = blocks("operating/failover.md", "Telegraf", "toml")[0].replace("TOKEN", token)
+        telegraf = blocks("docs/operating/failover.md", "Telegraf", "toml")[0].replace("TOKEN", token)
         send_as_telegraf(n1, tomllib.loads(telegraf.replace("/etc/quorate-ca.crt", f"{n1.dir}/certs/ca.crt"))["outputs"]["influxdb"][0])
 
         # A gateway on another host reaches the nodes. A client from another network does not.
-        invite, gateway = (it.split("#")[0] for it in blocks("operating/failover.md", "A gateway beside the program", "sh")[0].splitlines())
+        invite, gateway = (it.split("#")[0] for it in blocks("docs/operating/failover.md", "A gateway beside the program", "sh")[0].splitlines())
         n1.run(f"{invite}; cp n4.invite {n4.home}")
         n4.start(gateway.split())
         read = f"curl -fsS -H 'Authorization: Token {token}' 127.0.0.1:8086/query?db=metrics -d 'q=SELECT count(v) FROM m'"
@@ -82,10 +82,10 @@ class Settings(unittest.TestCase):
         host = Host(self, "n1")
         listeners = [blocks(LISTENERS, heading, "toml")[0] for heading in ["Line protocol over UDP", "Graphite", "collectd"]]
         own = 'gateway = "127.0.0.1:8086"\n[gateway_settings]\n' + "".join(listeners) + "query.max_rows = 30000\n"
-        admin = start_node(host, blocks("operating/memory.md", "Memory", "toml")[0] + own)
+        admin = start_node(host, blocks("docs/operating/memory.md", "Memory", "toml")[0] + own)
         host.run("for name in proxmox graphite collectd prometheus rows; do quorate db create $name; done", **admin)
         self.assertIn(f'"memory_limit_bytes":{4 << 30}', host.run("quorate status --json", **admin))
-        send_as_telegraf(host, tomllib.loads(blocks("using/http.md", "Telegraf", "toml")[0])["outputs"]["influxdb"][0], **admin)
+        send_as_telegraf(host, tomllib.loads(blocks("docs/using/http.md", "Telegraf", "toml")[0])["outputs"]["influxdb"][0], **admin)
         self.use_listeners(host, admin)
         self.use_nginx(host, admin)
         self.use_prometheus(host, admin)
@@ -106,7 +106,7 @@ class Settings(unittest.TestCase):
     def use_nginx(self, host: Host, admin: dict[str, str]) -> None:
         """An answer that breaks after its status was sent looks broken through nginx, and without the page's line it does not."""
         host.run("seq 40000 | sed 's/.*/m v=1000000.5 &/' | quorate write rows", **admin)
-        (host.home / "nginx.conf").write_text(NGINX.format(line=inline("reference/http-reference.md", "Large answers", "proxy_")))
+        (host.home / "nginx.conf").write_text(NGINX.format(line=inline("docs/reference/http-reference.md", "Large answers", "proxy_")))
         host.start(["nginx", "-p", str(host.home), "-e", "stderr", "-c", "nginx.conf"])
         query = "curl -fs -o answer '127.0.0.1:{}/query?db=rows&chunked=true' -d 'q=SELECT v FROM m'"
         wait_until("the broken answer", lambda: host.attempt(query.format(8001)).returncode == 18)
@@ -117,8 +117,8 @@ class Settings(unittest.TestCase):
         token = host.run("quorate token create prometheus --database prometheus --role read --role write", **admin).strip()
         scrapes = "scrape_configs: [{ job_name: own, scrape_interval: 2s, static_configs: [{ targets: ['127.0.0.1:9001'] }] }]\n"
         files = {
-            9001: blocks("using/http.md", "Prometheus", "yaml")[0] + scrapes,
-            9002: blocks("using/remote-read.md", "PromQL through remote read", "yaml")[0],
+            9001: blocks("docs/using/http.md", "Prometheus", "yaml")[0] + scrapes,
+            9002: blocks("docs/using/remote-read.md", "PromQL through remote read", "yaml")[0],
         }
         for port, text in files.items():
             (host.home / f"{port}.yml").write_text(text.replace("# authorization", "authorization").replace("TOKEN", token))

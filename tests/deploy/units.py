@@ -13,14 +13,14 @@ from hosts import ROOT, main, wait_until
 from manual import blocks
 from systemd_host import SystemdHost
 
-CERTIFICATES = "operating/certificates.md"
+CERTIFICATES = "docs/operating/certificates.md"
 ADMIN = {"QUORATE_CONNECT": "10.0.0.1:7100", "QUORATE_CERTS": "ops"}
 
 
 def install(host: SystemdHost) -> None:
     shutil.copy(os.environ["QUORATE"], host.file("quorate"))
     shutil.copy(ROOT / "node/deploy/quorate.service", host.file("."))
-    host.run(blocks("start/installing.md", "The archive", "sh")[0] + "rm quorate")
+    host.run(blocks("docs/start/installing.md", "The archive", "sh")[0] + "rm quorate")
 
 
 def set_up(host: SystemdHost, authority: SystemdHost) -> None:
@@ -51,14 +51,14 @@ class Units(unittest.TestCase):
         install(n2)
         n1.run(blocks(CERTIFICATES, "Create the CA", "sh")[0] + blocks(CERTIFICATES, "Issue a client certificate", "sh")[0])
         set_up(n1, n1)
-        self.assertIn(blocks("operating/gateway.md", "TLS", "toml")[0], n1.file("/etc/quorate/node.toml").read_text())
+        self.assertIn(blocks("docs/operating/gateway.md", "TLS", "toml")[0], n1.file("/etc/quorate/node.toml").read_text())
         n1.run(start_script("n1"))
 
         # The sandbox keeps the second node from its data, until it gets the drop-in that the page and the journal both give.
         set_up(n2, n1)
         n2.run("install -d -o quorate /srv/quorate; sed -i '/^data/s|/var/lib/|/srv/|' /etc/quorate/node.toml")
         n2.refuses(start_script("the others"), "quorate.service failed")
-        drop_in = blocks("operating/deploy.md", "The unit's sandbox", "ini")[0]
+        drop_in = blocks("docs/operating/deploy.md", "The unit's sandbox", "ini")[0]
         wait_until("the advice", lambda: drop_in in n2.run("journalctl --unit quorate --output cat"))
         n2.run("mkdir /etc/systemd/system/quorate.service.d")
         n2.file("/etc/systemd/system/quorate.service.d/override.conf").write_text(drop_in)
@@ -69,7 +69,7 @@ class Units(unittest.TestCase):
         # HAProxy gets the shipped file behind Debian's own, whose defaults and chroot then apply.
         shutil.copy(n1.file("pki/ca.crt"), n4.file("/etc/quorate-ca.crt"))
         shutil.copy(ROOT / "node/deploy/haproxy.cfg", n4.file("."))
-        installation, *steps, probe = blocks("operating/failover.md", "HAProxy", "sh")[0].splitlines()
+        installation, *steps, probe = blocks("docs/operating/failover.md", "HAProxy", "sh")[0].splitlines()
         self.assertTrue(installation.startswith("apt install haproxy "), installation)
         # The package leaves this directory to a unit that these hosts lack.
         n4.run("systemd-tmpfiles --create haproxy.conf\n" + "\n".join(steps))
