@@ -25,6 +25,7 @@ NODE_PORT, HTTP_PORT = 17100, 18086
 # Files are small, and nothing depends on the machine's free space or load, or on how long a step takes.
 SETTINGS = {
     "low_space_bytes": 1_000_000,
+    "join_timeout_s": PATIENCE,
     "journal.segment_bytes": 1 << 20,
     "journal.idle_trim_ms": 86_400_000,
     "meta.reserve_bytes": 1 << 20,
@@ -34,6 +35,7 @@ SETTINGS = {
     "shard.merge_nice": 0,
     "shard.repair_nice": 0,
     "gateway_settings.timeout_ms": 60_000,
+    "gateway_settings.query.timeout_ms": 86_400_000,
 }
 
 
