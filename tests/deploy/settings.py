@@ -66,7 +66,9 @@ class Settings(unittest.TestCase):
         send_as_telegraf(n1, tomllib.loads(telegraf.replace("/etc/quorate-ca.crt", f"{n1.dir}/certs/ca.crt"))["outputs"]["influxdb"][0])
 
         # A gateway on another host reaches the nodes. A client from another network does not.
-        invite, gateway = (it.split("#")[0] for it in blocks("docs/operating/failover.md", "A gateway beside the program", "sh")[0].splitlines())
+        invite, gateway = (
+            it.split("#")[0] for it in blocks("docs/operating/failover.md", "A gateway beside the program", "sh")[0].splitlines()
+        )
         n1.run(f"{invite}; cp n4.invite {n4.home}")
         n4.start(gateway.split())
         read = f"curl -fsS -H 'Authorization: Token {token}' 127.0.0.1:8086/query?db=metrics -d 'q=SELECT count(v) FROM m'"
