@@ -71,6 +71,16 @@ class OwnNode(unittest.TestCase):
     def test_a_first_start_and_commands_need_no_name_in_dns(self) -> None:
         self.start("db-0.db.invalid")
         self.check_command()
+        status = self.host.attempt("quorate status")
+        self.assertNotEqual(status.returncode, 0)
+        self.assertIn("answers only at 127.0.0.1:7100", " ".join((status.stdout + status.stderr).split()))
+
+    def test_another_cluster_at_the_local_address_is_not_taken_for_the_node(self) -> None:
+        first = self.start(self.host.address)
+        first.terminate()
+        first.wait()
+        self.host.run("quorate init --dir other --advertise 127.0.0.1 --gateway 127.0.0.1:8087")
+        self.host.refuses("quorate db ls", "is a node running there?")
 
 
 if __name__ == "__main__":

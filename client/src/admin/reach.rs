@@ -62,6 +62,14 @@ impl Admin<'_> {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
+    /// Says so if the node of this host answers only at its local address, which no other host can use.
+    async fn only_locally(self, node: NodeId) -> Option<String> {
+        let (peer, dialer) = (self.peer(node)?, self.core.pool.dialer());
+        let connection = peer.connection()?;
+        let error = dialer.try_advertised(&peer.addr(), &connection).await.err()?;
+        Some(format!("it answers only at {}; {error}", connection.remote_addr()))
+    }
+
     /// The failing directions from this client to a node, and from there to `all`.
     async fn directions_of(
         self,
@@ -71,8 +79,11 @@ impl Admin<'_> {
     ) -> Vec<Direction> {
         let own = |reason| Direction { from: Dialler::Client, to: node, reason };
         let missed = probe(node, |node| self.peer(node), deadline_in(timeout)).await;
-        let mut failing =
-            Vec::from_iter(missed.map(|it| own(self.core.why_unreached(node, it.reason))));
+        let missed = match missed {
+            Some(missed) => Some(self.core.why_unreached(node, missed.reason)),
+            None => self.only_locally(node).await.map(Some),
+        };
+        let mut failing = Vec::from_iter(missed.map(own));
         let mut ways: Vec<Arc<Connection>> = self.core.ranked();
         // A node that this client does not reach is asked through the others.
         ways.retain(|it| (it.node() == node) == failing.is_empty());

@@ -88,6 +88,7 @@ pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
     let client = host.client(&env)?;
     let finish = async {
         host.start(&record, &client).await?;
+        super::reach::after_founding(&client).await;
         if record.is_finished {
             return report(&args, &host, None);
         }

@@ -101,6 +101,13 @@ async fn rehearse(client: &Client, name: &str, addr: &str) -> Vec<String> {
     said.chain(failures).collect()
 }
 
+/// Warns if a founder is not reached at its advertised address. That is no error, because it may be behind a NAT.
+pub(super) async fn after_founding(client: &Client) {
+    let mut survey = Survey::take(client).await;
+    survey.try_directions(client, STATUS_TIMEOUT).await;
+    survey.unreached().iter().for_each(|why| tell(&format!("warning: {why}")));
+}
+
 /// Waits until the living members and their gateways reach the node that has joined, and it reaches them.
 pub(super) async fn after_joining(client: &Client, name: &str) -> Result<(), Fail> {
     let check = async || {

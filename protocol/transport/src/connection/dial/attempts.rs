@@ -16,7 +16,7 @@ use futures_util::{
     future::{Either, select},
     stream::FuturesUnordered,
 };
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{boxed, code::Close, id::NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Dialer, Tls, is_quiet};
@@ -38,6 +38,11 @@ const fn is_unanswered(error: &ConnectError) -> bool {
     matches!(error, Resolve { .. } | Unreachable { .. } | Local { .. })
 }
 
+/// Whether a node that this side trusts has refused it. Any other failure at the local address may be a stranger's.
+const fn is_refusal(error: &ConnectError) -> bool {
+    matches!(error, ConnectError::CertificateRefused { .. } | ConnectError::Unauthorised { .. })
+}
+
 impl Dialer {
     /// Also reaches this node at the address on which it listens.
     #[doc(hidden)]
@@ -51,6 +56,23 @@ impl Dialer {
     #[must_use]
     pub fn local_beside(&self, addr: &str) -> Option<SocketAddr> {
         self.local_node.as_ref()?.beside(addr)
+    }
+
+    /// Dials `addr` itself if `connection` has reached its node at the local address instead.
+    ///
+    /// # Errors
+    /// If the node is not reached at `addr`.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn try_advertised(
+        &self,
+        addr: &str,
+        connection: &Connection,
+    ) -> Result<(), ConnectError> {
+        if self.local_beside(addr) == Some(connection.remote_addr()) {
+            self.try_resolved(addr, (connection.node(), None)).await?.close(Close::Done, "");
+        }
+        Ok(())
     }
 
     /// Returns the first connection to the node at `addr`. `node` is the id and the name that must answer.
@@ -72,13 +94,13 @@ impl Dialer {
             Either::Left((Err(failed), local)) if is_unanswered(&failed) => {
                 // A caller that waits for `connect_timeout` must still hear of a name that does not resolve.
                 match timeout_at(begun + self.config.connect_timeout * 3 / 4, local).await {
-                    Ok(ended) if !ended.as_ref().is_err_and(is_unanswered) => ended,
+                    Ok(ended) if ended.as_ref().err().is_none_or(is_refusal) => ended,
                     _ => Err(failed),
                 }
             }
             Either::Left((ended, _)) | Either::Right((ended @ Ok(_), _)) => ended,
             Either::Right((Err(local), advertised)) => advertised.await.map_err(|failed| {
-                if is_unanswered(&failed) && !is_unanswered(&local) { local } else { failed }
+                if is_unanswered(&failed) && is_refusal(&local) { local } else { failed }
             }),
         }
     }
