@@ -19,10 +19,11 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
       # Some tests make network namespaces and mounts. The checks of the image get a Docker engine of their own in there.
       - name: Run all checks on Debian 12
         run: |
-          docker run --rm --privileged -v "$PWD:/source" -v /var/lib/docker -w /source rust:1-bookworm sh -ec '
+          docker run --rm --privileged -v "$PWD:/source" -v /var/lib/docker -v "$(command -v micromamba):/usr/local/bin/micromamba" -w /source rust:1-bookworm sh -ec '
             apt-get update
             apt-get install -y --no-install-recommends docker.io
             service docker start

@@ -20,7 +20,7 @@ jobs:
           docker run --rm --privileged -v "$PWD:/source" -w /source rust:1-bookworm sh -ec '
             apt-get update
             apt-get install -y --no-install-recommends strace iproute2 nftables
-            QUORATE_SOAK=1 cargo test --workspace --locked --no-fail-fast'
+            QUORATE_SOAK=1 cargo test --workspace --locked --no-fail-fast -- --include-ignored --skip other_projects'
 
   power-cuts:
     runs-on: ubuntu-24.04
@@ -77,3 +77,27 @@ jobs:
       - name: Compare the answers and the handling of damage
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}
         run: tests/compatibility/compare_releases.py "$RUNNER_TEMP/old/bin/quorate" "$RUNNER_TEMP/new/bin/quorate"
+
+  containers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+      # The programs must run on the image's Debian.
+      - name: Build the last release and this commit
+        id: build
+        run: |
+          git worktree add "$RUNNER_TEMP/released" "$(cat .ci/last-release)"
+          for source in "$RUNNER_TEMP/released" "$PWD"; do
+            docker run --rm -v "$source:/source" -w /source rust:1-bookworm cargo build --locked --release
+          done
+      - name: Follow the page on containers
+        run: sudo env "PATH=$PATH" QUORATE=target/release/quorate "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/docker/run --weekly
+      - name: Follow the page on Kubernetes
+        if: ${{ !cancelled() && steps.build.outcome == 'success' }}
+        run: |
+          sudo env "PATH=$PATH" tests/kubernetes/install
+          sudo env "PATH=$PATH" tests/kubernetes/check.py target/release/quorate
