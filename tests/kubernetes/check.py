@@ -215,7 +215,7 @@ def growing(sender: Sender, suffix: str) -> None:
         wait_ready(5)
         quorate("status --wait replicated --timeout 5m")
         for pod in [3, 4]:
-            wait_until("a moved shard", lambda it=pod: f"quorate-{it}{suffix}" in quorate("shard ls"))
+            wait_until("a moved shard", lambda it=pod: f"quorate-{it}{suffix}" in quorate("shard ls --json"))
     assert members() == ["quorate-0", "quorate-1", "quorate-2", f"quorate-3{suffix}", f"quorate-4{suffix}"], members()
 
 
