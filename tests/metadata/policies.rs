@@ -318,3 +318,51 @@ fn rp_makes_alters_and_drops_policies() {
         run(&["rp", "alter", "m", "autogen", "--default"], 1, "rp ls").await;
     });
 }
+
+#[test]
+fn rp_names_the_queries_and_subscriptions_that_it_leaves_behind() {
+    real(async {
+        let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
+        let run = async |words: &[&str]| {
+            let ended = cluster.quorate(words).await;
+            assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
+            ended.stdout + &ended.stderr
+        };
+        let mend = async |said: &str| {
+            for statements in said.lines().filter_map(|line| line.strip_prefix("  quorate ql m ")) {
+                run(&["ql", "m", statements.trim_matches('"')]).await;
+            }
+        };
+        run(&["db", "create", "m"]).await;
+        for policy in ["year", "long"] {
+            run(&["rp", "create", "m", policy]).await;
+        }
+        let set_up = "CREATE CONTINUOUS QUERY hourly ON m BEGIN SELECT mean(*) INTO year.:MEASUREMENT FROM /.*/ GROUP BY time(1h), * END;
+            CREATE SUBSCRIPTION alerts ON m.autogen DESTINATIONS ALL 'udp://127.0.0.1:9';
+            CREATE SUBSCRIPTION archive ON m.year DESTINATIONS ANY 'http://me:hidden@127.0.0.1:9'";
+        run(&["ql", "m", set_up]).await;
+
+        let said = run(&["rp", "alter", "m", "long", "--default"]).await;
+        assert!(
+            said.contains("'hourly'") && said.contains("'alerts'") && !said.contains("archive"),
+            "{said}"
+        );
+        mend(&said).await;
+        assert!(run(&["ql", "m", "SHOW CONTINUOUS QUERIES"]).await.contains("FROM m.long."));
+        assert!(!run(&["rp", "alter", "m", "long", "--default"]).await.contains("warning"));
+        let said = run(&["rp", "drop", "m", "autogen", "--yes"]).await;
+        assert!(
+            said.contains("'long' has its own subscription") && !said.contains("hourly"),
+            "{said}"
+        );
+
+        let said = run(&["rp", "create", "m", "new", "--default"]).await;
+        assert!(said.contains("FROM m.new.") && said.contains("alerts ON m.new"), "{said}");
+        run(&["rp", "alter", "m", "long", "--default"]).await;
+
+        // In one policy with its source, the query would read its own results.
+        let said = run(&["rp", "drop", "m", "year", "--yes"]).await;
+        assert!(said.contains("so drop it") && said.contains("archive ON m.long"), "{said}");
+        assert!(!said.contains("hidden"), "{said}");
+    });
+}
