@@ -71,9 +71,7 @@ class OwnNode(unittest.TestCase):
     def test_a_first_start_and_commands_need_no_name_in_dns(self) -> None:
         self.start("db-0.db.invalid")
         self.check_command()
-        status = self.host.attempt("quorate status")
-        self.assertNotEqual(status.returncode, 0)
-        self.assertIn("answers only at 127.0.0.1:7100", " ".join((status.stdout + status.stderr).split()))
+        self.host.refuses("quorate status --wait healthy --timeout 5s", "answers only at 127.0.0.1:7100")
 
     def test_another_cluster_at_the_local_address_is_not_taken_for_the_node(self) -> None:
         first = self.start(self.host.address)
