@@ -130,10 +130,11 @@ class Scene:
         return journal() == before
 
     def is_settled(self, status: dict[str, Any]) -> bool:
-        """Whether the running nodes have a leader, and have found damage or compared their replicas."""
-        is_up = sum(it["state"] == "alive" for it in status["nodes"]) == len(self.first) and status["leader"] is not None
+        """Whether the running nodes have found damage, or have a leader and compared replicas. Damage can cost a node its vote."""
+        is_up = sum(it["state"] == "alive" for it in status["nodes"]) == len(self.first)
         replicas = [it for shard in status["shards"] for it in shard["replicas"] if it["state"] != "down"]
-        return is_up and (report_in(status) == Report.DAMAGE or all(it["compared"] for it in replicas))
+        is_compared = status["leader"] is not None and all(it["compared"] for it in replicas)
+        return is_up and (report_in(status) == Report.DAMAGE or is_compared)
 
     def report(self, least: Report) -> Report:
         """What the status says once it has settled. It is given more time while that is less than expected."""

@@ -9,11 +9,13 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from random import Random
 
 from quorate_bench.harness.process import FailedError
 
 from .cluster import Cluster
+from .senders import STALE
 from .wire import Sample, chunk_samples, fields, float_of, frames, nested, number, pack, unpack
 
 Labels = tuple[tuple[str, str], ...]
@@ -128,8 +130,12 @@ def is_same(one: int, other: int) -> bool:
 def compare_series(read: Read, old: list[Sample], new: list[Sample]) -> Iterator[str]:
     before, now = dict(old), dict(new)
     first, last = (read.start, read.end) if read.function is None else read.hinted
-    for verb, times in [("lacks", before.keys() - now.keys()), ("adds", now.keys() - before.keys())]:
-        yield from {f"{verb} samples {'within' if first <= it <= last else 'outside'} the range that is used" for it in times}
+    # A staleness marker that comes first in the range ends only samples outside it.
+    used = set(dropwhile(lambda it: before[it] == STALE, (it for it in before if first <= it <= last)))
+    yield from {f"lacks samples {'within' if it in used else 'outside'} the range that is used" for it in before.keys() - now.keys()}
+    yield from {
+        f"adds samples {'within' if first <= it <= last else 'outside'} the range that is used" for it in now.keys() - before.keys()
+    }
     if not all(is_same(before[it], now[it]) for it in before.keys() & now.keys()):
         yield "has other values"
     if list(now) != sorted(now) or len(now) != len(new):
