@@ -342,7 +342,9 @@ impl<'a> Task<'a> {
                 }
             }
         }
-        let outcome = slots.run(job.executor.compute(Purpose::Again, step, None)).await;
+        let is_empty = step.is_empty();
+        let work = job.executor.compute(Purpose::Again, step, None);
+        let outcome = if is_empty { slots.read(work).await } else { slots.run(work).await };
         if !self.settle(&windows, None, &outcome).await {
             return;
         }

@@ -11,7 +11,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use crate::{Run, Schedule};
 
-/// The most points that a probe lists.
+/// The most points that a probe lists. A point with several values or a long text counts as several.
 pub(super) const FEW_POINTS: usize = 10_000;
 /// The factor by which a probe looks further than the one before, or less far.
 const GROWTH: i64 = 4;
@@ -31,6 +31,12 @@ impl Step {
     /// These windows with all their runs up to `until`.
     pub(super) fn of(schedule: &Schedule, windows: Range<i64>, until: i64) -> Self {
         Self { runs: schedule.runs_into(windows.clone(), until).collect(), windows }
+    }
+
+    /// Whether no run writes into the windows.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
     }
 
     /// The same step for some of its windows.
@@ -97,7 +103,9 @@ impl Stride {
         let point = points.front().copied();
         let reader = first_run(schedule.window(point.unwrap_or(seen).saturating_sub(after)).start);
         let from = reader.map_or(end, |run| run.times.start.clamp(start, end));
-        if from == end || point.is_none() && from > start {
+        // The empty times are a step of their own. A subquery can give a run a row in them, which its own step would not keep.
+        if from > start || from == end {
+            self.known = point.map(|_| (seen, points));
             return step(from, Vec::new());
         }
         let mut some = Step::of(schedule, schedule.step_from(from..end), until);
@@ -166,6 +174,8 @@ mod tests {
             match stride.next(schedule, done..times.end, times.end) {
                 Next::Step(step) => {
                     assert!(step.windows.start == done && step.windows.end > done, "{step:?}");
+                    let is_padded = step.runs.first().is_some_and(|it| it.times.start > done);
+                    assert!(schedule.is_separable() || !is_padded, "{step:?}");
                     steps.push(step);
                 }
                 Next::Probe(asked) => {

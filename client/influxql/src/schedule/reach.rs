@@ -3,7 +3,7 @@
 //! Invariant: a reach may be too long, but never too short. A need may be too small, but never too large.
 
 use crate::{
-    ast::{Expr, Input, Order, Select},
+    ast::{Expr, Fill, Input, Order, Select},
     error::Error,
     operator::Math,
     plan,
@@ -118,6 +118,11 @@ fn windows(select: &Select, count: Count) -> Result<(i64, i64), Error> {
     Ok(all)
 }
 
+fn joins_calls(expr: &Expr) -> bool {
+    let has_call = |it: &Expr| it.find(&|it: &Expr| matches!(it, Expr::Call { .. })).is_some();
+    matches!(expr, Expr::Binary { left, right, .. } if has_call(left) && has_call(right))
+}
+
 /// The longest range in which a statement surely lacks the windows for its functions. `outer` are the length and the offset of
 /// the windows around it. `pick` is `min` if it counts only when all columns lack them, and `max` if one is enough.
 pub(super) fn too_short(
@@ -139,7 +144,11 @@ pub(super) fn too_short(
         });
     }
     let columns = select.fields.iter().map(|field| {
-        let windows = if gets_forecasts { 1 } else { plan::least_windows(&field.expr) };
+        // A number stands in for an operand that has no value yet.
+        let is_filled = matches!(select.fill, Fill::Integer(_) | Fill::Float(_))
+            && field.expr.find(&joins_calls).is_some();
+        let windows =
+            if gets_forecasts || is_filled { 1 } else { plan::least_windows(&field.expr) };
         (i64::try_from(windows).unwrap_or(i64::MAX) - touched).saturating_mul(length)
     });
     let widened = own_windows(select, earlier_windows).saturating_mul(length);

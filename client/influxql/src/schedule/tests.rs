@@ -189,3 +189,18 @@ proptest! {
         prop_assert_eq!(repeated, expected);
     }
 }
+
+#[test]
+fn a_number_fills_an_operand_that_lacks_its_windows() {
+    for (column, fill, is_refused) in [
+        ("mean(v) - moving_average(mean(v), 4)", "0", false),
+        ("mean(v) - moving_average(mean(v), 4)", "null", true),
+        ("2 * moving_average(mean(v), 4)", "0", true),
+    ] {
+        let text = format!(
+            "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT {column} INTO n FROM m GROUP BY time(1h) fill({fill}) END"
+        );
+        let schedule = Schedule::of(&ContinuousQuery::parse(&text).unwrap()).unwrap();
+        assert_eq!(schedule.why_no_results().is_some(), is_refused, "{text}");
+    }
+}

@@ -2,7 +2,10 @@
 //!
 //! Invariant: the nodes send at most a few more rows than [`FEW_POINTS`], however many the times of the statement hold.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
@@ -19,15 +22,20 @@ use crate::{
     source::{self, Items, Keys, Source, forward},
 };
 
+/// So many bytes count as one point.
+const POINT_BYTES: usize = 256;
+
 #[derive(Clone)]
 pub(super) struct Probe {
     source: Arc<dyn Source>,
     times: Arc<Mutex<Vec<i64>>>,
+    /// The points that the rows count as. The memory of a step follows its values, and not its rows.
+    weight: Arc<AtomicUsize>,
 }
 
 impl Probe {
     pub(super) fn new(client: &Client) -> Self {
-        Self { source: Arc::new(client.clone()), times: Arc::default() }
+        Self { source: Arc::new(client.clone()), times: Arc::default(), weight: Arc::default() }
     }
 
     /// The times of the points, in ascending order.
@@ -38,7 +46,7 @@ impl Probe {
     }
 
     fn over(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
-        Arc::new(Self { source, times: Arc::clone(&self.times) })
+        Arc::new(Self { source, ..self.clone() })
     }
 
     fn note<T: Send + 'static>(&self, query: Query) -> Items<T> {
@@ -51,7 +59,7 @@ impl Probe {
     }
 
     async fn read(&self, mut query: Query) -> Result<(), Error> {
-        let room = FEW_POINTS.saturating_sub(lock(&self.times).len());
+        let room = FEW_POINTS.saturating_sub(self.weight.load(Relaxed));
         let mut items = self.source.rows(Query {
             condition: query.condition.take().and_then(on_tags),
             limit: Some(room + 1),
@@ -61,11 +69,12 @@ impl Probe {
             ..query
         });
         while let Some((_, rows)) = items.try_next().await? {
-            let mut times = lock(&self.times);
-            times.extend_from_slice(&rows.times);
-            if times.len() > FEW_POINTS {
+            let cells = rows.len() * rows.columns.len().max(1);
+            let weight = cells.max(rows.approximate_bytes() / POINT_BYTES);
+            if self.weight.fetch_add(weight, Relaxed) + weight > FEW_POINTS {
                 return Err(Error::Interrupted);
             }
+            lock(&self.times).extend_from_slice(&rows.times);
         }
         Ok(())
     }
