@@ -22,7 +22,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -101,7 +101,11 @@ pub struct Connection {
     /// Total number of request slots, of stream slots, and of slots for endless streams.
     slots: (usize, usize, usize),
     state: Arc<ConnectionState>,
+    id: u64,
 }
+
+/// The id of the next connection. quinn's own ids are addresses in memory, so a new connection could pass for the one before it.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// State that a connection shares with its tasks.
 #[derive(Debug, Default)]
@@ -190,6 +194,7 @@ impl Connection {
             slow: slow::places(query_streams),
             slots,
             state: Arc::new(state),
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         };
         for ((class, lane), (writer, reader)) in LANES.iter().zip(&connection.lanes).zip(lanes) {
             writer.set_priority(class.priority());
@@ -290,10 +295,10 @@ impl Connection {
         canonical(self.quic.remote_address())
     }
 
-    /// An id that is unique among the open connections of this process.
+    /// An id that no other connection of this process has, or has had.
     #[must_use]
     pub fn stable_id(&self) -> u64 {
-        self.quic.stable_id() as u64
+        self.id
     }
 
     /// Traffic since the connection was established.
