@@ -387,10 +387,13 @@ impl Dialer {
         let tls = Arc::clone(&watch.borrow_and_update());
         let local = self.local();
         let broken = |error: &quinn::ConnectionError| ConnectError::from_quic(addr, expect, error);
-        let mut connecting =
-            self.endpoint.connect_with(self.quic_for_link(&tls), remote, SERVER_NAME).map_err(
-                |error| ConnectError::Local { addr: addr.into(), detail: error.to_string() },
-            )?;
+        let mut connecting = self
+            .endpoint
+            .connect_with(self.quic_for_link(&tls, remote), remote, SERVER_NAME)
+            .map_err(|error| ConnectError::Local {
+                addr: addr.into(),
+                detail: error.to_string(),
+            })?;
         let has_answered = connecting.handshake_data().await.is_ok();
         if has_answered {
             self.answered_within(*answered.get_or_init(|| begun.elapsed()));
@@ -492,7 +495,7 @@ pub fn client_config(
     Ok(quic)
 }
 
-/// Whether a dialler asks for [`quiet`] connections. Nodes do not, because they must hear of each other's restarts at once.
+/// Whether a dialler asks other processes for [`quiet`] connections. Nodes do not, because they must hear of each other's restarts at once.
 pub(super) fn is_quiet(own: &Identity) -> bool {
     !own.is_node()
 }

@@ -25,12 +25,15 @@ use crate::{
     connection::{ConnectError, Connection},
     local_node::LocalNode,
     patience::stretch,
+    quiet,
 };
 
 /// The longest head start of an address before the next one is tried too, as in RFC 8305.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// The longest round trip that a dial assumes because of earlier answers. It is the default of RFC 9002.
 const SLOW_INITIAL_RTT: Duration = Duration::from_millis(333);
+/// The idle timeout towards a node of the same process, which gives the longest pause between keep-alives.
+const IN_PROCESS_IDLE: Duration = Duration::from_secs(30);
 
 /// Whether a dial has failed without an answer of the node.
 const fn is_unanswered(error: &ConnectError) -> bool {
@@ -145,9 +148,16 @@ impl Dialer {
 
     /// The QUIC settings of a dial. A client that knows its link to be slow repeats its first packets later, because the
     /// copies would fill the link's queue and displace the rest of the handshake.
-    pub(super) fn quic_for_link(&self, tls: &Tls) -> quinn::ClientConfig {
+    pub(super) fn quic_for_link(&self, tls: &Tls, remote: SocketAddr) -> quinn::ClientConfig {
         let mut quic = tls.quic.clone();
-        if self.first_answer_limit() > self.config.connect_timeout {
+        if self.local_node == Some(LocalNode { addr: remote, advertised: None }) {
+            // A node cannot die unnoticed by a client in its own process.
+            let idle_timeout = self.config.idle_timeout.max(IN_PROCESS_IDLE);
+            quic.transport_config(
+                TransportConfig { idle_timeout, ..self.config.clone() }.quiet_quic(),
+            )
+            .initial_dst_cid_provider(Arc::new(quiet::first_id));
+        } else if self.first_answer_limit() > self.config.connect_timeout {
             let known = self.quickest_answer().min(SLOW_INITIAL_RTT);
             let initial_rtt = self.config.initial_rtt.max(known);
             quic.transport_config(
