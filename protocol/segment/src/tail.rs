@@ -36,6 +36,8 @@ pub struct Tail {
     pub unfinished: Range<u64>,
     /// Whether a record begins at `end` that was never finished, also in a segment without proofs.
     pub is_torn: bool,
+    /// Whether the segment ends before records that are known to have been synced.
+    is_short: bool,
     /// Whether only a mark and zeros follow `end`.
     is_blank: bool,
     /// Whether every record has a proof.
@@ -99,6 +101,7 @@ impl Tail {
             next_sequence,
             unfinished: end..written,
             is_torn: torn || end < written,
+            is_short: next_sequence < durable,
             is_blank: blank && end == offset,
             has_proofs,
             is_marked: reader.is_mark(end)?,
@@ -109,7 +112,7 @@ impl Tail {
     /// Whether a writer may append at the end.
     #[must_use]
     pub const fn can_resume(&self) -> bool {
-        self.is_blank && self.has_proofs
+        self.is_blank && self.has_proofs && !self.is_short
     }
 
     /// Makes the records that count durable, proves that, and moves an unfinished write to `quarantine`. Returns the
@@ -131,12 +134,17 @@ impl Tail {
                 Ok(path) => path.display().to_string(),
                 Err(error) => format!("none in {}: {error}", quarantine.directory.display()),
             };
+            let cause = if self.is_short {
+                "damage has cut a synced write short"
+            } else {
+                "a crash has left an unfinished write"
+            };
             tracing::warn!(
                 segment,
                 offset,
                 intact_records,
                 copy,
-                "a crash has left an unfinished write; it was set aside, and its intact records are kept"
+                "{cause}; it was set aside, and its intact records are kept"
             );
         }
         let end_mark = record::end_mark(self.header.seed()).to_le_bytes();
