@@ -4,10 +4,11 @@ Invariant: a refused command leaves every file as it was.
 """
 
 import shutil
+import signal
 import unittest
 from pathlib import Path
 
-from hosts import Host, main, wait_until
+from hosts import Host, end, main, wait_until
 
 
 def files(directory: Path) -> list[str]:
@@ -17,9 +18,7 @@ def files(directory: Path) -> list[str]:
 
 def stop(host: Host) -> None:
     """Stops the node, if it still runs, and waits for its end."""
-    pid = int((host.dir / "node.pid").read_text())
-    host.attempt(f"kill {pid}")
-    wait_until("the stop", lambda: "is running" not in host.attempt("quorate reset").stderr)
+    end([int((host.dir / "node.pid").read_text())], signal.SIGTERM)
 
 
 class Afresh(unittest.TestCase):
@@ -50,7 +49,6 @@ class Afresh(unittest.TestCase):
 
         n1.run("quorate status --wait healthy --members 3; quorate db create d; echo 'm v=1 1' | quorate write d --consistency all")
         n3.kill()
-        stop(n3)
         n3.refuses("quorate reset --yes", "holds points, and its node has not left")
         n1.run("echo 'm v=2 2' | quorate write d")
         wait_until("a hint", lambda: "n3" in n1.attempt("quorate hints ls").stdout)

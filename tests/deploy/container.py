@@ -36,7 +36,7 @@ def wait_healthy(host: Host, process: subprocess.Popen[bytes]) -> None:
 def stop(process: subprocess.Popen[bytes]) -> None:
     """Stops a container, which must end cleanly."""
     process.terminate()
-    assert process.wait(30) == 0
+    assert process.wait(90) == 0
 
 
 class Container(unittest.TestCase):

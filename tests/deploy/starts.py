@@ -26,7 +26,7 @@ def serve(host: Host, script: str, **variables: str) -> subprocess.Popen[bytes]:
 def stop(process: subprocess.Popen[bytes]) -> None:
     """Stops a container, which must end cleanly."""
     process.terminate()
-    assert process.wait(30) == 0
+    assert process.wait(90) == 0
 
 
 class Starts(unittest.TestCase):

@@ -49,6 +49,7 @@ class SystemdHost(Host):
 
     def __init__(self, test: unittest.TestCase, name: str) -> None:
         super().__init__(test, name)
+        self.pid = ""
         self.cgroup = own_cgroup() / f"quorate-test-{self.home.name}"
         self.cgroup.mkdir()
         words = [
@@ -89,12 +90,8 @@ class SystemdHost(Host):
         env = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"} | variables
         return subprocess.run(words, env=env, input="", capture_output=True, text=True, timeout=200)
 
-    def run(self, script: str, **variables: str) -> str:
-        try:
-            return super().run(script, **variables)
-        except AssertionError as error:
-            error.add_note(self.attempt("journalctl --lines 20").stdout)
-            raise
+    def evidence(self) -> str:
+        return f"\n-- {self.name}: the journal\n{self.attempt('journalctl --lines 20').stdout}"
 
     def file(self, path: str) -> Path:
         """Where the test finds a file of this host."""
