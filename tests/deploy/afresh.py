@@ -10,6 +10,9 @@ from pathlib import Path
 
 from hosts import Host, end, main, wait_until
 
+# The script that 0.1.6 has written for a directory.
+RELEASED_RUN = "#!/bin/sh\nexec quorate node --config {0}/node.toml --certs {0}/certs --bootstrap\n"
+
 
 def files(directory: Path) -> list[str]:
     """The files under a directory."""
@@ -141,19 +144,38 @@ class Afresh(unittest.TestCase):
         host = Host(self, "n1")
         host.run("quorate init --advertise 127.0.0.1; quorate db create d; echo 'm v=1 1' | quorate write d")
         stop(host)
-        host.run("for copy in present released repeated deleted; do cp -a quorate $copy; done; cp -a quorate before")
-        # This is the script of 0.1.6.
-        line = f"exec quorate node --config {host.dir}/node.toml --certs {host.dir}/certs --bootstrap"
-        (host.home / "released/run").write_text(f"#!/bin/sh\n{line}\n")
+        host.run("cp -a quorate present")
+        (host.dir / "run").write_text(RELEASED_RUN.format(host.dir))
+        host.run("for copy in typed cron wrapped unclear repeated deleted before; do cp -a quorate $copy; done")
         host.run("quorate reset --dir deleted --yes --accept-loss; test ! -e deleted")
-        for copy, start in [("present", "present/run"), ("released", "released/run"), ("repeated", "quorate init --advertise 127.0.0.1")]:
-            place = {"QUORATE_DIR": str(host.home / copy)}
-            host.start(["bash", "-c", start], **place)
-            wait_until("the copy", lambda place=place: "v=1" in host.attempt("quorate export d", **place).stdout)
-            host.run("quorate ql 'DROP DATABASE d'", **place)
+        for start in ["true && unclear/run; exit", "cd unclear; exec ./run", "export QUORATE_DIR=unclear; exec unclear/run"]:
+            host.refuses(start, "it is unclear which node is meant")
+        for copy, start in {
+            "present": ["present/run"],
+            "typed": ["bash", "-c", "typed/run"],
+            "cron": ["sh", "-c", "~/cron/run >> log 2>&1"],
+            "wrapped": ["flock", "lock", "sh", "wrapped/run"],
+            "unclear": ["quorate", "node", "--certs", "unclear/certs", "--config", "unclear/node.toml"],
+            "repeated": ["quorate", "init", "--advertise", "127.0.0.1", "--dir", "repeated"],
+        }.items():
+            host.start(start)
+            wait_until(f"the copy {copy!r}", lambda it=copy: "v=1" in host.attempt("quorate export d", QUORATE_DIR=it).stdout)
+            host.run("quorate ql 'DROP DATABASE d'", QUORATE_DIR=copy)
             host.kill()
             self.assertNotIn(str(host.dir), host.run(f"cat {copy}/run {copy}/node.toml"))
-        host.run("diff -r before quorate; mv quorate moved")
+        host.run("diff -r before quorate")
+
+        # This launcher leaves no sign of the copy, so the original starts. The commands of a copy must not reach it.
+        host.start(["before/run"])
+        wait_until("the original", lambda: host.succeeds("quorate export d"))
+        self.assertIn(f"this is the node of {host.dir};", host.log())
+        for copy in ["before", "present"]:
+            for command in ["ql 'DROP DATABASE d'", "init --advertise 127.0.0.1"]:
+                host.refuses(f"quorate {command}", f"would reach that of {host.dir},", QUORATE_DIR=copy)
+        host.run("mkdir keys; cp -a quorate/host.json quorate/node.toml quorate/certs keys; quorate export d", QUORATE_DIR="keys")
+        host.kill()
+
+        host.run("mv quorate moved")
         host.start(["moved/run"])
         wait_until("the moved node", lambda: "v=1" in host.attempt("quorate export d", QUORATE_DIR="moved").stdout)
         self.assertFalse(host.dir.exists())

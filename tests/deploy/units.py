@@ -9,6 +9,7 @@ import shutil
 import sys
 import unittest
 
+from afresh import RELEASED_RUN
 from hosts import ROOT, main, wait_until
 from manual import blocks
 from systemd_host import SystemdHost
@@ -80,6 +81,16 @@ class Units(unittest.TestCase):
 
         n2.run("systemctl reload quorate; systemctl stop quorate")
         self.assertEqual(n2.run("systemctl show quorate --property Result --value"), "success\n")
+
+    def test_a_unit_starts_the_copy_that_it_names(self) -> None:
+        host = SystemdHost(self, "n1")
+        install(host)
+        host.run("systemd-run --unit first --remain-after-exit --service-type oneshot quorate init --advertise 127.0.0.1 --dir /root/db")
+        host.run("systemctl stop first")
+        host.file("db/run").write_text(RELEASED_RUN.format("/root/db"))
+        host.run("cp -a db before; cp -a db 'a copy'; systemd-run '/root/a copy/run'")
+        wait_until("the copy", lambda: host.succeeds("quorate db create d", QUORATE_DIR="a copy"))
+        host.run("diff -r before db")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,8 @@
 //! `init` founds a cluster, `invite` makes an invitation, and `join` adds a host with one. `addresses` chooses where a node
 //! listens, `reach` checks that it is reached there, `service` starts it, and `container` does all of that as the entry point of
 //! the image. `reset` undoes it. `extend` keeps the certificates of a single node from ending. `moved` lets a
-//! copy of the directory use its own files. `pods` has the operator's steps for Kubernetes.
+//! copy of the directory use its own files, `launcher` sees through a copied script of an earlier release, and `running` finds the
+//! processes of nodes. `pods` has the operator's steps for Kubernetes.
 //!
 //! Invariants: `host.json` is the first file to be written, and marks the directory as ours. A directory that has a node's
 //! files without it is left untouched. Every later step can be repeated, and one command at a time takes these steps.
@@ -14,11 +15,13 @@ pub(crate) mod extend;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
+pub(crate) mod launcher;
 mod loopback;
 pub(crate) mod moved;
 pub(crate) mod pods;
 mod reach;
 pub(crate) mod reset;
+mod running;
 mod script;
 mod service;
 
@@ -255,6 +258,7 @@ impl Host {
             );
             return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
         };
+        self.check_no_twin()?;
         let mut others = self.members();
         if others.is_empty() {
             others = record.seeds;

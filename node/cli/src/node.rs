@@ -185,13 +185,16 @@ impl NodeArgs {
     }
 }
 
-pub(crate) async fn run(mut args: NodeArgs) -> Result<(), Fail> {
+pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
+    if !args.serving.print_config {
+        crate::host::launcher::follow()?;
+    }
     // From here on SIGHUP does not end the process. It is handled once the node serves.
     let hangups = signal(SignalKind::hangup());
     let hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
-    if let Some(config) = args.serving.config.as_mut().filter(|_| !args.serving.print_config) {
-        crate::host::moved::before_start(config, &mut args.certs, args.data.as_deref())?;
+    if let Some(config) = args.serving.config.as_ref().filter(|_| !args.serving.print_config) {
+        crate::host::moved::before_start(config, args.data.as_deref())?;
     }
     let settings = args.settings_on(Machine::read())?;
     if args.serving.print_config {

@@ -50,12 +50,12 @@ fn absolute_paths(text: &str) -> Vec<Written> {
 }
 
 /// Whether both paths lead to one file, also through links and mounts.
-fn is_same(one: &Path, other: &Path) -> bool {
+pub(super) fn is_same(one: &Path, other: &Path) -> bool {
     let identity = |path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     identity(one).is_some_and(|it| Some(it) == identity(other))
 }
 
-fn is_host(dir: &Path) -> bool {
+pub(super) fn is_host(dir: &Path) -> bool {
     dir.join(RECORD).exists()
 }
 
@@ -197,7 +197,7 @@ impl Host {
         Ok(())
     }
 
-    fn script(&self) -> String {
+    pub(super) fn script(&self) -> String {
         fs::read_to_string(self.dir.join("run")).unwrap_or_default()
     }
 }
@@ -212,24 +212,12 @@ fn rewrite(file: &Path, old: &str, new: &str) -> Result<bool, Fail> {
 }
 
 /// Prepares the start of a node whose settings are those of a host. `data` is the value of `--data`.
-pub(crate) fn before_start(
-    config: &mut PathBuf,
-    certs: &mut Option<PathBuf>,
-    data: Option<&Path>,
-) -> Result<(), Fail> {
-    let host_of = |file: &Path, name: &str| {
-        let dir = std::path::absolute(file).ok()?.parent()?.to_owned();
-        Host::at(Some(dir)).ok().filter(|host| file.ends_with(name) && is_host(&host.dir))
+pub(crate) fn before_start(config: &Path, data: Option<&Path>) -> Result<(), Fail> {
+    let file = std::path::absolute(config).ok().filter(|file| file.ends_with("node.toml"));
+    let Some(dir) = file.as_deref().and_then(Path::parent).filter(|dir| is_host(dir)) else {
+        return Ok(());
     };
-    // The `run` of 0.1.6 and earlier names the origin also in a copy. Most shells leave the path of what they start in `_`.
-    let started = env::var_os("_").and_then(|file| host_of(&fs::canonicalize(file).ok()?, "run"));
-    let is_meant = |host: &Host| {
-        script::directory(&host.script()).is_some_and(|dir| dir.join("node.toml") == *config)
-    };
-    if let Some(host) = started.filter(is_meant) {
-        (*config, *certs) = (host.config(), Some(host.certs()));
-    }
-    let Some(host) = host_of(config, "node.toml") else { return Ok(()) };
+    let host = Host::at(Some(dir.to_owned()))?;
     host.adopt(&data.map_or_else(|| host.data(), Path::to_owned))
 }
 

@@ -5,9 +5,7 @@
 //! the same command continues after an interruption.
 
 use std::{
-    ffi::OsStr,
-    fs, io,
-    os::unix::{ffi::OsStrExt, fs::MetadataExt},
+    fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -228,39 +226,13 @@ impl Host {
 
     /// Finds a node that does not hold the lock of the data directory: one that is starting, or has its data elsewhere.
     fn is_running(&self) -> bool {
-        let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let has_process = processes.any(|it| self.is_its_node(&it.path()));
         let is_started = || {
             let mut ask = Command::new("systemctl");
             let state = ask.args(["is-active", "quorate"]).stdin(Stdio::null()).output();
             // A node that waits for its restart is "activating".
             state.is_ok_and(|it| it.stdout.starts_with(b"activ"))
         };
-        has_process || (self.is_system() && is_started())
-    }
-
-    /// Whether the process of this directory in `/proc` is a node with the settings of this host.
-    fn is_its_node(&self, process: &Path) -> bool {
-        let line = fs::read(process.join("cmdline")).unwrap_or_default();
-        let words = Vec::from_iter(line.split(|byte| *byte == 0));
-        let identity = |dir: &Path| fs::metadata(dir).map(|it| (it.dev(), it.ino()));
-        // Paths say little: another container has other files under the same ones, and a sandbox may have the same files.
-        let is_config = |word: &&[u8]| {
-            let path =
-                Path::new(OsStr::from_bytes(word.strip_prefix(b"--config=").unwrap_or(word)));
-            let Some(dir) = path.parent().filter(|_| path.ends_with("node.toml")) else {
-                return false;
-            };
-            let seen = match dir.strip_prefix("/") {
-                Ok(dir) => process.join("root").join(dir),
-                Err(_) => process.join("cwd").join(dir),
-            };
-            match identity(&seen) {
-                Ok(found) => identity(&self.dir).is_ok_and(|own| own == found),
-                Err(error) => error.kind() == io::ErrorKind::PermissionDenied && dir == self.dir,
-            }
-        };
-        words.contains(&&b"node"[..]) && words.iter().any(is_config)
+        self.has_process() || (self.is_system() && is_started())
     }
 
     /// The files outside the data directory. `was_set_up` says that `init`, `join` or `container` has made the directory.

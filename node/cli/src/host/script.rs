@@ -3,14 +3,20 @@
 //! Invariants: in a host's directory, the script runs the node of that directory. Anywhere else, it runs that of the directory for
 //! which it was written. A rewrite keeps the program, the flags and what the user has added.
 
-use std::path::{Path, PathBuf};
+use std::{
+    ffi::OsString,
+    iter,
+    path::{Path, PathBuf},
+    str::Chars,
+};
 
 use quorate_protocol::name::shell_word;
 
 const FIND: &str = "dir=$(dirname \"$(readlink -f \"$0\")\")\n";
 /// The start of the line that names the directory for which the script was written.
 const FALLBACK: &str = "[ -e \"$dir/host.json\" ] || dir=";
-const FILES: &str = "--config \"$dir/node.toml\" --certs \"$dir/certs\"";
+/// The `=` tells the node that this is no script of 0.1.6 or earlier.
+const FILES: &str = "--config \"$dir/node.toml\" --certs=\"$dir/certs\"";
 
 pub(super) fn quoted(path: &Path) -> String {
     shell_word(&path.to_string_lossy()).into_owned()
@@ -28,8 +34,8 @@ pub(super) fn text(program: &Path, dir: &Path, flags: &[String]) -> String {
 /// The directory for which a script was written.
 pub(super) fn directory(script: &str) -> Option<PathBuf> {
     let dir = match script.split_once(FALLBACK) {
-        Some((_, rest)) => first_word(rest),
-        None => first_word(script.split_once(" --config ")?.1).parent()?.to_owned(),
+        Some((_, rest)) => words(rest).next()?,
+        None => words(script.split_once(" --config ")?.1).next()?.parent()?.to_owned(),
     };
     let is_ours = script.contains(FALLBACK) || script.contains(&fixed_files(&dir));
     (is_ours && dir.is_absolute()).then_some(dir)
@@ -53,12 +59,30 @@ fn fixed_files(dir: &Path) -> String {
     format!("--config {} --certs {}", quoted(&dir.join("node.toml")), quoted(&dir.join("certs")))
 }
 
-/// Reads the word that [`quoted`] has written at the start of a text.
-fn first_word(text: &str) -> PathBuf {
-    let (mut word, mut quote, mut characters) = (String::new(), None, text.chars());
+/// Whether this is a script of those releases, which starts the node of `dir` wherever it lies.
+pub(super) fn is_released(script: &str, dir: &Path) -> bool {
+    script.contains(&fixed_files(dir))
+}
+
+/// The directory and the further flags, if such a script may have given these arguments.
+pub(super) fn released_line(arguments: &[OsString]) -> Option<(&Path, &[OsString])> {
+    let [_, first, config, second, certs, flags @ ..] = arguments else { return None };
+    let dir = Path::new(config).parent().filter(|dir| dir.is_absolute())?;
+    let are_its_files = dir.join("node.toml") == *config && dir.join("certs") == *certs;
+    (first == "--config" && second == "--certs" && are_its_files).then_some((dir, flags))
+}
+
+/// The words of a shell's command, without their quotes. Some may be empty.
+pub(super) fn words(text: &str) -> impl Iterator<Item = PathBuf> {
+    let mut characters = text.chars();
+    iter::from_fn(move || (!characters.as_str().is_empty()).then(|| next_word(&mut characters)))
+}
+
+fn next_word(characters: &mut Chars<'_>) -> PathBuf {
+    let (mut word, mut quote) = (String::new(), None);
     while let Some(character) = characters.next() {
         match (quote, character) {
-            (None, ' ' | '\n') => break,
+            (None, ' ' | '\t' | '\n' | ';' | '&' | '|' | '<' | '>' | '(' | ')') => break,
             (None, '\'' | '"') => quote = Some(character),
             (None, '\\') => word.extend(characters.next()),
             (Some(open), _) if open == character => quote = None,

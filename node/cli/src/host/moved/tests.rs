@@ -34,9 +34,9 @@ fn host(root: &TempDir, name: &str) -> Host {
 fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
     let (host, read) = (host(root, name), |file| fs::read_to_string(file).unwrap());
     let expected = (host.data(), host.cluster_file());
-    before_start(&mut host.config(), &mut None, None)?;
+    before_start(&host.config(), None)?;
     let text = read(host.config());
-    before_start(&mut host.config(), &mut None, None)?;
+    before_start(&host.config(), None)?;
     assert_eq!((read(host.config()), (host.data(), host.cluster_file())), (text.clone(), expected));
     assert!(text.contains(" # Mine.\n"), "{text}");
     assert!(script::directory(&host.script()).is_none_or(|dir| dir == host.dir));

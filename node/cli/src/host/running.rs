@@ -1,0 +1,86 @@
+//! Finds the nodes that run on this machine, by the `node.toml` in their command lines.
+//!
+//! Invariant: looking takes no lock and no port, so it never disturbs a node that is starting.
+
+use std::{
+    ffi::OsStr,
+    fs, io,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
+
+use quorate_certs::files::CA_CERT;
+
+use super::{DIR_VARIABLE, Host, moved::is_same};
+use crate::{fail::Fail, node::directories::has_identity};
+
+struct Running {
+    /// Its directory in `/proc`.
+    process: PathBuf,
+    /// The directory of its settings, as it names that.
+    dir: PathBuf,
+}
+
+impl Running {
+    fn all() -> impl Iterator<Item = Self> {
+        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|it| Self::of(it.path()))
+    }
+
+    fn of(process: PathBuf) -> Option<Self> {
+        let line = fs::read(process.join("cmdline")).ok()?;
+        let words = line.split(|byte| *byte == 0).skip_while(|word| *word != b"node");
+        let words = words.map(|word| word.strip_prefix(b"--config=").unwrap_or(word));
+        let mut paths = words.map(|word| Path::new(OsStr::from_bytes(word)));
+        let dir = paths.find(|path| path.ends_with("node.toml"))?.parent()?.to_owned();
+        Some(Self { process, dir })
+    }
+
+    /// Where this process finds that directory. Another container has other files under the same path, and a sandbox may have
+    /// the same files.
+    fn seen(&self) -> PathBuf {
+        match self.dir.strip_prefix("/") {
+            Ok(dir) => self.process.join("root").join(dir),
+            Err(_) => self.process.join("cwd").join(&self.dir),
+        }
+    }
+
+    fn is_of(&self, host: &Host) -> bool {
+        match fs::metadata(self.seen()) {
+            Ok(_) => is_same(&self.seen(), &host.dir),
+            Err(error) => error.kind() == io::ErrorKind::PermissionDenied && self.dir == host.dir,
+        }
+    }
+
+    /// Whether the commands of a host would take this node for their own, although it has other data.
+    fn stands_in_for(&self, host: &Host) -> bool {
+        let other = Host { dir: self.seen(), is_named: true };
+        let authority = |host: &Host| fs::read(host.certs().join(CA_CERT)).ok();
+        is_same(&self.process.join("ns/net"), Path::new("/proc/self/ns/net"))
+            && authority(&other) == authority(host)
+            && other.setting("advertise") == host.setting("advertise")
+            && has_identity(&host.data())
+            && !is_same(&other.data(), &host.data())
+    }
+}
+
+impl Host {
+    /// Whether a node runs with the settings of this host.
+    pub(super) fn has_process(&self) -> bool {
+        Running::all().any(|node| node.is_of(self))
+    }
+
+    /// Refuses a command that is meant for a copy and would reach the original, or the other way round.
+    pub(super) fn check_no_twin(&self) -> Result<(), Fail> {
+        if !self.is_named || self.has_process() {
+            return Ok(());
+        }
+        let Some(twin) = Running::all().find(|node| node.stands_in_for(self)) else {
+            return Ok(());
+        };
+        let (own, other) = (self.dir.display(), twin.dir.display());
+        Err(Fail::failed(format!(
+            "the node of {own} is not running, and this command would reach that of {other}, which has the same address and \
+             other data; stop that node and start this one, or set {DIR_VARIABLE}={other}"
+        )))
+    }
+}
