@@ -1,5 +1,7 @@
 //! What nodes do with their copies when shards move: files travel, surplus goes, and nothing goes that only one node has.
 
+use std::time::Duration;
+
 use quorate_client::{Client, WriteOptions};
 use quorate_protocol::{
     change::Change,
@@ -9,13 +11,14 @@ use quorate_protocol::{
     point::Point,
 };
 use quorate_tests::harness::{
-    cluster::{Cluster, Plan},
+    cluster::{Cluster, Plan, host},
     gauges::Gauges,
     history::Ledger,
     limit::simulated,
     load::{EPOCH, write},
     observe::{TIME_LIMIT, create_database, export, wait_for, wait_until},
 };
+use tokio::time::sleep;
 
 const PAST: i64 = EPOCH - 30 * 86_400_000_000_000;
 
@@ -65,6 +68,32 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
         assert_eq!(gauges.count("quorate_shard_images_installed_total"), 2);
         assert_eq!(gauges.count("quorate_shard_ingests_total"), 0);
         assert_eq!(gauges.count("quorate_shard_healing_jobs_total"), 0, "a drain has no share");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_first_group_that_is_committed_during_a_join_gets_its_copies() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(2, 3).await;
+        let (client, net) = (cluster.client().await, cluster.net().clone());
+        let (admin, one, two) = (client.admin(), host(NodeId(1)), host(NodeId(2)));
+        admin.create_database("db").await.unwrap();
+        let policy = client.map().policies().next().unwrap().id;
+        // The group is in the log, but not in the map, when the third node asks to join.
+        net.partition(one, two);
+        let create = admin.change_metadata(Change::CreateGroups { policy, times: vec![PAST] });
+        let join = async {
+            sleep(Duration::from_millis(50)).await;
+            cluster.join().await
+        };
+        let heal = async {
+            sleep(Duration::from_millis(300)).await;
+            net.heal(one, two);
+        };
+        tokio::join!(create, join, heal).0.unwrap();
+        let copies = || client.map().shards().map(|it| it.shard.owners.len()).min();
+        wait_until("the third copy", async || copies() == Some(3)).await;
         cluster.finish().await;
     });
 }

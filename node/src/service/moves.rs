@@ -115,8 +115,14 @@ impl Core {
     /// Records how many copies the groups want, if a change would hide that and every member can record it.
     pub(super) async fn keep_copies_before(&self, change: &Change) -> Result<(), Failure> {
         let map = self.cx.meta.map();
+        // A first write can create its group between this check and the join. The record anticipates that, unless it would be
+        // the command that shuts earlier versions out.
+        let members = map.active_nodes().count();
+        let may_race = matches!(change, Change::AddNode { .. })
+            && self.cx.meta.level() >= MakeWish::MINOR
+            && map.policies().any(|policy| policy.replication as usize > members);
         if map.wishes.copies.is_some()
-            || !hides_copies(&map, change)
+            || !(may_race || hides_copies(&map, change))
             || !self.cx.meta.all_speak(&map, MakeWish::MINOR)
         {
             return Ok(());
