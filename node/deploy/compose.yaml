@@ -42,10 +42,12 @@ services:
     command:
       - |
         [ -s /invitations/n3 ] && exit
-        # After n1 has lost the CA, the members must still start without their invitations.
-        [ -e $$QUORATE_DIR/cluster.json ] && [ ! -e $$QUORATE_DIR/pki/ca.key ] && exit
         for name in n1 n2 n3; do
-          until [ -s /invitations/$$name ]; do quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1; done
+          until [ -s /invitations/$$name ]; do
+            # If n1 has lost the CA, which shows only once it has returned, the members start without their invitations.
+            [ -e $$QUORATE_DIR/cluster.json ] && [ ! -e $$QUORATE_DIR/pki/ca.key ] && exit
+            quorate invite $$name --advertise $$name > /invitations/$$name || sleep 1
+          done
         done
     volumes: ["n1:/var/lib/influxdb", "invitations:/invitations"]
 

@@ -165,7 +165,7 @@ class Container(unittest.TestCase):
             self.assertEqual(Path(f"/proc/{process.pid}").stat().st_uid, user or 1500)
             stop(process)
             if user == 1000:
-                host.refuses(as_user(1500), "once as root")
+                host.refuses(as_user(1234), "with QUORATE_UID=1234")
                 host.run("ln -s ../../outside volume/quorate/link; chown -h 1500 volume/quorate; chmod o+x volume")
                 host.refuses(as_user(1500), "once as root")
                 host.run("chmod o-x volume; chown -R 0 volume/quorate/data/meta")

@@ -17,7 +17,7 @@ from single import released, version
 UP = command("compose .* up --build")
 UPGRADE = command("compose .* --no-deps n1")
 DOWN = command("compose .* down --volumes")
-INVITE_FIRST = command("^quorate invite n1")
+INVITE_FIRST = "\n".join(map(command, ["^tar -c pki", "quorate invite n1", "rm -r .*pki"]))
 WAIT = command("^quorate status --wait replicated")
 NODES = ["n1", "n2", "n3"]
 PASSWORD = "pa$sword ${x}:$$"
@@ -56,6 +56,9 @@ class Cluster:
     def settle(self, load: Load) -> None:
         """Waits until each gateway takes writes, and every copy is there."""
         load.wait_for()
+        self.wait_for_copies()
+
+    def wait_for_copies(self) -> None:
         wait_until("all copies", lambda: self.machine.attempt(f"docker exec {self.container('n2')} {WAIT}").returncode == 0)
 
     def lose(self, service: str) -> None:
@@ -68,9 +71,11 @@ class Cluster:
         load.compare(f"the cluster after {after}", self.gateways[1].points(), promised)
 
     @contextmanager
-    def loaded(self) -> Iterator[Load]:
+    def loaded(self, at_once: bool = True) -> Iterator[Load]:
         """Runs the cluster under load. Afterwards, every node must have every acknowledged point."""
         self.follow(f"{UP} --detach")
+        if not at_once:
+            self.wait_for_copies()
         with Load(self.gateways) as load:
             self.settle(load)
             yield load
@@ -156,8 +161,8 @@ def lost_volumes(machine: Machine) -> str:
         cluster.lose("n1")
         cluster.compose("up --detach --no-deps n1")
         wait_until("the refusal", lambda: "is dialling it" in machine.log(cluster.container("n1")))
-        machine.run(f"tar -c --owner 1500 pki | docker cp --archive - {cluster.container('n2')}:/tmp")
-        invitation = cluster.run("n2", INVITE_FIRST.replace("HOST", "n1").replace("DIR", "/tmp/pki"))
+        machine.run(INVITE_FIRST.replace("HOST", "n1").replace("CONTAINER", cluster.container("n2")))
+        invitation = (machine.home / "n1.invite").read_text()
         machine.run(
             f"docker run --rm -i -v {machine.name}_invitations:/invitations --entrypoint tee {machine.name} /invitations/n1", invitation
         )
@@ -170,7 +175,8 @@ def lost_volumes(machine: Machine) -> str:
 def rolling_upgrade(machine: Machine) -> str:
     cluster, new = Cluster(machine), machine.program
     machine.check_out(released(machine))
-    with cluster.loaded() as load:
+    # With 0.1.6, a first write during a join can leave its shard with one copy.
+    with cluster.loaded(at_once=False) as load:
         old = version(machine, cluster.container("n1"))
         machine.check_out(new)
         for node in NODES:

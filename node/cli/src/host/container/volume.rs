@@ -126,8 +126,9 @@ pub(super) fn check(host: &Host) -> Result<(), Fail> {
         "give it to that user from outside the container".to_owned()
     } else {
         format!(
-            "start the container once as root ('--user 0', or 'user: root' in a Compose file), and it takes {} for its \
-             own user and gives up root",
+            "start the container once as root ('--user 0', or 'user: root' in a Compose file) with QUORATE_UID={}, and it \
+             gives {} to that user and gives up root",
+            me.as_raw(),
             dir.display()
         )
     };
