@@ -35,7 +35,10 @@ pub(crate) enum DurationError {
 
 /// Whether a text seems to mean months or years, such as `1mo`, `6M` or `2years`.
 pub(crate) fn is_like_months(text: &str) -> bool {
-    text.contains(['M', 'y', 'Y']) || text.contains("mo")
+    text.split(|it: char| it.is_ascii_digit()).any(|unit| {
+        let lower = unit.to_ascii_lowercase();
+        unit == "M" || ["y", "mo", "mth"].iter().any(|start| lower.starts_with(start))
+    })
 }
 
 /// The days that can stand for such a text. They are at least as many as the shortest window of those months has.
@@ -130,7 +133,9 @@ mod tests {
 
     #[test]
     fn other_texts_are_no_durations() {
-        for text in ["", "5", "h", "1x", "1h5", "-1h", "1 h", "1.5h", "1H", "1us"] {
+        for text in
+            ["", "5", "h", "1x", "1h5", "-1h", "1 h", "1.5h", "1H", "1us", "7days", "5Min", "10MS"]
+        {
             assert_eq!(parse(text), Err(DurationError::Invalid), "{text}");
         }
         for text in ["300000w", "106751d24h", "99999999999999999999s"] {

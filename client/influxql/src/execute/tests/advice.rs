@@ -31,6 +31,7 @@ async fn an_error_advises_only_what_is_accepted_in_its_place() {
         (policy, "6M", "180d"),
         (policy, "2Y", "730d"),
         (policy, "99999w", "INF"),
+        ("CREATE DATABASE d WITH DURATION #", "99999w", "INF"),
         (shards, "1mo", "30d"),
         (windows, "1M", "1mo"),
         (windows, "1y1d", "1y, 3mo"),

@@ -43,7 +43,7 @@ impl Parser<'_, '_> {
             return Err(self.unexpected_word(&clauses));
         }
         let options = PolicyOptions {
-            retention: self.behind(Keyword::Duration, Self::duration)?,
+            retention: self.behind(Keyword::Duration, Self::retention)?,
             replication: self.behind(Keyword::Replication, Self::replication)?,
             shard_duration: self.first_shard_duration()?,
         };
