@@ -7,7 +7,7 @@
 //! Invariant: a group has no point after its wanted window, so that window gives its last row in any read that covers it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering::Relaxed},
@@ -157,7 +157,8 @@ async fn read(
     scan: Box<Scan>,
     run: &Arc<Run>,
 ) -> Result<i64, Error> {
-    let wanted = BTreeSet::from_iter(wanted.iter().map(|it| (it.group, it.reduction)));
+    let wanted =
+        BTreeMap::from_iter(wanted.iter().map(|it| ((it.group, it.reduction), it.window.0)));
     let reductions = batch.first().map_or(0, |it| it.frames.len());
     let (mut results, mut points) = (0_usize, 0.0_f64);
     let mut seen = |frames: &[Frame]| {
@@ -171,7 +172,8 @@ async fn read(
         let Ok(at) = batch.binary_search_by(|it| it.group.cmp(&result.group)) else { continue };
         let seed = &mut batch[at];
         for (number, (kept, frame)) in seed.frames.iter_mut().zip(result.frames).enumerate() {
-            if wanted.contains(&(at, number)) {
+            // A window may have too few points for a percentile. An older one must not stand in only because it was read too.
+            if wanted.get(&(at, number)).is_some_and(|start| frame.times.last() >= Some(start)) {
                 *kept = frame;
             }
         }

@@ -124,3 +124,20 @@ async fn looking_back_needs_ascending_windows() {
     let error = parse("SELECT last(v) FROM m fill(previous, 0s)", &Bound::default()).unwrap_err();
     assert!(error.to_string().contains("positive duration"), "{error}");
 }
+
+#[tokio::test]
+async fn a_seed_does_not_depend_on_the_series_that_share_its_request() {
+    let mut batch = Batch::new();
+    // The last window of `b` has too few points for the percentile, and is read together with that of `c`.
+    for (host, second) in
+        [("a", 91), ("a", 92), ("b", 71), ("b", 72), ("b", 81), ("c", 61), ("c", 62)]
+    {
+        batch.push(
+            &Point::builder("m").tag("host", host).field("v", 1.0).at(second * SECOND).unwrap(),
+        );
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let text = format!("SELECT percentile(v, 30) FROM m {REST} fill(previous, 1d)");
+    assert_eq!(shown(&Watched::new(memory, u32::MAX), &text).await, "a 1 1 1 c 1 1 1");
+}
