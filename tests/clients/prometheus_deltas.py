@@ -31,6 +31,7 @@ EXPRESSIONS = [
     "increase(errors_{}[10m])",
     "rate(errors_{}[5m])",
     "rate(errors_{}[2m])",
+    "increase(errors_{}[10m:1m])",
     "rate(took_{}_sum[5m])",
     "histogram_quantile(0.9, rate(took_{}_bucket[5m]))",
 ]

@@ -19,6 +19,11 @@ const USUAL_INTERVAL: i64 = 60_000;
 /// The longest that an export is taken to be on its way, in ms.
 const DELIVERY: i64 = 10_000;
 
+/// A subquery such as `rate(m[1h:1m])` does not tell its range, and sees a sample for five minutes. So its totals are repeated
+/// at this spacing, which may be stretched by half, for so long around a delta. Both are in ms.
+const SUBQUERY_STEP: i64 = 180_000;
+const SUBQUERY_REACH: i64 = 86_400_000;
+
 /// What happened in the interval before a time. Times are in ms.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Delta {
@@ -43,13 +48,17 @@ pub(super) struct Totals {
     reach: i64,
     /// Whether the reader extrapolates the totals as counters.
     is_extrapolated: bool,
+    /// Whether it does so over a subquery.
+    is_subquery: bool,
 }
 
 impl Totals {
     pub(super) fn new(times: RangeInclusive<i64>, now: i64, hints: &ReadHints) -> Self {
         let is_extrapolated = matches!(&hints.function[..], b"rate" | b"increase");
+        let is_subquery = is_extrapolated && hints.range == 0;
         // No range is longer than all times that a point can have, so sums of times do not overflow.
-        Self { times, now, reach: hints.range.clamp(0, 1 << 45), is_extrapolated }
+        let reach = if is_subquery { SUBQUERY_REACH } else { hints.range.clamp(0, 1 << 45) };
+        Self { times, now, reach, is_extrapolated, is_subquery }
     }
 
     /// Sorts deltas by time, and gives an interval to those without a start time, such as downsampled ones. That is their least
@@ -57,8 +66,9 @@ impl Totals {
     pub(super) fn prepare(&self, deltas: &mut [Delta]) {
         deltas.sort_by_key(|delta| delta.time);
         let distances = deltas.windows(2).map(|pair| pair[1].time - pair[0].time);
-        let least = distances.filter(|it| (1..=self.reach / 2).contains(it)).min();
-        let guess = least.unwrap_or(USUAL_INTERVAL.min(self.reach / 2));
+        let most = if self.is_subquery { SUBQUERY_STEP } else { self.reach / 2 };
+        let least = distances.filter(|it| (1..=most).contains(it)).min();
+        let guess = least.unwrap_or(USUAL_INTERVAL.min(most));
         deltas.iter_mut().filter(|it| it.interval == 0).for_each(|it| it.interval = guess);
     }
 
@@ -108,6 +118,9 @@ impl Totals {
     /// The spacing of the idle exports around a delta. A sender's first export and a flush have shorter intervals than the
     /// others, so this is the median of the neighbours.
     fn step(&self, deltas: &[Delta], at: usize) -> i64 {
+        if self.is_subquery {
+            return SUBQUERY_STEP;
+        }
         let near = &deltas[at.saturating_sub(2)..deltas.len().min(at + 3)];
         let mut intervals = Vec::from_iter(near.iter().map(|delta| delta.interval));
         intervals.sort_unstable();
