@@ -347,6 +347,7 @@ fn rp_names_the_queries_and_subscriptions_that_it_leaves_behind() {
             said.contains("'hourly'") && said.contains("'alerts'") && !said.contains("archive"),
             "{said}"
         );
+        assert!(said.contains("quorate cq backfill m hourly --overwrite"), "{said}");
         mend(&said).await;
         assert!(run(&["ql", "m", "SHOW CONTINUOUS QUERIES"]).await.contains("FROM m.long."));
         assert!(!run(&["rp", "alter", "m", "long", "--default"]).await.contains("warning"));

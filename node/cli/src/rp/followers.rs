@@ -114,7 +114,14 @@ impl Move<'_> {
             format!(", where it has your rights instead of those of user '{}'", it.name())
         });
         let command = self.command(&format!("{drop}; {moved}"));
-        Some(format!("{subject}; to move it to '{new}'{}:{command}", owner.unwrap_or_default()))
+        let [database, name] = [database, name].map(|it| shell_word(it));
+        Some(format!(
+            "{subject}; to move it to '{new}'{}:{command}\n\
+             That makes a new query, and late points change none of the old one's results. \
+             To take those over, for times whose source still has all points:\n  \
+             quorate cq backfill {database} {name} --overwrite --from TIME --to TIME",
+            owner.unwrap_or_default()
+        ))
     }
 
     fn subscription(&self, subscription: &Subscription, known: &Definitions) -> String {
