@@ -2,7 +2,7 @@
 //!
 //! Invariant: costs are counted in runs and reads, and not in time.
 
-use quorate_tests::harness::{gauges::Gauges, limit::simulated};
+use quorate_tests::harness::{cluster::Plan, gauges::Gauges, limit::simulated};
 
 use super::downsampling::{HOUR, Scene, pass};
 
@@ -11,7 +11,12 @@ const DAY: u64 = 24 * HOUR;
 #[test]
 fn a_filled_window_depends_only_on_the_time_back_to_its_value() {
     simulated(async {
-        let scene = Scene::start(9911).await;
+        // A short list of deleted groups must not hide a loss.
+        let plan = Plan::of(1).configured(|_, config| {
+            (config.retention_grace_s, config.retention_check_s, config.tombstone_keep_s) =
+                (0, 1, 0);
+        });
+        let scene = Scene::of(plan, 9911).await;
         scene.ql("CREATE RETENTION POLICY raw ON metrics DURATION 7d REPLICATION 1 SHARD DURATION 1h").await;
         let end = (scene.now() / HOUR - 1) * HOUR;
         let put = async |host: &str, value: u64, hours: u64| {
@@ -36,8 +41,18 @@ fn a_filled_window_depends_only_on_the_time_back_to_its_value() {
             "SELECT sum(v) AS v INTO long.total FROM (SELECT sum(v) AS v {filled}) GROUP BY time(1h)"
         );
         scene.create("total", &total).await;
-        let expect = async |results: [&str; 3]| {
-            for (name, expected) in ["hosts", "changes", "total"].into_iter().zip(results) {
+        // These have the results of `hosts`, by other ways.
+        scene
+            .create(
+                "sums",
+                &format!("SELECT cumulative_sum(sum(v)) AS v INTO long.sums {filled} LIMIT 1"),
+            )
+            .await;
+        let nested = total.replace("long.total", "long.nested") + ", h";
+        scene.create("nested", &nested).await;
+        let expect = async |[hosts, changes, total]: [&str; 3]| {
+            let names = ["hosts", "sums", "nested", "changes", "total"];
+            for (name, expected) in names.into_iter().zip([hosts, hosts, hosts, changes, total]) {
                 scene.backfill(name, end - 3 * HOUR).await;
                 let select = format!("SELECT v FROM long.{name} WHERE time < {end}s GROUP BY *");
                 assert_eq!(scene.values(&select).await.unwrap(), expected, "{name}");

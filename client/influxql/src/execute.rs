@@ -212,7 +212,8 @@ fn setting<'a>(
 ) -> PlanContext<'a> {
     let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
     let Context { level, now, .. } = *context;
-    PlanContext { map, database, policy, level, now, budget: &run.budget, kinds }
+    let fill_floor = run.source.look_back_floor();
+    PlanContext { map, database, policy, level, now, fill_floor, budget: &run.budget, kinds }
 }
 
 /// Plans a statement, and keeps in `lookups` what the shards have said about its patterns and wildcards.

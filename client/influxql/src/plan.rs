@@ -23,6 +23,7 @@ mod input;
 mod kinds;
 pub(crate) mod lookups;
 mod lower;
+mod monthly;
 mod outputs;
 mod resolve;
 mod scope;
@@ -64,6 +65,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) policy: Option<&'a str>,
     pub(crate) level: Level,
     pub(crate) now: i64,
+    /// See [`Source::look_back_floor`](crate::source::Source::look_back_floor).
+    pub(crate) fill_floor: Option<i64>,
     pub(crate) budget: &'a Budget,
     /// The types in which stored fields are read. Any other field has the type that wins among its measurements.
     pub(crate) kinds: &'a Kinds,

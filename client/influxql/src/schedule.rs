@@ -8,12 +8,15 @@
 //! Invariant: the runs that this module returns leave the same results as all scheduled runs would,
 //! in their order. The module is pure. Times are in ns since the Unix epoch.
 
+mod look_back;
 mod reach;
 
 use std::{ops::Range, time::Duration};
 
 use chrono_tz::Tz;
 
+use self::look_back::Chain;
+pub(crate) use self::look_back::{Cut, Joining};
 use crate::{
     admin::ContinuousQuery,
     ast::{Expr, Fill, Input, Operator, Order, Page, Select, Statement},
@@ -47,8 +50,9 @@ pub struct Schedule {
     fill_reach: i64,
     /// How long after its range a run may write forecasts.
     ahead: i64,
-    /// Whether a shorter look-back of `fill(previous, 30d)` gives each result either unchanged or not at all.
-    can_shorten: bool,
+    /// How that look-back may be cut, and when runs that have it may be joined.
+    cut: Option<Cut>,
+    joining: Option<Joining>,
     /// Whether each window has the same result in any run, so that runs may be joined and divided.
     is_separable: bool,
     /// Whether a result may rest on the points of other windows of its run.
@@ -101,8 +105,9 @@ impl Schedule {
             && (select.rows, select.series) == (Page::default(), Page::default());
         let is_separable =
             is_plain && (reach, ahead) == (0, 0) && matches!(select.fill, Fill::Null | Fill::None);
-        let can_shorten = is_plain && fill_reach > 0 && reach::has_bounded_calls(&select);
         let conditions = plan::without_times(&select)?;
+        select.condition = (!conditions.is_empty()).then(|| Expr::And(conditions.clone()));
+        let (cut, joining) = Chain::of(&select).map_or((None, None), |it| (it.cut(), it.joining()));
         select.condition = None;
         Ok(Self {
             window,
@@ -116,7 +121,8 @@ impl Schedule {
             reach,
             fill_reach,
             ahead,
-            can_shorten,
+            cut,
+            joining,
             is_separable,
             reads_neighbours,
             follows_now,
@@ -231,8 +237,12 @@ impl Schedule {
         self.fill_reach > 0
     }
 
-    pub(crate) const fn can_shorten(&self) -> bool {
-        self.can_shorten
+    pub(crate) const fn cut(&self) -> Option<Cut> {
+        self.cut
+    }
+
+    pub(crate) const fn joining(&self) -> Option<Joining> {
+        self.joining
     }
 
     /// Why no run can give any result, and what to do.
@@ -286,12 +296,17 @@ impl Schedule {
         start..windows.end.saturating_add(around)
     }
 
-    /// How long before and after its times a run may read.
-    pub(crate) fn margins(&self) -> (i64, i64) {
+    /// How far the transformations of a run may read beyond its times.
+    pub(crate) fn widening(&self) -> i64 {
         // Only such windows all have the length with which the reach was computed, and begin where the run does.
         let is_exact = self.zone.is_none()
             && self.select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
-        let reach = self.reach.saturating_mul(if is_exact { 1 } else { 2 });
+        self.reach.saturating_mul(if is_exact { 1 } else { 2 })
+    }
+
+    /// How long before and after its times a run may read.
+    pub(crate) fn margins(&self) -> (i64, i64) {
+        let reach = self.widening();
         let after = if self.select.order == Some(Order::Descending) { reach } else { 0 };
         (reach.saturating_add(self.fill_reach), after)
     }
@@ -304,11 +319,35 @@ impl Schedule {
         run.times.start..run.times.end.saturating_add(ahead)
     }
 
-    /// The end of the windows whose runs look back to a point, if one run may stand for them. That needs the point to be
-    /// the oldest that the first of them reads, so that none leaves the look-back meanwhile.
-    pub(crate) fn carried_until(&self, oldest: i64) -> Option<i64> {
-        (self.can_shorten && self.reach == 0 && !self.is_resampled)
-            .then(|| self.window(oldest.saturating_add(self.fill_reach)).end)
+    /// The end of the windows whose runs all look back as far as a point.
+    pub(crate) fn carried_until(&self, point: i64) -> i64 {
+        self.window(point.saturating_add(self.fill_reach)).end
+    }
+
+    /// Whether all runs that no longer look back to a point find the window of a later one before their own windows.
+    pub(crate) fn is_superseded(&self, point: i64, later: i64) -> bool {
+        self.window(later).end.saturating_add(self.widening())
+            <= point.saturating_add(self.fill_reach)
+    }
+
+    /// The end of the first of these windows that one run with a look-back can compute, if a series may have `most` results.
+    pub(crate) fn joined_until(&self, windows: Range<i64>, most: i64, until: i64) -> i64 {
+        let Some(Joining { warm_up, finest, .. }) = self.joining else { return windows.start };
+        let longest = finest.saturating_mul(most.min(MAX_JOINED_RUN.1));
+        let end = self.window(windows.start.saturating_add(longest).min(windows.end)).start;
+        if warm_up == 0 {
+            return end;
+        }
+        // A window that lies too early in each of its runs gets no moving average. Half a window allows for changes of the clock.
+        let early = warm_up.saturating_mul(self.longest()).saturating_add(self.window / 2);
+        let mut covered = windows.start;
+        for Run { times, .. } in self.runs_into(windows.start..end, until) {
+            if self.window(times.start.saturating_add(early)).start > covered {
+                break;
+            }
+            covered = times.end;
+        }
+        covered.min(end)
     }
 
     /// One run for all of these windows that the runs up to `until` have reached.
@@ -318,7 +357,7 @@ impl Schedule {
     }
 
     /// How far a run may reach beyond any of its windows. It covers its span, rounded up to whole windows.
-    fn neighbour_reach(&self) -> i64 {
+    pub(crate) fn neighbour_reach(&self) -> i64 {
         // A run within a month also finishes the month before, unless the runs fall on the starts of months.
         let more = i64::from(self.months.is_some() && self.has_every);
         ((self.span - 1) / self.window + more).saturating_mul(self.longest())
@@ -407,6 +446,12 @@ impl Schedule {
     /// The statement for those windows of a run that can do without the points before `floor`, with a look-back that ends there.
     /// `floor` is the start of a window. Returns `None` if there are no such windows, or if the run reads nothing before it.
     pub(crate) fn statement_from(&self, times: &Range<i64>, floor: i64) -> Option<Statement> {
+        if self.cut == Some(Cut::BeforeRun) {
+            let looked = self.widening()..=self.margins().0;
+            return looked
+                .contains(&times.start.saturating_sub(floor))
+                .then(|| self.statement(times));
+        }
         let first = self.window(floor.saturating_add(self.reach).saturating_sub(1)).end;
         let times = times.start.max(first)..times.end;
         // The windows that a transformation reads before the range are a part of the look-back.
@@ -416,6 +461,11 @@ impl Schedule {
         }
         let fill_lookback = (lookback > 0).then(|| Duration::from_nanos(lookback.unsigned_abs()));
         Some(Statement::Select(Box::new(Select { fill_lookback, ..self.select_in(&times) })))
+    }
+
+    /// The floor, if [`Self::statement_from`] leaves it to the engine to end the look-back there.
+    pub(crate) fn floor_for_engine(&self, floor: i64) -> Option<i64> {
+        (self.cut == Some(Cut::BeforeRun)).then_some(floor)
     }
 
     /// A statement that reads all points that any run within these times reads.

@@ -85,6 +85,12 @@ pub trait Source: Send + Sync + 'static {
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), Error>>;
 
+    /// The time before which `fill(previous, 30d)` must not look. A call that then has no value for its first window gives no rows.
+    #[doc(hidden)]
+    fn look_back_floor(&self) -> Option<i64> {
+        None
+    }
+
     /// Whether `INTO` reads this measurement. By default it reads all that the statement names.
     fn copies(&self, _measurement: &[u8]) -> bool {
         true
@@ -111,6 +117,7 @@ macro_rules! forward {
     (@list $it:expr) => { forward!($it, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
     (@within $it:expr) => { forward!($it, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
     (@narrowed $it:expr) => { forward!($it, narrowed(keys: source::Keys) -> Option<Arc<dyn Source>>); };
+    (@look_back_floor $it:expr) => { forward!($it, look_back_floor() -> Option<i64>); };
     (@copies $it:expr) => { forward!($it, copies(measurement: &[u8]) -> bool); };
     (@skip_failed $it:expr) => { forward!($it, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
     (@write $it:expr) => {

@@ -18,6 +18,8 @@ use crate::{context::Context, shard::ShardStore};
 
 /// The timeout of one command, in ms.
 const TIMEOUT_MS: u32 = 10_000;
+/// Continuous queries learn from the tombstones of the last day what their source has lost, and when.
+const KEPT_FOR_QUERIES_NS: u64 = 86_400_000_000_000;
 
 /// Proposes the deletion of expired groups and old tombstones.
 pub(crate) async fn expire(cx: Arc<Context>) {
@@ -34,7 +36,9 @@ pub(crate) async fn expire(cx: Arc<Context>) {
                 ask(&cx, Change::ExpireGroups { grace_ns }).await;
             }
         }
-        let keep_ns = cx.config.tombstone_keep_ns();
+        let has_queries = cx.meta.map().definitions.iter().any(|it| it.as_query().is_some());
+        let least_ns = if has_queries { KEPT_FOR_QUERIES_NS } else { 0 };
+        let keep_ns = cx.config.tombstone_keep_ns().max(least_ns);
         let is_old = |now| has_old(&cx.meta.map(), now, keep_ns);
         if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_old) {
             ask(&cx, Change::PruneTombstones { keep_ns }).await;

@@ -4,11 +4,12 @@
 
 use quorate_protocol::{
     deletion::{MEASUREMENT_KEY, Predicate},
+    map::ClusterMap,
     point::key::SeriesName,
     select::Matcher as Condition,
 };
 
-use super::Place;
+use super::{Place, find};
 use crate::ast::{Expr, Field, Input, Matcher, Operator, Select};
 
 /// The value of a tag, or `None` if it is not known. A tag that a series lacks has the empty value.
@@ -68,6 +69,18 @@ impl Lineage {
     pub(super) fn may_collide(&self) -> bool {
         let is_regex = |it: &Origin| matches!(it.name, Matcher::Regex(_));
         self.origins.len() > 1 || !self.keeps_names && self.origins.iter().any(is_regex)
+    }
+
+    /// Whether a condition may test a stored field.
+    pub(super) fn tests_fields(&self, map: &ClusterMap) -> bool {
+        self.origins.iter().filter(|it| !it.conditions.is_empty()).any(|origin| {
+            let Some((database, policy)) = find(map, &origin.place) else { return true };
+            let all = map.schema(database, policy.id).measurements.iter();
+            all.filter(|it| origin.name.matches(&String::from_utf8_lossy(&it.name))).any(|read| {
+                let is_field = |it: &Expr| matches!(it, Expr::Name { name, .. } if read.field(name.as_bytes()).is_some());
+                origin.conditions.iter().any(|it| it.find(&is_field).is_some())
+            })
+        })
     }
 
     /// Whether a result of this query may have a field that the other one reads.

@@ -22,11 +22,12 @@ use quorate_protocol::{
 use super::{
     MARK_BITS, Origin, Place, Purpose, Query, find, history::GRACE, is_ahead, moment, signed,
 };
+use crate::schedule::Cut;
 
-/// How long a map lists a deleted shard group by default, in ns.
+/// How long a map lists a deleted shard group at least, while the cluster has a continuous query, in ns.
 const LISTED: i64 = 86_400_000_000_000;
 /// The most losses at which a run cuts its look-back. Each costs a statement.
-const FLOORS: usize = 16;
+pub(super) const FLOORS: usize = 16;
 
 /// The deletions of the databases that a query reads and writes, by the name of the database.
 pub(super) type Recorded = BTreeMap<String, Arc<Deletions>>;
@@ -203,8 +204,14 @@ impl SeriesLosses<'_> {
     pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8], stored: Version) -> bool {
         let Losses { query, history, purpose, present, floor, expiry, .. } = self.all;
         let own = query.schedule.read_by(window.clone(), false);
-        let all =
-            floor.map_or_else(|| query.schedule.read_by(window.clone(), true), |it| it..window.end);
+        let whole = query.schedule.read_by(window.clone(), true);
+        let all = match floor {
+            Some(floor) if query.schedule.cut() == Some(Cut::Anywhere) => *floor..window.end,
+            Some(floor) => *floor..whole.end,
+            None => whole.clone(),
+        };
+        // The floor of a joined run may lie before the look-back of this window.
+        let all = all.start.max(whole.start)..all.end;
         let read = match expiry {
             // What a function looks back to, and the range of `RESAMPLE FOR`, may always have expired. That must not stop the
             // newest windows, which their punctual runs compute without it too.

@@ -29,15 +29,16 @@ use quorate_protocol::{
     point::key::SeriesName,
 };
 
-use self::{probe::Probe, running::Running};
+pub(super) use self::probe::Probe;
+use self::running::Running;
 use super::{
     MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
-    losses::{Losses, Present, Recorded},
+    losses::{FLOORS, Losses, Present, Recorded},
     signed,
     stored::{Cell, Cells},
-    stride::{Next, Step, Stride},
+    stride::{Found, Next, Step, Stride},
 };
-use crate::{Context, Engine, Held, Run, Statement, error::Error, source::Source};
+use crate::{Context, Engine, Held, Run, Statement, error::Error, schedule::Cut, source::Source};
 
 /// The most measurements that are named when they fail.
 const NAMED: usize = 16;
@@ -275,20 +276,27 @@ impl Executor {
                 Next::Step(step) => return step,
                 // If the failure lasts, the steps get short, and then meet it themselves.
                 Next::Probe(times) => {
-                    let points = self.probe(&times, due).await.ok();
-                    stride.learn(schedule, times.end, points);
+                    let found = self.probe(&times, due).await.ok();
+                    stride.learn(schedule, times.end, found);
                 }
             }
         }
     }
 
-    /// The times of the points that the runs within these times read. It fails if they are many.
-    async fn probe(&self, times: &Range<i64>, now: i64) -> Result<Vec<i64>, Error> {
+    /// The points that the runs within these times read. It fails if they are many.
+    async fn probe(&self, times: &Range<i64>, now: i64) -> Result<Found, Error> {
         let client = &self.computer.client;
         self.computer.check_owner(&self.query, &client.map()).await?;
-        let (probe, statement) = (Probe::new(client), self.query.schedule.widest_statement(times)?);
+        let Query { schedule, lineage, .. } = &self.query;
+        let (probe, statement) =
+            (Probe::new(Arc::new(client.clone())), schedule.widest_statement(times)?);
         self.execute(Arc::new(probe.clone()), &statement, now).await?;
-        Ok(probe.into_times())
+        let floors = self.floors(Purpose::Again, times).await?.len();
+        Ok(Found {
+            values: probe.into_values(),
+            tests_fields: lineage.tests_fields(&client.map()),
+            has_losses: floors == FLOORS || floors > 0 && schedule.cut() == Some(Cut::BeforeRun),
+        })
     }
 
     /// Like [`Self::repeat`], for a step of a backfill.
@@ -325,7 +333,8 @@ impl Executor {
         if pass.kept.is_empty() || runs.is_empty() {
             return Ok(Outcome::default());
         }
-        let (schedule, floors) = (&self.query.schedule, self.floors(&pass).await?);
+        let (schedule, floors) =
+            (&self.query.schedule, self.floors(pass.purpose, &pass.kept).await?);
         if runs.windows(2).any(|two| schedule.written_by(&two[0]).end > two[1].times.start)
             || self.query.lineage.may_collide()
             || !floors.is_empty()
@@ -355,12 +364,12 @@ impl Executor {
         Ok(lock(&pass.outcome).clone())
     }
 
-    /// The times at which the runs of a pass first cut the look-back of `fill(previous, 30d)`. So a result depends only on the
+    /// The times at which the runs of some windows first cut the look-back of `fill(previous, 30d)`. So a result depends only on the
     /// losses since the value that it repeats.
-    async fn floors(&self, pass: &Pass) -> Result<Vec<i64>, Error> {
+    async fn floors(&self, purpose: Purpose, windows: &Range<i64>) -> Result<Vec<i64>, Error> {
         let Self { query, computer, .. } = self;
-        if !query.schedule.can_shorten()
-            || pass.purpose == Purpose::Overwrite
+        if query.schedule.cut().is_none()
+            || purpose == Purpose::Overwrite
             || !self.is_repeatable()
             || query.lineage.may_collide()
         {
@@ -371,8 +380,8 @@ impl Executor {
         let losses = Losses::of(
             (query, &history),
             (&map, &recorded),
-            (pass.purpose, false),
-            pass.kept.clone(),
+            (purpose, false),
+            windows.clone(),
             (map.index, self.present(computer.times()?.now)),
         );
         Ok(losses.ok_or(Error::Interrupted)?.floors())

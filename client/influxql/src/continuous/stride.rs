@@ -7,7 +7,7 @@
 //! Invariants: the steps leave the same results as all runs would. A step is longer than that of the schedule only if it reads
 //! at most [`FEW_POINTS`]. The module is pure.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::BTreeSet, ops::Range};
 
 use crate::{Run, Schedule};
 
@@ -57,14 +57,78 @@ pub(super) enum Next {
     Probe(Range<i64>),
 }
 
+/// What a probe has found.
+#[derive(Default)]
+pub(super) struct Found {
+    /// For each value, a hash of its series and its field, and its time.
+    pub(super) values: BTreeSet<(u64, i64)>,
+    /// Whether the query may leave some of the values out, by a condition on fields.
+    pub(super) tests_fields: bool,
+    /// Whether the source has losses that a long run could not tell apart as well as the scheduled runs do.
+    pub(super) has_losses: bool,
+}
+
+/// The points that the runs read which end by `end`.
+#[derive(Debug)]
+struct Known {
+    end: i64,
+    points: BTreeSet<i64>,
+    /// The points that a window may still repeat when they leave its look-back.
+    lasting: BTreeSet<i64>,
+    /// The number of different series and fields.
+    columns: usize,
+    /// Whether a joined run with a look-back may have points in its windows.
+    crosses_points: bool,
+}
+
+impl Known {
+    fn new(schedule: &Schedule, end: i64, found: &Found) -> Self {
+        let (Found { values, tests_fields, has_losses }, joining) = (found, schedule.joining());
+        let lasts = |&&(column, time): &&(u64, i64)| {
+            joining.is_some_and(|it| {
+                let later =
+                    values.range((column, schedule.window(time).end)..=(column, i64::MAX)).next();
+                !it.repeats_latest
+                    || *tests_fields
+                    || later.is_none_or(|later| !schedule.is_superseded(time, later.1))
+            })
+        };
+        Self {
+            end,
+            points: values.iter().map(|it| it.1).collect(),
+            lasting: values.iter().filter(lasts).map(|it| it.1).collect(),
+            columns: BTreeSet::from_iter(values.iter().map(|it| it.0)).len(),
+            crosses_points: !has_losses && joining.is_some_and(|it| it.crosses_points),
+        }
+    }
+
+    /// The end of the first of these windows for which one run can stand that begins at `start`, as the first of their runs does.
+    fn joined_until(
+        &self,
+        schedule: &Schedule,
+        start: i64,
+        windows: Range<i64>,
+        until: i64,
+    ) -> i64 {
+        let leaving = self.lasting.range(start.saturating_sub(schedule.margins().0)..).next();
+        let mut end = leaving.map_or(i64::MAX, |it| schedule.carried_until(*it)).min(self.end);
+        if !self.crosses_points {
+            let next = self.points.range(start.saturating_sub(schedule.widening())..).next();
+            end = end.min(next.unwrap_or(&self.end).saturating_sub(schedule.neighbour_reach()));
+        }
+        let most = (FEW_POINTS / self.columns.max(1)) as i64;
+        schedule.joined_until(windows.start..windows.end.min(end), most, until)
+    }
+}
+
 /// What one backfill has learnt about the points of its source.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Stride {
     /// How far the next probe looks, in ns.
     length: i64,
-    /// The end of the last probe, and the times of those of its points that the next runs may read.
-    known: Option<(i64, VecDeque<i64>)>,
+    /// The outcome of the last probe.
+    known: Option<Known>,
     /// How many steps are still taken without a probe, and how many those were at first.
     blind: u32,
     pause: u32,
@@ -78,7 +142,7 @@ impl Stride {
         let step = |end, runs| Next::Step(Step { windows: start..end, runs });
         let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
-        let Some((seen, mut points)) = self.known.take().filter(|(seen, _)| *seen > start) else {
+        let Some(known) = self.known.take().filter(|it| it.end > start) else {
             if self.blind > 0 || usual.end >= end {
                 self.blind = self.blind.saturating_sub(1);
                 return Next::Step(Step::of(schedule, usual, until));
@@ -92,40 +156,32 @@ impl Stride {
         };
         let (before, after) = schedule.margins();
         let oldest = first.times.start.saturating_sub(before);
-        points.drain(..points.partition_point(|time| *time < oldest));
+        let (seen, point) = (known.end, known.points.range(oldest..).next().copied());
         if schedule.is_separable() {
-            let ends = points.front().zip(points.back());
+            let ends = point.zip(known.points.last());
             let windows =
-                ends.map(|(one, other)| schedule.window(*one).start..schedule.window(*other).end);
+                ends.map(|(one, other)| schedule.window(one).start..schedule.window(*other).end);
             return step(seen, Vec::from_iter(windows.and_then(|it| schedule.joined(it, until))));
         }
         // Beyond the probe there may be a point at once.
-        let point = points.front().copied();
         let reader = first_run(schedule.window(point.unwrap_or(seen).saturating_sub(after)).start);
         let from = reader.map_or(end, |run| run.times.start.clamp(start, end));
         // The empty times are a step of their own. A subquery can give a run a row in them, which its own step would not keep.
         if from > start || from == end {
-            self.known = point.map(|_| (seen, points));
+            self.known = point.map(|_| known);
             return step(from, Vec::new());
         }
-        let mut some = Step::of(schedule, schedule.step_from(from..end), until);
-        if let Some(carried) = point.and_then(|oldest| schedule.carried_until(oldest)) {
-            // Each point may be of another series, which then has a result in each window.
-            let windows = FEW_POINTS / points.partition_point(|time| *time < carried).max(1);
-            let most = from.saturating_add(schedule.step().saturating_mul(windows as i64));
-            let last = schedule.window(carried.min(most).min(seen).min(end)).start;
-            if last > some.windows.end {
-                let runs = Vec::from_iter(schedule.joined(from..last, until));
-                some = Step { windows: from..last, runs };
-            }
+        let last = known.joined_until(schedule, first.times.start, start..end, until);
+        self.known = point.map(|_| known);
+        if last > usual.end {
+            return step(last, Vec::from_iter(schedule.joined(first.times.start..last, until)));
         }
-        self.known = point.map(|_| (seen, points));
-        step(some.windows.end, some.runs)
+        Next::Step(Step::of(schedule, usual, until))
     }
 
-    /// Takes in the ascending times that a probe has found up to `end`, or `None` if it has given up.
-    pub(super) fn learn(&mut self, schedule: &Schedule, end: i64, points: Option<Vec<i64>>) {
-        let Some(points) = points else {
+    /// Takes in what a probe has found up to `end`, or `None` if it has given up.
+    pub(super) fn learn(&mut self, schedule: &Schedule, end: i64, found: Option<Found>) {
+        let Some(found) = found else {
             if self.length <= schedule.step().saturating_mul(GROWTH) {
                 self.pause = (2 * self.pause).clamp(1, LONGEST_PAUSE);
                 self.blind = self.pause;
@@ -133,12 +189,15 @@ impl Stride {
             self.length /= GROWTH;
             return;
         };
-        if points.len() <= FEW_POINTS / GROWTH as usize {
+        if found.values.len() <= FEW_POINTS / GROWTH as usize {
             self.length = self.length.saturating_mul(GROWTH);
         }
-        (self.known, self.pause) = (Some((end, points.into())), 0);
+        (self.known, self.pause) = (Some(Known::new(schedule, end, &found)), 0);
     }
 }
+
+#[cfg(test)]
+mod engine_tests;
 
 #[cfg(test)]
 mod tests {
@@ -179,8 +238,13 @@ mod tests {
                     steps.push(step);
                 }
                 Next::Probe(asked) => {
-                    let found = read(schedule, &asked, points);
-                    stride.learn(schedule, asked.end, Some(found).filter(|it| it.len() <= most));
+                    let values = read(schedule, &asked, points).into_iter().map(|it| (0, it));
+                    let found = Found { values: values.collect(), ..Found::default() };
+                    stride.learn(
+                        schedule,
+                        asked.end,
+                        Some(found).filter(|it| it.values.len() <= most),
+                    );
                     probes += 1;
                 }
             }
@@ -199,10 +263,10 @@ mod tests {
             for run in runs {
                 let starts = schedule.written_by(run).step_by(HOUR as usize);
                 for start in starts.filter(|it| windows.contains(it)) {
-                    let own = match schedule.carried_until(0) {
-                        _ if schedule.is_separable() => start..start + HOUR,
-                        Some(_) => run.times.start..start + HOUR,
-                        None => run.times.clone(),
+                    let own = if schedule.is_separable() {
+                        start..start + HOUR
+                    } else {
+                        run.times.clone()
                     };
                     let found = read(schedule, &own, points);
                     traces.extend((!found.is_empty()).then_some((start, found)));
@@ -217,7 +281,7 @@ mod tests {
         fn the_steps_leave_what_all_runs_leave(
             resample in prop::sample::select(vec!["", "RESAMPLE FOR 3h", "RESAMPLE EVERY 30m", "RESAMPLE EVERY 2h FOR 5h"]),
             call in prop::sample::select(vec!["sum(v)", "difference(sum(v))", "holt_winters(sum(v), 2, 0)"]),
-            fill in prop::sample::select(vec!["none", "0", "linear", "previous, 7h", "previous, 450m"]),
+            fill in prop::sample::select(vec!["none", "0", "linear", "previous"]),
             quarters in btree_set(-40..500_i64, 0..12),
             most in 0..14_usize,
         ) {
@@ -233,7 +297,7 @@ mod tests {
     #[test]
     fn runs_and_probes_follow_the_points() {
         let points = Vec::from_iter((0..200).map(|day| day * 24 * HOUR));
-        for (fill, most) in [("none", 10), ("0", 200), ("previous, 30d", 200)] {
+        for (fill, most) in [("none", 10), ("0", 200), ("previous, 30d", 12)] {
             let schedule = schedule("", "sum(v)", fill);
             let (steps, probes) = walk(&schedule, 0..4_800 * HOUR, &points, FEW_POINTS);
             let runs: usize = steps.iter().map(|it| it.runs.len()).sum();

@@ -73,6 +73,10 @@ impl Filler {
         position: Position,
         budget: &Budget,
     ) -> Result<Frame, Error> {
+        let begins_late = self.rows.is_empty() && frame.times.first().copied() > filling.earliest;
+        if filling.needs_earliest && begins_late {
+            return Ok(Frame::default());
+        }
         if !frame.is_empty() {
             let needed = self.returned.saturating_sub(1);
             self.rows = self.rows.slice(needed..self.rows.len());

@@ -4,18 +4,18 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
-use quorate_protocol::select::Grid;
+use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
 
 use super::{
     empty_windows::{Filler, Position},
     forecast::Forecaster,
 };
 use crate::{
-    column::Frame,
+    column::{Column, Frame},
     error::Error,
     limits::Budget,
     operator::{Aggregator, Overflow, Place, Reduction, Transform, Transformer},
-    plan::tree::{Seeded, Step},
+    plan::tree::{LocalMonths, Seeded, Step},
 };
 
 /// What the steps of a pipeline remember of the current group.
@@ -24,9 +24,11 @@ pub(super) struct Memory {
     steps: Vec<Remembered>,
     /// Whether the last rows of the group have come in.
     has_all: bool,
-    /// The times of the selected points whose rows have not reached their derivative yet.
-    points: VecDeque<i64>,
+    points: Points,
 }
+
+/// The rows that have not reached their derivative yet: the start of each one's window, and the time of its selected point.
+type Points = VecDeque<(i64, Option<i64>)>;
 
 #[derive(Default)]
 struct Remembered {
@@ -57,15 +59,12 @@ impl Memory {
                 }
                 Step::Fill(filling) => memory.filler.push(filling, frame, position, budget)?,
                 Step::Transform(transform) => memory.transform(*transform, &frame, &[])?,
-                Step::NotePoints(months, zone) => {
-                    for time in frame.times.iter_mut().filter(|time| **time != Seeded::TIME) {
-                        self.points.push_back(*time);
-                        *time = months.window(*zone, *time).start;
-                    }
-                    frame
+                Step::NotePoints { windows, inner } => {
+                    note_points(frame, *windows, *inner, &mut self.points)
                 }
-                Step::CalendarDerivative(transform, months, zone) => {
-                    let windows = frame.times.iter().map(|time| months.window(*zone, *time));
+                Step::GivePoints => give_points(&mut self.points),
+                Step::CalendarDerivative(transform, months) => {
+                    let windows = frame.times.iter().map(|time| months.window(*time));
                     let places = Vec::from_iter(windows.map(|it| place(it, &mut self.points)));
                     memory.transform(*transform, &frame, &places)?
                 }
@@ -103,14 +102,46 @@ impl Memory {
                 + it.aggregator.as_ref().map_or(0, Aggregator::bytes)
                 + it.transformer.as_ref().map_or(0, Transformer::bytes)
         };
-        self.steps.iter().map(bytes).sum::<usize>() + self.points.capacity() * size_of::<i64>()
+        self.steps.iter().map(bytes).sum::<usize>()
+            + self.points.capacity() * size_of::<(i64, Option<i64>)>()
     }
 }
 
+fn note_points(
+    mut frame: Frame,
+    windows: LocalMonths,
+    inner: Option<LocalMonths>,
+    points: &mut Points,
+) -> Frame {
+    for (row, time) in frame.times.iter_mut().enumerate().filter(|it| *it.1 != Seeded::TIME) {
+        let (window, given) =
+            (windows.window(*time), frame.columns.get(1).and_then(|it| it.value(row)));
+        let point = match (inner.map(|it| it.window(*time)), given) {
+            (None, _) => Some(*time),
+            // A filled row has a number or the time of another window in that column.
+            (Some(own), Some(Value::Integer(point))) if own.contains(&point) => Some(point),
+            (Some(own), _) => (own != window).then(|| own.start.midpoint(own.end)),
+        };
+        points.push_back((window.start, point));
+        *time = window.start;
+    }
+    frame.columns.truncate(1);
+    frame
+}
+
+fn give_points(points: &mut Points) -> Frame {
+    let (mut times, mut column) = (Vec::new(), Column::new(FieldType::Integer));
+    for (start, point) in points.drain(..) {
+        times.push(start);
+        column.push(point.map(Value::Integer));
+    }
+    Frame { times, columns: vec![column] }
+}
+
 /// Where the value of a calendar window lies. It takes the next of the selected points, unless the window was filled.
-fn place(window: Range<i64>, points: &mut VecDeque<i64>) -> Place {
-    let has_point = points.front().is_some_and(|time| window.contains(time));
-    let point = if has_point { points.pop_front() } else { None };
+fn place(window: Range<i64>, points: &mut Points) -> Place {
+    let is_noted = points.front().is_some_and(|(start, _)| *start == window.start);
+    let point = if is_noted { points.pop_front().and_then(|it| it.1) } else { None };
     Place { middle: window.start.midpoint(window.end), point }
 }
 

@@ -223,14 +223,16 @@ fn paged(page: &mut Page, len: usize) -> std::ops::Range<usize> {
 }
 
 fn part(frames: &mut [Frame], part: Part) -> Frame {
+    let columns = |rows: &Frame, numbers: &[usize]| {
+        let columns = numbers.iter().map(|number| rows.columns.get(*number).cloned());
+        Some(Frame { times: rows.times.clone(), columns: columns.collect::<Option<_>>()? })
+    };
     let found = match part {
         Part::Frame(number) => frames.get_mut(number).map(std::mem::take),
-        Part::Column(number) => frames.first().and_then(|rows| {
-            Some(Frame {
-                times: rows.times.clone(),
-                columns: vec![rows.columns.get(number)?.clone()],
-            })
-        }),
+        Part::Column(number) => frames.first().and_then(|rows| columns(rows, &[number])),
+        Part::Timed(number, points) => {
+            frames.first().and_then(|rows| columns(rows, &[number, points]))
+        }
     };
     found.unwrap_or_default()
 }

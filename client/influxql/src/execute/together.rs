@@ -393,7 +393,7 @@ fn counted<T: Send + 'static>(
 }
 
 impl Source for Together {
-    forward!(|it| &*it.0.source => map, confirm, narrowed, write, copies, skip_failed);
+    forward!(|it| &*it.0.source => map, confirm, narrowed, write, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         let open =

@@ -4,14 +4,11 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{
-    allowance::Allowance, call::Call, grouping::Windows, lower::arity, refuse, resolve::Plan,
-    tree::Step,
-};
+use super::{allowance::Allowance, call::Call, lower::arity, refuse, resolve::Plan, tree::Step};
 use crate::{
     ast::Expr,
     error::{Error, Limit},
-    operator::{Aggregate, Forecast, Formula, Indicator, Transform, WarmUp},
+    operator::{Forecast, Formula, Indicator, Transform, WarmUp},
 };
 
 /// Finding the end of so many windows costs as much as a field.
@@ -79,14 +76,6 @@ fn integer(name: &str, what: &str, argument: Option<&Expr>, least: i64) -> Resul
 }
 
 impl Plan {
-    /// The step that keeps the times of the points of `first` or `last`, if a derivative over calendar windows needs them.
-    pub(super) fn noting_points(&self, call: &Call) -> Option<Step> {
-        let Windows { months, zone, .. } = self.windows?;
-        let needs_points = matches!(call.aggregate, Some(Aggregate::First | Aggregate::Last))
-            && matches!(call.transforms.first(), Some(Transform::Derivative { .. }));
-        months.filter(|_| needs_points).map(|months| Step::NotePoints(months, zone))
-    }
-
     /// The steps for the transformations of one call, whose rows lie within `times`.
     pub(super) fn transforming(
         &self,
@@ -110,12 +99,10 @@ impl Plan {
                     times = windows.widened(&times, count, true);
                     Step::Forecast(forecast, Arc::new(windows.grid(times.clone())))
                 }
-                (
-                    Transform::Derivative { .. },
-                    Some(Windows { months: Some(months), zone, .. }),
-                ) if call.has_rows_by_window() => {
-                    Step::CalendarDerivative(*transform, months, zone)
-                }
+                (Transform::Derivative { .. }, _) => match self.months_of(call) {
+                    Some(windows) => Step::CalendarDerivative(*transform, windows),
+                    None => Step::Transform(*transform),
+                },
                 (transform, _) => Step::Transform(transform),
             });
         }

@@ -19,7 +19,7 @@ use super::{
     input::Input,
     outputs::Variables,
     resolve::Plan,
-    scope::Role,
+    scope::{Role, Variable},
     time::{ALWAYS, intersect},
     tree::{Filling, Node, Part, Pipeline, Stage, Step, Work},
 };
@@ -44,19 +44,12 @@ pub(super) struct Demand<'a> {
 
 /// The rows that a call needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Need {
+struct Need<'a> {
     /// Whether they must be in order of time. Otherwise they are reduced as they arrive.
     in_order: bool,
     lookback: usize,
-}
-
-impl Need {
-    fn of(call: &Call) -> Self {
-        Self {
-            in_order: call.aggregate.is_none_or(Aggregate::needs_order),
-            lookback: call.lookback(),
-        }
-    }
+    /// The columns that must stay with the rows that are selected.
+    beside: &'a [Variable],
 }
 
 impl Plan {
@@ -81,7 +74,7 @@ impl Plan {
     pub(super) fn stage(&self, mut demand: Demand<'_>) -> Result<Stage, Error> {
         demand.times = intersect(&demand.times, &self.times);
         demand.allowance.hold_names(demand.dimensions.iter().chain(&self.tags))?;
-        demand.allowance.hold(self.outputs.calls.len() * 4 * size_of::<Pipeline>())?;
+        demand.allowance.hold(self.all_calls().count() * 4 * size_of::<Pipeline>())?;
         demand.dimensions = self.dimensions(&demand.dimensions);
         demand.conditions.extend(self.conditions.iter().cloned());
         let (mut branches, pipelines) =
@@ -116,9 +109,23 @@ impl Plan {
         Ok((vec![node], vec![pipeline]))
     }
 
+    fn need<'a>(&'a self, call: &'a Call) -> Need<'a> {
+        let in_order = call.aggregate.is_none_or(Aggregate::needs_order);
+        let beside = match &call.monthly {
+            Some(monthly) if !in_order => std::slice::from_ref(&monthly.points),
+            _ if call.gives_times => &[],
+            _ => &self.outputs.variables.list[..],
+        };
+        Need { in_order, lookback: call.lookback(), beside }
+    }
+
+    fn all_calls(&self) -> impl Iterator<Item = &Call> {
+        self.outputs.calls.iter().chain(&self.outputs.timing)
+    }
+
     fn computed(&self, demand: &Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
         let (mut needs, mut branches, mut pipelines) = (Vec::new(), Vec::new(), Vec::new());
-        for need in self.outputs.calls.iter().map(Need::of) {
+        for need in self.all_calls().map(|call| self.need(call)) {
             if !needs.contains(&need) {
                 branches.push(self.calls(need, demand, needs.len(), &mut pipelines)?);
                 needs.push(need);
@@ -131,7 +138,7 @@ impl Plan {
     /// Builds the branch for the calls with one need, and adds their pipelines, each with the number of its call.
     fn calls(
         &self,
-        need: Need,
+        need: Need<'_>,
         demand: &Demand<'_>,
         branch: usize,
         pipelines: &mut Vec<(usize, Pipeline)>,
@@ -142,28 +149,31 @@ impl Plan {
             windows.widened(&demand.times, need.lookback, self.descending)
         });
         let grid = self.grid(&times, demand)?;
-        let variables = &self.outputs.variables.list[..];
+        let variables = need.beside;
         let (mut arguments, mut reductions) = (Variables::default(), Vec::new());
-        let calls = self.outputs.calls.iter().enumerate();
-        for (number, call) in calls.filter(|(_, call)| Need::of(call) == need) {
+        let calls = self.all_calls().enumerate();
+        for (number, call) in calls.filter(|(_, call)| self.need(call) == need) {
             let column = arguments.number(call.argument.clone());
             let reduction = self.reduction(call, column, &times);
             let mut steps = Vec::new();
             let part = if need.in_order {
                 steps.extend(reduction.map(|reduction| Step::Reduce(reduction, grid.clone())));
-                Part::Column(column)
+                let points = call.monthly.as_ref().map(|it| arguments.number(it.points.clone()));
+                points.map_or(Part::Column(column), |points| Part::Timed(column, points))
             } else {
                 reductions.extend(reduction);
                 Part::Frame(reductions.len() - 1)
             };
             steps.extend(self.noting_points(call));
+            steps.extend(call.gives_times.then_some(Step::GivePoints));
             steps.extend(self.filling(call, grid.as_ref(), &times).map(Step::Fill));
             steps.extend(self.transforming(
                 call,
                 self.reach_of(&times, demand),
                 demand.allowance,
             )?);
-            let roles = [call.role()].into_iter().chain(variables.iter().map(|it| it.role));
+            let shown = variables.iter().filter(|_| call.monthly.is_none());
+            let roles = [call.role()].into_iter().chain(shown.map(|it| it.role));
             let kinds = roles.map(Role::kind).collect();
             pipelines.push((number, Pipeline { branch, part, steps, kinds, is_call: true }));
         }
@@ -257,7 +267,10 @@ impl Plan {
         grid: Option<&Arc<Grid>>,
         times: &Range<i64>,
     ) -> Option<Filling> {
-        let fill = match (call.aggregate.filter(|it| it.is_filled())?, self.filler()?) {
+        let fill = match (
+            call.aggregate.filter(|it| it.is_filled() && !call.gives_times)?,
+            self.filler()?,
+        ) {
             (Aggregate::Count | Aggregate::CountDistinct, Fill::Null) => {
                 Fill::Value(Value::Integer(0))
             }
@@ -265,7 +278,8 @@ impl Plan {
         };
         let grid = Arc::clone(grid?);
         let earliest = (times.start > i64::MIN).then(|| grid.bounds(times.start).0);
-        Some(Filling { fill, earliest, latest: grid.bounds(times.end.saturating_sub(1)).0, grid })
+        let latest = grid.bounds(times.end.saturating_sub(1)).0;
+        Some(Filling { fill, earliest, latest, grid, needs_earliest: self.fill_floor.is_some() })
     }
 
     const fn filler(&self) -> Option<Fill> {

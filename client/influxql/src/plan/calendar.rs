@@ -20,7 +20,7 @@ const DAY_SECONDS: i64 = 86_400;
 const DAY: i64 = DAY_SECONDS * SECOND;
 
 /// The windows of a valid [`Calendar`]. They are numbered from the one that belongs to January 1970.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Months {
     count: i64,
     offset_months: i64,

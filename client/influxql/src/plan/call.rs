@@ -8,6 +8,7 @@ use super::{
     analysis,
     grouping::Windows,
     lower::{arity, constant},
+    monthly::Monthly,
     refuse,
     scope::{Role, Scope, Variable},
 };
@@ -33,6 +34,10 @@ pub(super) struct Call {
     pub(super) keys: Vec<Variable>,
     /// The transformations, innermost first.
     pub(super) transforms: Vec<Transform>,
+    /// Set if the argument has calendar windows, and the call must know where in them its values lie.
+    pub(super) monthly: Option<Monthly>,
+    /// Whether the result is the time of the selected point, instead of its value.
+    pub(super) gives_times: bool,
     result: FieldType,
 }
 
@@ -105,6 +110,9 @@ impl Call {
 
     /// What the result is to an outer query.
     pub(super) fn role(&self) -> Role {
+        if self.gives_times {
+            return Role::Field(FieldType::Integer);
+        }
         let is_unknown = self.argument.role == Role::Unknown && self.result == self.input;
         if is_unknown { Role::Unknown } else { Role::Field(self.result) }
     }
@@ -116,7 +124,9 @@ impl Call {
 
     /// Whether the rows that the call transforms stand for windows, and have no times of their own.
     pub(super) fn has_rows_by_window(&self) -> bool {
-        self.aggregate.is_some_and(|it| !matches!(it, Aggregate::Sample(_)))
+        self.aggregate.is_some_and(|it| {
+            !matches!(it, Aggregate::Sample(_) | Aggregate::Top { .. } | Aggregate::Bottom { .. })
+        })
     }
 
     /// How many windows before the range are read, so that the first window in the range has a result. InfluxDB reads
@@ -138,6 +148,8 @@ impl Call {
             aggregate: None,
             keys: Vec::new(),
             transforms: Vec::new(),
+            monthly: None,
+            gives_times: false,
             result: input,
         }
     }

@@ -47,6 +47,8 @@ pub(super) struct Outputs {
     pub(super) calls: Vec<Call>,
     /// The fields and tags outside of calls. The keys of `top` or `bottom` come first.
     pub(super) variables: Variables,
+    /// The calls that give the times of selected points to an outer derivative. Their columns follow the variables.
+    pub(super) timing: Vec<Call>,
     pub(super) expressions: Arc<[Expression]>,
     /// What each column is to an outer query.
     pub(super) roles: Vec<Role>,

@@ -53,6 +53,8 @@ pub(crate) struct Plan {
     pub(super) fill: Fill,
     /// The ns for which `fill(previous)` looks before the range.
     pub(super) fill_reach: Option<i64>,
+    /// The time at which that look-back ends early.
+    pub(super) fill_floor: Option<i64>,
     pub(super) rows: Page,
     pub(super) series: Page,
     pub(super) budget: Budget,
@@ -170,7 +172,7 @@ impl Plan {
             windows.check(&heritage.times, &scope, fill != Fill::None, setting.budget.limits())?;
         }
         let is_tag = |column: &usize| !matches!(outputs.roles.get(*column), Some(Role::Field(_)));
-        Ok(Self {
+        let mut plan = Self {
             names: columns.names(),
             tag_columns: columns.keys.into_iter().filter(is_tag).collect(),
             time: columns.time.unwrap_or_else(|| "time".to_owned()),
@@ -183,12 +185,15 @@ impl Plan {
             windows,
             fill,
             fill_reach,
+            fill_floor: fill_reach.and(setting.fill_floor),
             rows: select.rows,
             series: select.series,
             budget: setting.budget.clone(),
             _held: None,
             tree_held: Mutex::default(),
-        })
+        };
+        plan.trace_months(outer.allowance)?;
+        Ok(plan)
     }
 
     fn scope(expansion: &mut Expansion<'_>, heritage: &Heritage<'_>) -> Result<Scope, Error> {

@@ -51,7 +51,8 @@ impl Plan {
             return input.node(self);
         };
         let Input { arguments, variables, .. } = input;
-        let times = start.saturating_sub(far)..input.demand.times.start;
+        let floor = self.fill_floor.unwrap_or(i64::MIN);
+        let times = start.saturating_sub(far).max(floor)..input.demand.times.start;
         let filled = Vec::from_iter(reductions.iter().map(|it| it.aggregate.is_filled()));
         let is_needless = start == i64::MIN || times.is_empty() || input.demand.times.is_empty();
         if is_needless || !filled.contains(&true) {

@@ -68,6 +68,7 @@ fn planned(text: &str, keys: &mut Lookups) -> Result<Plan, Error> {
             policy: None,
             level: Level::Quorum,
             now: NOW,
+            fill_floor: None,
             budget,
             kinds: &Kinds::new(),
         },

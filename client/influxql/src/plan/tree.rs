@@ -59,6 +59,8 @@ pub(crate) enum Part {
     Frame(usize),
     /// One column of the rows.
     Column(usize),
+    /// One column of the rows, and the one with the times of its points.
+    Timed(usize, usize),
 }
 
 /// An operator that needs its rows in order of time.
@@ -68,11 +70,27 @@ pub(crate) enum Step {
     Fill(Filling),
     Transform(Transform),
     /// Moves selected points to the starts of their calendar windows, and notes their own times for the derivative that follows.
-    NotePoints(Months, Option<Tz>),
+    NotePoints {
+        windows: LocalMonths,
+        /// Set if the points are themselves windows of a subquery. A second column then has the times of their points.
+        inner: Option<LocalMonths>,
+    },
+    /// Gives the noted times in the place of the values.
+    GivePoints,
     /// A derivative over calendar windows. They differ in length, so the distance of their starts is not that of their values.
-    CalendarDerivative(Transform, Months, Option<Tz>),
+    CalendarDerivative(Transform, LocalMonths),
     /// A forecast, with a grid that also has the windows that it adds.
     Forecast(Forecast, Arc<Grid>),
+}
+
+/// Calendar windows in a zone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LocalMonths(pub(crate) Months, pub(crate) Option<Tz>);
+
+impl LocalMonths {
+    pub(crate) fn window(self, time: i64) -> Range<i64> {
+        self.0.window(self.1, time)
+    }
 }
 
 /// Adds a row for each empty window.
@@ -84,6 +102,8 @@ pub(crate) struct Filling {
     pub(crate) earliest: Option<i64>,
     /// The start of the latest window.
     pub(crate) latest: i64,
+    /// Whether a group gets no rows at all unless its earliest window has a value or a seed.
+    pub(crate) needs_earliest: bool,
 }
 
 /// Where the rows of a branch come from.

@@ -27,17 +27,8 @@ const WINDOW_LOCAL_FUNCTIONS: [&str; 15] = [
     "bottom",
     "distinct",
 ];
-/// The transformations that take a fixed number of values, and give no row from fewer.
-const BOUNDED_FUNCTIONS: [&str; 6] = [
-    "derivative",
-    "non_negative_derivative",
-    "difference",
-    "non_negative_difference",
-    "elapsed",
-    "moving_average",
-];
 
-fn is_local(name: &str) -> bool {
+pub(super) fn is_local(name: &str) -> bool {
     WINDOW_LOCAL_FUNCTIONS.contains(&name) || Math::named(name).is_some()
 }
 
@@ -59,12 +50,6 @@ pub(super) fn fill_reach(select: &Select) -> i64 {
         Input::Measurement(_) => 0,
     });
     select.fill_reach().unwrap_or(0).saturating_add(inner.max().unwrap_or(0))
-}
-
-/// Whether each call of a statement gives either the same row or none if the statement reads less of the past.
-pub(super) fn has_bounded_calls(select: &Select) -> bool {
-    let is_unbounded = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !is_local(name) && !BOUNDED_FUNCTIONS.contains(&name.as_str()));
-    select.fields.iter().all(|field| field.expr.find(&is_unbounded).is_none())
 }
 
 /// How many earlier windows a call may read.

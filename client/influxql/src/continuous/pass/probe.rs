@@ -2,18 +2,24 @@
 //!
 //! Invariant: the nodes send at most a few more rows than [`FEW_POINTS`], however many the times of the statement hold.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use quorate_client::{
-    Batch, Client, Level, Query,
+    Batch, Level, Query,
     read::{Rows, SeriesWindows},
 };
-use quorate_protocol::select::{Condition, Grid, Listed};
+use quorate_protocol::{
+    hash::series_hash,
+    select::{Condition, Grid, Listed},
+};
 
 use super::lock;
 use crate::{
@@ -26,23 +32,21 @@ use crate::{
 const POINT_BYTES: usize = 256;
 
 #[derive(Clone)]
-pub(super) struct Probe {
+pub(in crate::continuous) struct Probe {
     source: Arc<dyn Source>,
-    times: Arc<Mutex<Vec<i64>>>,
+    values: Arc<Mutex<BTreeSet<(u64, i64)>>>,
     /// The points that the rows count as. The memory of a step follows its values, and not its rows.
     weight: Arc<AtomicUsize>,
 }
 
 impl Probe {
-    pub(super) fn new(client: &Client) -> Self {
-        Self { source: Arc::new(client.clone()), times: Arc::default(), weight: Arc::default() }
+    pub(in crate::continuous) fn new(source: Arc<dyn Source>) -> Self {
+        Self { source, values: Arc::default(), weight: Arc::default() }
     }
 
-    /// The times of the points, in ascending order.
-    pub(super) fn into_times(self) -> Vec<i64> {
-        let mut times = std::mem::take(&mut *lock(&self.times));
-        times.sort_unstable();
-        times
+    /// For each value, a hash of its series and its field, and its time.
+    pub(in crate::continuous) fn into_values(self) -> BTreeSet<(u64, i64)> {
+        std::mem::take(&mut *lock(&self.values))
     }
 
     fn over(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
@@ -68,13 +72,17 @@ impl Probe {
             pick: None,
             ..query
         });
-        while let Some((_, rows)) = items.try_next().await? {
+        while let Some((key, rows)) = items.try_next().await? {
             let cells = rows.len() * rows.columns.len().max(1);
             let weight = cells.max(rows.approximate_bytes() / POINT_BYTES);
             if self.weight.fetch_add(weight, Relaxed) + weight > FEW_POINTS {
                 return Err(Error::Interrupted);
             }
-            lock(&self.times).extend_from_slice(&rows.times);
+            for column in &rows.columns {
+                let hash = series_hash(&[&key[..], b"\n", &column.name].concat());
+                let times = rows.times.iter().enumerate().filter(|it| column.get(it.0).is_some());
+                lock(&self.values).extend(times.map(|(_, time)| (hash, *time)));
+            }
         }
         Ok(())
     }

@@ -180,6 +180,10 @@ impl Source for Running {
         Box::pin(self.store(level, batch))
     }
 
+    fn look_back_floor(&self) -> Option<i64> {
+        self.pass.executor.query.schedule.floor_for_engine(self.floor?)
+    }
+
     fn copies(&self, measurement: &[u8]) -> bool {
         self.pass.only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
     }

@@ -88,6 +88,33 @@ async fn a_steady_counter_has_the_same_derivative_in_every_month() {
             let text = format!("SELECT {select} {rest} fill({fill})");
             assert_eq!(values(&source, &text).await.0, *expected, "{text}");
         }
+        let range = "WHERE time >= '2023-12-01' AND time < '2024-05-01'";
+        for (inner, fill, expected) in [
+            ("last(v) AS x FROM uneven", "null", &all),
+            ("max(v), 1 + first(v) AS x FROM uneven", "0.5", &all),
+            ("last(v), v AS x FROM uneven", "none", &all),
+            ("last(y) AS x FROM (SELECT first(v) AS y FROM uneven)", "none", &all),
+            ("mean(v) AS x FROM daily", "null", &with_gap),
+            ("last(v) AS x FROM daily", "linear", &on_a_line),
+            ("last(v) AS x FROM daily", "previous, 90d", &repeated),
+        ] {
+            let inner = format!("(SELECT {inner} GROUP BY time(1mo) fill({fill}))");
+            for text in [
+                format!("SELECT derivative(x, 1d) FROM {inner} {range}"),
+                format!(
+                    "SELECT derivative(/^x/, 1d), derivative(x) FROM (SELECT * FROM {inner}) {range}"
+                ),
+                format!("SELECT derivative(last(x), 1d), difference(max(x)) FROM {inner} {rest}"),
+            ] {
+                assert_eq!(values(&source, &text).await.0, *expected, "{text}");
+            }
+        }
+        for inner in ["last(v) AS x FROM uneven", "mean(v) AS x FROM daily"] {
+            let text = format!(
+                "SELECT derivative(last(x), 1d) FROM (SELECT {inner} GROUP BY time(1mo)) {range} GROUP BY time(3mo)"
+            );
+            assert_eq!(values(&source, &text).await.0, steady(&[0, 91]), "{text}");
+        }
         let text = format!("SELECT derivative(last(v), 1d) FROM uneven {rest} ORDER BY time DESC");
         assert_eq!(values(&source, &text).await.0, [60, 31, 0].map(|day| (YEAR + day, -10.0)));
     }

@@ -1,0 +1,149 @@
+//! Tells a derivative where in time the values of a subquery with calendar windows lie.
+//!
+//! Such a row bears the start of its window. So the subquery gets a further column, with the times of the points that its
+//! `first` or `last` has selected.
+//!
+//! Invariant: that column is added after all wildcards were written out, and changes no row of the subquery.
+
+use quorate_protocol::schema::FieldType;
+
+use super::{
+    allowance::Allowance,
+    call::Call,
+    resolve::Plan,
+    scope::{Origin, Role, Scope, Variable},
+    tree::{LocalMonths, Step},
+};
+use crate::{
+    error::Error,
+    operator::{Aggregate, Expression, Transform},
+};
+
+/// A column of a subquery whose rows stand for calendar windows.
+#[derive(Clone, Debug)]
+pub(super) struct Monthly {
+    windows: LocalMonths,
+    /// The column with the times of its selected points. It is missing or null where there are none.
+    pub(super) points: Variable,
+}
+
+impl Call {
+    const fn selects_by_time(&self) -> bool {
+        matches!(self.aggregate, Some(Aggregate::First | Aggregate::Last))
+    }
+
+    fn needs_points(&self) -> bool {
+        (self.aggregate.is_none() || self.selects_by_time())
+            && (self.gives_times
+                || matches!(self.transforms[..], [Transform::Derivative { .. }, ..]))
+    }
+}
+
+impl Scope {
+    /// Makes the subqueries deliver the points of a column, if they all give it the same calendar windows.
+    fn monthly(&mut self, column: &str, allowance: &Allowance) -> Result<Option<Monthly>, Error> {
+        // No field can have this name.
+        let points =
+            Variable { name: format!("\n{column}"), role: Role::Field(FieldType::Integer) };
+        let mut found = None;
+        for origin in &mut self.origins {
+            let Origin::Subquery(inner) = origin else { return Ok(None) };
+            allowance.spend(1 + inner.names.len() / 64)?;
+            let Some(at) = inner.names.iter().position(|name| name == column) else { continue };
+            let windows = inner.deliver_points(at, &points, allowance)?;
+            if windows.is_none() || found.is_some() && found != windows {
+                return Ok(None);
+            }
+            found = windows;
+        }
+        Ok(found.map(|windows| Monthly { windows, points }))
+    }
+
+    fn has_months(&self) -> bool {
+        self.origins.iter().any(|origin| {
+            matches!(origin, Origin::Subquery(it) if it.months().is_some() || it.scope.has_months())
+        })
+    }
+}
+
+impl Plan {
+    fn months(&self) -> Option<LocalMonths> {
+        self.windows.and_then(|it| Some(LocalMonths(it.months?, it.zone)))
+    }
+
+    /// Connects the derivatives of the statement to the calendar windows of its subqueries.
+    pub(super) fn trace_months(&mut self, allowance: &Allowance) -> Result<(), Error> {
+        let (has_own, has_inner) = (self.months().is_some(), self.scope.has_months());
+        for call in &mut self.outputs.calls {
+            if has_inner && call.needs_points() && (has_own || call.aggregate.is_none()) {
+                call.monthly = self.scope.monthly(&call.argument.name, allowance)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the calendar windows of a column, and adds the column `points` if its values are those of selected points.
+    /// Of several operands, the first one decides.
+    fn deliver_points(
+        &mut self,
+        column: usize,
+        points: &Variable,
+        allowance: &Allowance,
+    ) -> Result<Option<LocalMonths>, Error> {
+        let (own, is_new) = (self.months(), !self.names.contains(&points.name));
+        let Self { outputs, scope, names, .. } = self;
+        let Some(input) = first_input(&outputs.expressions[column]) else { return Ok(None) };
+        // A field beside a selector shares its rows.
+        let (windows, added) = match outputs.calls.get(input).or(outputs.calls.first()).cloned() {
+            None => {
+                let name = &outputs.variables.list[input].name;
+                let Some(inner) = scope.monthly(name, allowance)? else { return Ok(None) };
+                (Some(inner.windows), is_new.then(|| outputs.variables.number(inner.points)))
+            }
+            Some(call) if call.aggregate.is_none() => {
+                (scope.monthly(&call.argument.name, allowance)?.map(|it| it.windows), None)
+            }
+            Some(call) if own.is_none() || !call.has_rows_by_window() => (None, None),
+            Some(mut call) if is_new && call.is_selector() && call.selects_by_time() => {
+                call.monthly = scope.monthly(&call.argument.name, allowance)?;
+                call.gives_times = true;
+                // Its column follows all others, so that their numbers stay.
+                let number = outputs.inputs().count() + outputs.timing.len();
+                outputs.timing.push(call);
+                (own, Some(number))
+            }
+            Some(_) => (own, None),
+        };
+        if let Some(number) = added {
+            allowance.spend(names.len())?;
+            allowance.hold(size_of::<Call>() + 3 * points.name.len())?;
+            names.push(points.name.clone());
+            let all = outputs.expressions.iter().cloned();
+            outputs.expressions = all.chain([Expression::Column(number)]).collect();
+        }
+        Ok(windows)
+    }
+
+    /// The calendar windows for which the rows stand that a call transforms.
+    pub(super) fn months_of(&self, call: &Call) -> Option<LocalMonths> {
+        match call.aggregate {
+            None => call.monthly.as_ref().map(|it| it.windows),
+            Some(_) => self.months().filter(|_| call.has_rows_by_window()),
+        }
+    }
+
+    /// The step that keeps the times of a call's points, if a derivative over calendar windows needs them.
+    pub(super) fn noting_points(&self, call: &Call) -> Option<Step> {
+        let windows = self.months_of(call).filter(|_| call.needs_points())?;
+        Some(Step::NotePoints { windows, inner: call.monthly.as_ref().map(|it| it.windows) })
+    }
+}
+
+fn first_input(expression: &Expression) -> Option<usize> {
+    match expression {
+        Expression::Column(input) => Some(*input),
+        Expression::Binary(_, left, right) => first_input(left).or_else(|| first_input(right)),
+        Expression::Math(_, arguments) => arguments.iter().find_map(first_input),
+        _ => None,
+    }
+}

@@ -1,0 +1,186 @@
+//! Finds, from the text of a statement with `fill(previous, 30d)`, when its runs may be joined, and how its look-back may be cut.
+//!
+//! Invariant: in doubt, neither is allowed. The tests in `continuous/stride/engine_tests.rs` hold both against the engine.
+
+use super::reach::{follows_now, is_local};
+use crate::{
+    ast::{Expr, Fill, Input, Page, Select},
+    operator::Math,
+    plan,
+};
+
+/// The transformations that take a fixed number of values, and give no row from fewer.
+const BOUNDED_FUNCTIONS: [&str; 6] = [
+    "derivative",
+    "non_negative_derivative",
+    "difference",
+    "non_negative_difference",
+    "elapsed",
+    "moving_average",
+];
+/// The functions that can leave a window without a value, although it has points or is filled.
+const GAPPY_FUNCTIONS: [&str; 4] = ["stddev", "percentile", "distinct", "integral"];
+
+/// How a run does without the points before some time, so that it gives each result either unchanged or not at all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cut {
+    /// It looks back less far, and begins later if it must.
+    Anywhere,
+    /// It keeps its windows, because its results depend on the first one. A call that has no value there gives no rows.
+    BeforeRun,
+}
+
+/// The terms on which one run may stand for several. No value that a window repeats may leave the look-back meanwhile.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Joining {
+    /// Whether the runs may have points in their own windows.
+    pub(crate) crosses_points: bool,
+    /// Whether a point stops counting once a later window has the same field of its series.
+    pub(crate) repeats_latest: bool,
+    /// How many windows at the start of a run may get no result.
+    pub(super) warm_up: i64,
+    /// The length of the shortest windows of the statement and its subqueries.
+    pub(super) finest: i64,
+}
+
+/// A statement and its subqueries, if each has at most one, and exactly one of them looks back. Each window of a subquery lies
+/// within one window of the statement around it.
+pub(super) struct Chain<'a> {
+    /// The outermost comes first.
+    levels: Vec<&'a Select>,
+    /// The position of the level that looks back.
+    at: usize,
+    finest: i64,
+}
+
+impl<'a> Chain<'a> {
+    pub(super) fn of(top: &'a Select) -> Option<Self> {
+        let (mut levels, mut outer) = (vec![top], top);
+        let mut windows = plan::windows_of(top).ok()??;
+        while let [Input::Subquery(inner)] = &outer.from[..] {
+            let fits = match plan::windows_of(inner).ok()? {
+                None => inner.zone.is_none(),
+                Some(own) => {
+                    let (length, offset) = std::mem::replace(&mut windows, own);
+                    let is_even = top.zone.is_none() && top.calendar.is_none();
+                    (inner.zone, inner.calendar) == (top.zone, top.calendar)
+                        && (own == (length, offset)
+                            || is_even && length % own.0 == 0 && offset % own.0 == own.1)
+                }
+            };
+            if !fits || inner.condition.iter().any(|it| it.find(&plan::is_time).is_some()) {
+                return None;
+            }
+            outer = inner;
+            levels.push(outer);
+        }
+        let looks_back = |level: &&Select| level.fill_reach().is_some();
+        let at = levels.iter().position(looks_back)?;
+        let is_chain = outer.from.iter().all(|it| matches!(it, Input::Measurement(_)))
+            && !levels[at + 1..].iter().any(looks_back)
+            && levels.iter().all(|level| level.series == Page::default())
+            && !follows_now(top);
+        is_chain.then_some(Self { levels, at, finest: windows.0 })
+    }
+
+    /// The levels around the one that looks back, that one, and those within it.
+    fn parts(&self) -> (&[&Select], &Select, &[&Select]) {
+        (&self.levels[..self.at], self.levels[self.at], &self.levels[self.at + 1..])
+    }
+
+    pub(super) fn cut(&self) -> Option<Cut> {
+        let (above, own, below) = self.parts();
+        let is_unlimited = own.rows == Page::default();
+        if self.levels.len() == 1 && is_unlimited && all_calls(own, is_bounded) {
+            return Some(Cut::Anywhere);
+        }
+        // A total over several groups would not show that it lacks one of them.
+        let keeps_groups = self.levels[..=self.at].windows(2).all(|it| has_tags_of(it[0], it[1]));
+        // If only some calls of a group give no rows, that must not change the rows of the others.
+        let is_apart = has_one_call(own)
+            || (is_unlimited || all_calls(own, |name, _| is_local(name)))
+                && above.iter().all(|it| is_plain(it) && it.condition.is_none() && is_dense(own));
+        (keeps_groups && is_apart && below.iter().copied().all(is_plain)).then_some(Cut::BeforeRun)
+    }
+
+    pub(super) fn joining(&self) -> Option<Joining> {
+        let (above, own, below) = self.parts();
+        let warm_up = |level: &Select| {
+            level.fields.iter().map(|it| plan::least_windows(&it.expr) - 1).max().unwrap_or(0)
+        };
+        let is_joinable = self.levels.iter().enumerate().all(|(at, level)| {
+            let reads_points = at + 1 == self.levels.len();
+            level.rows == Page::default()
+                && (warm_up(level) == 0 || at == 0 && (self.at == 0 || is_unfilled(level)))
+                && all_calls(level, |name, arguments| {
+                    is_bounded(name, arguments) || reads_points && name == "integral"
+                })
+        });
+        is_joinable.then(|| Joining {
+            crosses_points: is_dense(own) && above.iter().chain(below).copied().all(is_plain),
+            repeats_latest: below.is_empty() && (own.from.len() == 1 || is_dense(own)),
+            warm_up: i64::try_from(warm_up(self.levels[0])).unwrap_or(i64::MAX),
+            finest: self.finest,
+        })
+    }
+}
+
+fn all_calls(select: &Select, test: impl Fn(&str, &[Expr]) -> bool) -> bool {
+    let fails = |it: &Expr| matches!(it, Expr::Call { name, arguments } if !test(name, arguments));
+    select.fields.iter().all(|field| field.expr.find(&fails).is_none())
+}
+
+/// Whether a call reads a fixed number of windows.
+fn is_bounded(name: &str, arguments: &[Expr]) -> bool {
+    is_local(name)
+        || BOUNDED_FUNCTIONS.contains(&name) && matches!(arguments, [Expr::Call { .. }, ..])
+}
+
+const fn is_unfilled(select: &Select) -> bool {
+    matches!(select.fill, Fill::Null | Fill::None)
+}
+
+/// Whether each window of a level depends only on the rows in that window.
+fn is_plain(select: &Select) -> bool {
+    is_unfilled(select)
+        && select.rows == Page::default()
+        && all_calls(select, |name, _| is_local(name))
+}
+
+/// The calls and the names with which the columns of a level compute.
+fn operands(select: &Select) -> Vec<&Expr> {
+    let (mut all, mut open) = (Vec::new(), Vec::from_iter(select.fields.iter().map(|it| &it.expr)));
+    while let Some(expr) = open.pop() {
+        match expr {
+            Expr::Call { name, .. } if Math::named(name).is_none() => all.push(expr),
+            Expr::Name { .. } | Expr::Wildcard(_) | Expr::Regex(_) => all.push(expr),
+            _ => open.extend(expr.children()),
+        }
+    }
+    all
+}
+
+fn has_one_call(select: &Select) -> bool {
+    let is_pattern = |it: &Expr| matches!(it, Expr::Wildcard(_) | Expr::Regex(_));
+    matches!(operands(select)[..], [only] if only.find(&is_pattern).is_none())
+}
+
+/// Whether a filled level never fills one column of a row from an earlier row, which only some of the runs would have.
+fn is_dense(select: &Select) -> bool {
+    let is_alone = has_one_call(select);
+    operands(select).iter().all(|it| matches!(it, Expr::Call { .. }))
+        && all_calls(select, |name, arguments| {
+            let drops_rows = |name: &str| name.starts_with("non_negative_");
+            !GAPPY_FUNCTIONS.contains(&name)
+                && (is_alone || !drops_rows(name))
+                && (is_local(name)
+                    || !matches!(arguments, [Expr::Call { name, .. }, ..] if drops_rows(name)))
+        })
+}
+
+/// Whether a statement groups by all tags by which its subquery does.
+fn has_tags_of(outer: &Select, inner: &Select) -> bool {
+    let is_kept = |it: &Expr| matches!(it, Expr::Call { .. }) || outer.group_by.contains(it);
+    outer.group_by.iter().any(|it| matches!(it, Expr::Wildcard(_)))
+        || inner.group_by.iter().all(is_kept)
+}
