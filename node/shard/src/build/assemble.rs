@@ -8,10 +8,14 @@
 
 use std::ops::Range;
 
-use quorate_protocol::rows::{
-    Rows,
-    cut::Size,
-    sparse::{FEW_FIELDS, is_sparse, sparse_cells, time_spans},
+use quorate_protocol::{
+    growth::WEEK,
+    placement::group_bounds,
+    rows::{
+        Rows,
+        cut::Size,
+        sparse::{FEW_FIELDS, is_sparse, sparse_cells, time_spans},
+    },
 };
 
 use super::{
@@ -35,6 +39,8 @@ const PACKED_ROWS: usize = 4096;
 pub(crate) const SOLO_ROWS: usize = 512;
 /// The maximum number of columns in a packed row group, unless a single series has more.
 const PACKED_COLUMNS: usize = 256;
+/// The rows after which a solo group ends with its week; see [`Assembler::by_weeks`].
+const WEEKLY_ROWS: usize = 1_000;
 
 /// Receives the row groups of an [`Assembler`].
 pub(crate) trait Sink {
@@ -101,6 +107,7 @@ struct Piece {
 pub(crate) struct Assembler<S> {
     pub(crate) sink: S,
     limits: Limits,
+    by_weeks: bool,
     /// The complete small series that wait for the next packed group.
     packed: Vec<Piece>,
     packed_rows: usize,
@@ -125,6 +132,7 @@ impl<S: Sink> Assembler<S> {
         Self {
             sink,
             limits,
+            by_weeks: false,
             packed: Vec::new(),
             packed_rows: 0,
             packed_bytes: 0,
@@ -137,6 +145,12 @@ impl<S: Sink> Assembler<S> {
             solo: false,
             sparse: None,
         }
+    }
+
+    /// Ends solo groups at the end of a week, because a read of one day unpacks most of each group that it touches.
+    pub(crate) const fn by_weeks(mut self, is_wanted: bool) -> Self {
+        self.by_weeks = is_wanted;
+        self
     }
 
     /// Begins the next series.
@@ -318,8 +332,23 @@ impl<S: Sink> Assembler<S> {
         Ok(())
     }
 
+    /// The number of waiting rows up to the first end of a week that has enough rows on both sides.
+    fn rows_to_end_of_week(&self, sources: &Sources) -> Option<usize> {
+        let pieces = || self.current.iter().map(|it| (sources.get(it.source), it.rows.clone()));
+        let mut times =
+            pieces().flat_map(|(of, rows)| &of.times[rows.start as usize..rows.end as usize]);
+        let (_, end) = group_bounds(*times.nth(WEEKLY_ROWS - 1)?, WEEK);
+        let rows: usize = pieces().map(|(of, rows)| of.before(rows, end) as usize).sum();
+        (rows + SOLO_ROWS / 2 <= self.current_rows).then_some(rows)
+    }
+
     /// Passes the first rows of the current series to the sink as one group: as many times as fit, and at least one.
-    fn put_solo(&mut self, sources: &mut Sources, limit: Size) -> Result<(), ShardError> {
+    fn put_solo(&mut self, sources: &mut Sources, mut limit: Size) -> Result<(), ShardError> {
+        if self.by_weeks
+            && let Some(rows) = self.rows_to_end_of_week(sources)
+        {
+            limit.rows = limit.rows.min(rows);
+        }
         let (mut rows, mut text, mut whole, mut cut) = (0, 0, 0, None);
         let (mut heads, mut last) = (Vec::new(), None);
         for piece in &self.current {

@@ -49,6 +49,8 @@ use crate::{
 
 /// The most series whose rows are read ahead together. Fewer would decode packed blocks more often.
 const SERIES_AHEAD: usize = 16_384;
+/// A shard with fewer rows is not cut by weeks. All of it is unpacked within milliseconds, and more blocks would only cost disk.
+const ROWS_FOR_WEEKS: u64 = 200_000;
 
 impl ShardStore {
     /// Records that the time range of a shard is over, so that only late rows can arrive. The shard gets a dense pass
@@ -207,7 +209,8 @@ fn write(
     let limits = Limits::dense(&store.config);
     let writer = Writer::for_runs(work, Density::Dense, (shard, &state.runs))?;
     let mut assembler =
-        Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits);
+        Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits)
+            .by_weeks(state.runs.iter().map(|run| run.rows).sum::<u64>() >= ROWS_FOR_WEEKS);
     let memory = usize::try_from(store.config.dense_bytes()).unwrap_or(usize::MAX);
     let is_format_2 = work.raise_format()?;
     let (mut sources, mut draft_series) =

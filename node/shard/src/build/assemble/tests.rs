@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::{
-    batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
-    id::FieldId,
+    batch::{Batch, Column, EncodedBatch, PartHeader, Presence, Selection, Values, encode_part},
+    id::{FieldId, Version},
     point::Point,
     rows::Rows,
 };
@@ -172,10 +172,6 @@ fn long_strings_beside_many_short_ones_keep_their_groups_small() {
 
 #[test]
 fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
-    use quorate_protocol::{
-        batch::{Column, Presence, Values},
-        id::Version,
-    };
     const SERIES: u32 = 200;
     // Each series has one row in each block, and a field of its own. The blocks have no field in common.
     let block = |time: u32| {
@@ -202,4 +198,30 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
     assert_eq!(Vec::from_iter(groups.iter().map(|group| group.spans.len())), [128, 72]);
     let values = groups.iter().flat_map(|group| &group.columns).map(|it| it.present.count());
     assert_eq!(values.sum::<usize>(), 400);
+}
+
+#[test]
+fn a_long_series_is_cut_at_the_ends_of_weeks_into_groups_of_a_thousand_rows_or_more() {
+    let lengths = |weekly: u32, weeks: u32| {
+        let (monday, rows) = (group_bounds(0, WEEK).1, (weekly * weeks) as usize);
+        let step = WEEK.cast_signed() / i64::from(weekly);
+        let times = Vec::from_iter((0..).take(rows).map(|row| monday + row * step));
+        let (present, values) = (Presence::all(rows), Values::Integer(times.clone()));
+        let columns = vec![Column { field: FieldId(1), name: "v".into(), present, values }];
+        let mut sources = Sources::default();
+        let source =
+            sources.add(Source::of_rows(Rows { times, versions: vec![Version(1); rows], columns }));
+        let limits = Limits::dense(&Config::default());
+        let mut assembler = Assembler::new(Collected::default(), limits).by_weeks(true);
+        assembler.begin(&mut sources, 1).unwrap();
+        for piece in [0..700, 700..weekly * weeks] {
+            assembler.add(&mut sources, source, piece).unwrap();
+        }
+        let groups = assembler.finish(&mut sources).unwrap().0;
+        Vec::from_iter(groups.iter().map(|group| group.times.len()))
+    };
+    assert_eq!(lengths(504, 5), [1_008, 1_008, 504]);
+    assert_eq!(lengths(100, 12), [1_200], "the rest would be tiny");
+    assert_eq!(lengths(4_000, 13), [4_000; 13]);
+    assert_eq!(lengths(20_000, 1), [10_000; 2]);
 }
