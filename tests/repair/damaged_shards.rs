@@ -115,6 +115,29 @@ fn a_shard_whose_directory_is_gone_refuses_reads_until_everything_is_back() {
 }
 
 #[test]
+fn a_directory_that_is_removed_under_a_running_node_comes_back_without_a_command() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(3), 5403).await;
+        let (client, ledger) = (cluster.client().await, Ledger::new());
+        create_database(&client, "db", 3).await;
+        write_some(&client, 1, &ledger).await;
+        sleep(TRIMMED).await;
+        cluster.node(THREE).fold().await;
+        cluster.stop(TWO).await;
+        let directory = directory(&cluster, &client, THREE);
+        fs::remove_dir_all(&directory).unwrap();
+        sleep(Duration::from_secs(65)).await;
+        told(&client, THREE, "damaged", true).await;
+        // The quorum needs this copy, which does not wait for the owner that is down.
+        write_some(&client, 2, &ledger).await;
+        comes_back(&mut cluster, &client, &ledger).await;
+        told(&client, THREE, "damaged_aside", false).await;
+        assert!(directory.join("data.mdb").exists());
+        cluster.finish().await;
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn when_the_directory_of_all_shards_is_gone_each_is_known_to_lack_what_it_had() {
     simulated(async {

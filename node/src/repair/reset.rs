@@ -4,7 +4,7 @@
 //! one of them can read it. An only owner keeps its files, and the shard stays stopped. A shard that was reset refuses
 //! reads until its loss is accepted, or a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
 //! are removed under the same conditions, and their shard then counts as reset. The former owner of a move counts as
-//! another owner until it is released.
+//! another owner until it is released. A shard whose directory was removed has nothing to keep, and is reset at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -71,6 +71,9 @@ async fn remove_blocks(repairs: &Repairs) {
 
 async fn move_files(repairs: &Repairs) {
     for shard in repairs.shards.damaged() {
+        if matches!(repairs.shards.reset_removed(shard).await, Ok(true)) {
+            continue;
+        }
         if !have_others(&repairs.cx, shard).await {
             continue;
         }

@@ -49,8 +49,23 @@ impl ShardStore {
         slots.iter().filter(|slot| slot.is_damaged()).map(|slot| slot.id).collect()
     }
 
+    /// Continues with an empty shard if a damaged one has no files left to keep. Returns whether it did.
+    ///
+    /// # Errors
+    /// As [`Self::reset_damaged`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn reset_removed(&self, shard: ShardId) -> Result<bool, ShardError> {
+        let inner = self.inner.clone();
+        let reset = move || match directory::is_removed(&inner.open.path(shard)) {
+            true => inner.reset_damaged(shard).map(|_| true),
+            false => Ok(false),
+        };
+        self.inner.executor.run(reset).await?
+    }
+
     /// Moves the files of a damaged shard away and continues with an empty shard. Returns the new path of the old
-    /// files.
+    /// files, or the old one if they were gone.
     ///
     /// # Errors
     /// The shard is not damaged, or its directory cannot be renamed. A damaged shard then stays stopped.
@@ -96,6 +111,21 @@ impl ShardStore {
 impl Inner {
     pub(crate) fn moved_directories(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
         self.aside.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stops the shards whose file was removed. Reads of an open shard would never notice that.
+    pub(crate) fn stop_removed(&self) {
+        let loss = |slot: &Slot| {
+            (slot.stored().runs > 0).then(|| self.open.check_present(slot.id).err()).flatten()
+        };
+        for slot in self.slots_snapshot().iter().filter(|slot| loss(slot).is_some()) {
+            // The node holds this lock while it removes a file itself.
+            if let Ok(_writer) = slot.lock_writes()
+                && let Some(error) = loss(slot)
+            {
+                self.stop_damaged(slot, &error);
+            }
+        }
     }
 
     /// Marks the shard as lacking, in memory.
@@ -148,11 +178,11 @@ impl Inner {
         }
         markers::note_lacking(&self.open.marker(shard))?;
         let aside = self.open.move_away(shard)?;
-        self.moved_directories().push((shard, aside.clone()));
+        self.moved_directories().extend(aside.clone().map(|path| (shard, path)));
         slot.reset();
         self.losses.note(Owner::Here, Some(shard), None);
         self.work_wanted.notify_one();
-        Ok(aside)
+        Ok(aside.unwrap_or_else(|| self.open.path(shard)))
     }
 
     /// Does nothing if the shard has lost more data since its counter was `losses`.

@@ -64,6 +64,14 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
     Ok(shards)
 }
 
+/// Whether a directory is known to be missing or empty.
+pub(crate) fn is_removed(path: &Path) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// Checks the format marker. Returns false if the directory has no shard yet.
 pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
     format(path).map(|format| format.is_some())

@@ -16,13 +16,23 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The number of intervals without use after which a writable or large shard is closed. They are longer than the time between the
 /// folds of a shard that is scraped once a minute, so that such a shard keeps its series cache.
 const UNUSED_SWEEPS: u32 = 9;
+/// One in so many sweeps also looks for shards whose file was removed.
+const PRESENCE_SWEEPS: u64 = 6;
 
 /// Sweeps the pool until the store is closed.
 pub(crate) async fn close_unused(store: Arc<Inner>) {
+    let mut sweeps = 0_u64;
     while store.cancel.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
         store.repair_threads.end_idle().await;
         let inner = Arc::clone(&store);
-        if store.executor.run(move || inner.sweep()).await.is_err() {
+        sweeps += 1;
+        let sweep = move || {
+            if sweeps.is_multiple_of(PRESENCE_SWEEPS) {
+                inner.stop_removed();
+            }
+            inner.sweep();
+        };
+        if store.executor.run(sweep).await.is_err() {
             return;
         }
     }

@@ -16,7 +16,7 @@ use std::{
 use quorate_protocol::id::ShardId;
 
 use super::{
-    handle::OpenShard,
+    handle::{GONE, OpenShard},
     limits::Limits,
     outline::Outline,
     registry::{Registry, Unused, Vacancy},
@@ -164,10 +164,20 @@ impl OpenShards {
         Some(claim)
     }
 
+    /// Fails if a shard is known to have no file. The caller knows that it had one.
+    pub(crate) fn check_present(&self, id: ShardId) -> Result<(), ShardError> {
+        let path = self.path(id);
+        match path.join("data.mdb").try_exists() {
+            Ok(false) => Err(ShardError::BadDirectory { path, why: GONE }),
+            Ok(true) | Err(_) => Ok(()),
+        }
+    }
+
     /// Pins the shard, and creates it if it does not exist.
     pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
         match self.pin(id)? {
-            Some(pin) => Ok(pin),
+            // A file that was removed still takes writes while it is open.
+            Some(pin) => self.check_present(id).map(|()| pin),
             None => {
                 directory::create(&self.root, &directory::path(&self.root, id))?;
                 // Only [`Self::remove`] deletes a format marker, so the shard was dropped if it is missing.
@@ -224,10 +234,14 @@ impl OpenShards {
         let (opening, outline) = (registry.tick(), registry.outlines.remove(&id));
         let _claim = self.claim(registry, id, true);
         let path = self.path(id);
-        if !directory::check(&path)? {
-            return Ok(None);
-        }
         let is_stored = markers::is_stored(&self.marker(id));
+        if !directory::check(&path)? {
+            return if is_stored {
+                Err(ShardError::BadDirectory { path, why: GONE })
+            } else {
+                Ok(None)
+            };
+        }
         let caches = (&self.caches, Arc::clone(&self.versions));
         let shard = OpenShard::open(path, is_stored, self.config, opening, outline, caches)?;
         metrics::counter!("quorate_shard_opened_total").increment(1);
@@ -275,10 +289,14 @@ impl OpenShards {
         })
     }
 
-    /// Closes a shard whose files are damaged, and moves them away. Returns their new path.
-    pub(crate) fn move_away(&self, id: ShardId) -> Result<PathBuf, ShardError> {
+    /// Closes a shard whose files are damaged, and moves them away. Returns their new path, if there were any.
+    pub(crate) fn move_away(&self, id: ShardId) -> Result<Option<PathBuf>, ShardError> {
         let _claim = self.evict(id, Duration::MAX);
-        let aside = markers::move_away(&self.path(id))?;
+        // The directory of all shards may have been removed too.
+        std::fs::create_dir_all(&self.root).map_err(directory::io_error("create", &self.root))?;
+        let path = self.path(id);
+        let aside =
+            (!directory::is_removed(&path)).then(|| markers::move_away(&path)).transpose()?;
         self.lock().forgive(id);
         Ok(aside)
     }

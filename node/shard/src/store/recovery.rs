@@ -244,6 +244,12 @@ fn stop(open: &OpenShards, losses: &Losses, slot: &Slot, error: &ShardError) -> 
 
 /// Tells the operator why a shard with damaged files takes no writes, and what happens next.
 fn damage_advice(error: &ShardError, path: &Path) -> String {
+    if directory::is_removed(path) {
+        return format!(
+            "its directory {} is gone or empty; the shard starts empty, and gets its points from its other owners, if it has any",
+            path.display()
+        );
+    }
     let why = match error {
         ShardError::BadDirectory { why, .. } => (*why).to_owned(),
         other => other.to_string(),
@@ -263,8 +269,10 @@ fn find(
     after_crash: bool,
 ) -> Result<Option<Summary>, ShardError> {
     let path = directory::path(dir, id);
+    if !directory::check(&path)? {
+        return Ok(None);
+    }
     if let Some(found) = summary::read(&path) {
-        directory::check(&path)?;
         if found.stored.runs > 0 {
             directory::note_filled(&path);
         }

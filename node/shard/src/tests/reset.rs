@@ -95,6 +95,29 @@ fn a_shard_whose_directory_is_gone_or_empty_lacks_everything_until_it_is_whole_a
 }
 
 #[test]
+fn a_directory_that_is_removed_while_the_store_runs_is_neither_read_as_empty_nor_written() {
+    for is_open in [false, true] {
+        let dir = scratch();
+        let mut journal = filled(dir.path());
+        let store = open(tiny(), dir.path());
+        if is_open {
+            journal.append(&store, SHARD, batch(SHARD, 2, &[cell(3, 3, 0, 3)]));
+            fold(&store, SHARD).unwrap();
+        }
+        fs::remove_dir_all(dir.path().join("7")).unwrap();
+        assert_eq!(store.inner.open.pin(SHARD).is_ok(), is_open);
+        journal.append(&store, SHARD, batch(SHARD, 3, &[cell(4, 4, 0, 4)]));
+        assert!(fold(&store, SHARD).is_err());
+        store.inner.stop_removed();
+        assert_eq!(store.damaged(), [SHARD]);
+        assert!(now(store.reset_removed(SHARD)).unwrap());
+        fold(&store, SHARD).unwrap();
+        assert!(store.lacks(SHARD) && store.moved_directories().is_empty());
+        assert_eq!(scan(&store, SHARD).len(), 1);
+    }
+}
+
+#[test]
 fn what_is_known_of_shards_outlives_the_directory_of_all_shards() {
     let dir = scratch();
     let (root, known) = (dir.path().join("shards"), dir.path().join("stored"));
