@@ -1,4 +1,4 @@
-//! Appends commands to the log, unless they are made for a revoked certificate.
+//! Appends commands to the log, unless they are made for a revoked certificate, or would keep earlier versions out for nothing.
 //!
 //! A session runs each request as the [`Author`] of its connection. Every command that the request causes therefore carries
 //! that author to the leader, whichever op it is and however long it has waited on its way.
@@ -23,7 +23,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{
     Meta, MetaError,
     command::{Command, Raft},
-    stopped,
+    state, stopped,
 };
 
 tokio::task_local! {
@@ -113,6 +113,16 @@ impl Meta {
     }
 
     async fn append_checked(&self, raft: &Raft, command: Command) -> Result<Proposed, MetaError> {
+        if command.change.required_minor() > self.level() {
+            // In the log, even a refused change would keep nodes of earlier versions out.
+            drop(self.settled_lead(raft).await?);
+            let mut map = ClusterMap::clone(&self.map());
+            let index = map.index;
+            let outcome = state::apply(&mut map, index.0 + 1, &command);
+            if matches!(outcome, Outcome::Refused { .. }) {
+                return Ok(Proposed { index, outcome });
+            }
+        }
         let (author, revoked) = (Author::current(), revoked_by(&command.change));
         let (answer, is_first) = if author.is_none() && revoked.is_none() {
             (raft.client_write_ff(command).await, false)

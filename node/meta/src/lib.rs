@@ -274,23 +274,6 @@ impl Meta {
         }
         let command = Command { at_ns, change };
         self.check_size(&command)?;
-        let is_typed_in = matches!(
-            command.change,
-            Change::CreateToken { .. }
-                | Change::GrantToken { .. }
-                | Change::RevokeToken { .. }
-                | Change::Define { .. }
-                | Change::DefineAt { .. }
-        );
-        if is_typed_in && command.change.minor() > self.level() && self.leads().is_some() {
-            // In the log, even a refused change would keep nodes of earlier versions out.
-            let mut map = ClusterMap::clone(&self.map());
-            let index = map.index;
-            let outcome = state::apply(&mut map, index.0, &command);
-            if matches!(outcome, Outcome::Refused { .. }) {
-                return Ok(Proposed { index, outcome });
-            }
-        }
         if self.stall.is_on() || self.has_resigned() {
             // Raft would not answer until the disk works again.
             let other = self.leader().filter(|leader| Some(leader.id) != self.node());

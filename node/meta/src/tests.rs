@@ -290,7 +290,7 @@ async fn three_nodes_elect_agree_and_survive_the_loss_of_their_leader() {
 
 /// In the log, a refused change would keep nodes of earlier versions out for good, to no purpose.
 #[tokio::test(start_paused = true)]
-async fn a_token_command_that_is_refused_never_enters_the_log() {
+async fn a_refused_command_of_a_later_version_never_enters_the_log() {
     let cluster = Cluster::start(1, MetaConfig::default()).await;
     let leader = cluster.leader().unwrap();
     let create = |database: &str| Change::CreateToken {
@@ -303,7 +303,10 @@ async fn a_token_command_that_is_refused_never_enters_the_log() {
     let minor = create("db").minor();
     leader.note_minor(NodeId(1), minor).await;
     let before = cluster.propose(database("db")).await.index;
-    for change in [create("none"), Change::RevokeToken { name: "tel".to_owned() }] {
+    leader.note_minor(NodeId(1), quorate_protocol::growth::MINOR).await;
+    let revoke = Change::RevokeToken { name: "tel".to_owned() };
+    let grow = Change::LetGroupsGrow { policy: quorate_protocol::id::PolicyId(9) };
+    for change in [create("none"), revoke, database("home/assistant"), grow] {
         let refused = cluster.propose(change).await;
         assert!(matches!(refused.outcome, Outcome::Refused { .. }), "{refused:?}");
         assert_eq!(refused.index, before);
