@@ -6,7 +6,7 @@
 pub(crate) mod audit;
 pub(crate) mod author;
 pub(crate) mod formats;
-mod group_end;
+pub(crate) mod group_end;
 pub(crate) mod growth;
 mod many_names;
 pub(crate) mod peer_health;
@@ -61,6 +61,7 @@ pub(crate) struct Context {
     pub(crate) disk: DiskWatch,
     pub(crate) peer_health: peer_health::PeerHealth,
     pub(crate) reported: growth::Reported,
+    pub(crate) held_groups: group_end::HeldGroups,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,

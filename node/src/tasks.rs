@@ -5,6 +5,7 @@
 mod cardinality;
 pub(crate) mod checksums;
 pub(crate) mod grown_groups;
+mod held_groups;
 pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
 pub(crate) mod strays;

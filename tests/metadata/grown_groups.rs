@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_certs::validity::Moment;
 use quorate_client::{Client, admin::PolicyOptions};
 use quorate_protocol::{
     definition::{Definition, Runs},
@@ -100,6 +101,103 @@ fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
             wait_until("the end", async || days(&client)[2] == (-14, 1)).await;
             write_on(&client, &[2, 7]).await;
             assert_eq!(days(&client)[3..], [(1, 7), (7, 14)]);
+            cluster.finish().await;
+        });
+    }
+}
+
+/// The texts of all notices about groups that cannot end.
+async fn held(client: &Client) -> String {
+    let members = client.survey(TIME_LIMIT).await.unwrap().members.into_iter();
+    let notices = members.filter_map(|(_, said)| said.ok()?.notices).flatten();
+    notices.filter(|it| it.kind == "group_held").map(|it| it.detail).collect()
+}
+
+/// The time of a point that a wrong clock has put into the future.
+const AHEAD: i64 = MONDAY + 12 * DAY;
+
+/// Waits until a notice names the point at [`AHEAD`] and its deletion.
+async fn wait_held(client: &Client) {
+    let (from, to) = (Moment(AHEAD), Moment(AHEAD + 1));
+    wait_until("the notice", async || {
+        held(client).await.contains(&format!("m,id=wrong at {from}"))
+    })
+    .await;
+    let deletion = format!("'quorate delete metrics --rp autogen --from {from} --to {to}'");
+    assert!(held(client).await.contains(&deletion));
+}
+
+#[test]
+fn a_point_ahead_holds_a_long_group_until_it_is_deleted() {
+    for (nodes, copies, is_folded) in [(1, 1, false), (3, 3, true), (3, 1, false)] {
+        simulated(async {
+            let mut cluster = Cluster::simulated(nodes, 8_907).await;
+            let client = cluster.client().await;
+            // Such a policy has no record of growth, like one from an old backup.
+            ql(&client, &format!("CREATE DATABASE metrics WITH REPLICATION {copies} SHARD DURATION 520w NAME autogen")).await;
+            put(&client, "autogen", &format!("m v=1 {MONDAY}\nm,id=wrong v=1 {AHEAD}"))
+                .await
+                .unwrap();
+            if is_folded {
+                cluster.node(NodeId(2)).fold().await;
+            }
+            ql(&client, "ALTER RETENTION POLICY autogen ON metrics DURATION 7d SHARD DURATION 1d")
+                .await;
+            wait_held(&client).await;
+            sleep(Duration::from_secs(12)).await;
+            // This deletion misses the point, so no further attempt is made.
+            let before = policy(&client).groups;
+            ql(&client, "DELETE FROM m WHERE id = 'other'").await;
+            sleep(Duration::from_secs(12)).await;
+            assert_eq!((before[0].end, &before), (AHEAD * NS + 1, &policy(&client).groups));
+
+            ql(&client, "DELETE FROM m WHERE id = 'wrong'").await;
+            wait_until("the end", async || days(&client)[0].1 == 1).await;
+            wait_until("the end of the notice", async || held(&client).await.is_empty()).await;
+            assert_eq!(export(&client, "metrics", None).await.unwrap().lines().count(), 1);
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn a_point_ahead_holds_a_large_group_until_it_is_deleted() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| config.shard.max_series_per_database = 80);
+        let (cluster, client) = start(plan, 8_908).await;
+        grow(&client).await;
+        put(&client, "autogen", &format!("m,id=wrong v=1 {AHEAD}")).await.unwrap();
+        for second in 0..10 {
+            let lines = (0..10).map(|id| format!("m,id={id} v=1 {}\n", MONDAY + second));
+            put(&client, "autogen", &String::from_iter(lines)).await.unwrap();
+            cluster.node(NodeId(1)).fold().await;
+            sleep(Duration::from_secs(6)).await;
+            if second == 3 {
+                wait_held(&client).await;
+                ql(&client, "DELETE FROM m WHERE id = 'wrong'").await;
+            }
+        }
+        assert_eq!((days(&client)[2], held(&client).await), ((-14, 1), String::new()));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_first_write_after_a_start_gets_a_long_group() {
+    for nodes in [1, 3] {
+        simulated(async {
+            // No regular round collects the sizes in time.
+            let plan = Plan::of(nodes).configured(|_, config| config.housekeeping_s = 600);
+            let (mut cluster, client) = start(plan, 8_909).await;
+            ql(&client, "ALTER RETENTION POLICY autogen ON metrics REPLICATION 1").await;
+            write_on(&client, &[-7]).await;
+            for id in cluster.ids() {
+                cluster.stop(id).await;
+                cluster.restart(id).await;
+                wait_healthy(&client, &cluster.ids()).await;
+            }
+            write_on(&client, &[0]).await;
+            assert_eq!(days(&client), [(-7, 0), (0, 14)]);
             cluster.finish().await;
         });
     }

@@ -2,27 +2,36 @@
 //!
 //! The leader proposes the grown groups just before the command that asks for groups, which then makes the ordinary ones.
 //!
-//! Invariants: the decision uses only the sizes that were reported before, so it waits for no owner. A neighbour of unknown
-//! size counts as large. A failure here fails no write.
+//! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly, only if the lead or the members
+//! that are up have changed since. A neighbour of unknown size counts as large. A failure here fails no write.
 
 use std::{
     collections::BTreeMap,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS},
     growth::{GrownGroup, MOST_WEEKS, WEEK, most_weeks},
-    id::{PolicyId, ShardId},
+    id::{NodeId, PolicyId, ShardId},
     map::{Group, Policy},
 };
-use tokio::time::Instant;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
 
 use super::Context;
 use crate::config::NodeConfig;
 
 /// The least weight of a series, which stands for its key and its index entries.
 const SERIES_BYTES: u64 = 256;
+/// How long a new group waits for the sizes of its neighbours.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// The term in which this node leads, and the members that it reaches.
+pub(crate) type Lead = Option<(u64, Vec<NodeId>)>;
 
 /// The [`weight`] of each shard.
 pub(crate) type Weights = BTreeMap<ShardId, u64>;
@@ -41,21 +50,42 @@ pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
 
 /// What the owners have last reported of the shards of growing policies. Only the leader collects that.
 #[derive(Default)]
-pub(crate) struct Reported(Mutex<Weights>);
+pub(crate) struct Reported {
+    weights: Mutex<Weights>,
+    /// The lead under which they were collected.
+    pub(crate) lead: watch::Sender<Lead>,
+    /// Asks for a collection before the next regular one.
+    pub(crate) wanted: Notify,
+}
 
 impl Reported {
     pub(crate) fn replace(&self, weights: Weights) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = weights;
+        *self.weights.lock().unwrap_or_else(PoisonError::into_inner) = weights;
     }
 
     /// The weight of a group's heaviest shard, if all were reported.
     fn of(&self, group: &Group) -> Option<u64> {
-        let weights = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let weights = self.weights.lock().unwrap_or_else(PoisonError::into_inner);
         group.shards.iter().try_fold(0_u64, |most, shard| Some(most.max(*weights.get(&shard.id)?)))
     }
 }
 
 impl Context {
+    pub(crate) fn lead(&self) -> Lead {
+        let (term, map) = (self.meta.leads()?, self.meta.map());
+        Some((term, map.active_nodes().map(|it| it.id).filter(|it| self.is_up(*it)).collect()))
+    }
+
+    /// Has the sizes collected if a start or an election has left them unknown.
+    async fn learn_sizes(&self, deadline: Instant) {
+        let mut collected = self.reported.lead.subscribe();
+        if *collected.borrow() != self.lead() {
+            self.reported.wanted.notify_one();
+            let patience = PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let _ = timeout(patience, collected.wait_for(|lead| *lead == self.lead())).await;
+        }
+    }
+
     /// Proposes the grown groups for the times that a change asks for. This node leads.
     pub(super) async fn grow_before(&self, change: &Change, deadline: Instant) {
         let asked: Vec<(PolicyId, Vec<i64>)> = match change {
@@ -67,6 +97,9 @@ impl Context {
             }
             _ => return,
         };
+        if asked.iter().any(|(policy, _)| self.meta.map().growing_policy(*policy).is_some()) {
+            self.learn_sizes(deadline).await;
+        }
         for (policy, times) in asked {
             let groups = self.grown_groups(policy, &times);
             if !groups.is_empty() {
@@ -154,7 +187,8 @@ mod tests {
             groups: known,
             deleted: Vec::new(),
         };
-        let grown = grown(&policy, 100 * week, now * week, &Reported(Mutex::new(weights)), LIMIT);
+        let reported = Reported { weights: Mutex::new(weights), ..Reported::default() };
+        let grown = grown(&policy, 100 * week, now * week, &reported, LIMIT);
         grown.map(|it| (it.weeks_before, it.weeks_after))
     }
 

@@ -135,7 +135,7 @@ async fn retarget(
         }
     }
     // The hint moves between queues, which the answer to a truncation may be reading just now.
-    deliveries.replicas.accepted.note(shard, batch.header().max_time);
+    let note = deliveries.replicas.accepted.note(shard, batch.header().max_time);
     for owner in owners.iter().filter(|owner| **owner != deliveries.cx.node) {
         let bytes = record.bytes.clone();
         // The hint keeps its age.
@@ -146,6 +146,7 @@ async fn retarget(
             return None;
         }
     }
+    note.end();
     Some(Terminal::Discarded(DiscardReason::Retargeted))
 }
 

@@ -1,25 +1,62 @@
-//! Remembers the latest time that the node may have accepted for each shard since it started.
+//! Remembers the latest time that the node may have accepted for each shard, and that no store may show yet.
 //!
 //! Invariant: a batch or hint is noted here before the newest map is checked for the last time. A node that
 //! answers for a shard first installs the map and then reads this. Both use one lock, so either the answer sees
 //! the note, or the later check sees the map. So no write slips in behind an answer by an old map, even if its
 //! caller is gone. A batch that is noted and then refused makes the answer later than necessary, which is never
-//! wrong. Written by [`super::store`], read by [`crate::tasks::truncate`].
+//! wrong. A note is forgotten only once its write has ended, and before an answer reads the stores.
+//! Written by [`super::store`], read by [`crate::tasks::truncate`].
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
 use dashmap::DashMap;
 use quorate_protocol::id::ShardId;
 
-/// The latest time of each shard. The hasher is fixed, so that simulations are repeatable.
+/// The times of each shard. The hasher is fixed, so that simulations are repeatable.
 #[derive(Debug, Default)]
-pub(crate) struct Accepted(DashMap<ShardId, i64, BuildHasherDefault<DefaultHasher>>);
+pub(crate) struct Accepted(DashMap<ShardId, Times, BuildHasherDefault<DefaultHasher>>);
+
+#[derive(Debug, Default)]
+struct Times {
+    /// Those of the writes in progress.
+    open: Vec<i64>,
+    /// The latest of the writes that have ended.
+    ended: Option<i64>,
+    /// The latest of the writes whose caller has not seen the end. They may still reach a store.
+    abandoned: Option<i64>,
+}
+
+/// A write in progress. If it is dropped without [`Self::end`], its time counts until the node stops.
+pub(crate) struct Note<'a> {
+    accepted: &'a Accepted,
+    shard: ShardId,
+    time: i64,
+    has_ended: bool,
+}
+
+impl Note<'_> {
+    /// Says that a store shows the points now, or never will.
+    pub(crate) fn end(mut self) {
+        self.has_ended = true;
+    }
+}
+
+impl Drop for Note<'_> {
+    fn drop(&mut self) {
+        let Some(mut times) = self.accepted.0.get_mut(&self.shard) else { return };
+        if let Some(at) = times.open.iter().position(|time| *time == self.time) {
+            times.open.swap_remove(at);
+        }
+        let latest = if self.has_ended { &mut times.ended } else { &mut times.abandoned };
+        *latest = Some(self.time).max(*latest);
+    }
+}
 
 impl Accepted {
-    /// Notes that this node keeps points up to this time, or is about to.
-    pub(crate) fn note(&self, shard: ShardId, time: i64) {
-        let mut latest = self.0.entry(shard).or_insert(time);
-        *latest = time.max(*latest);
+    /// Notes that this node is about to keep points up to this time.
+    pub(crate) fn note(&self, shard: ShardId, time: i64) -> Note<'_> {
+        self.0.entry(shard).or_default().open.push(time);
+        Note { accepted: self, shard, time, has_ended: false }
     }
 
     /// Notes the time, and then calls `look`, which checks the newest map.
@@ -28,14 +65,24 @@ impl Accepted {
         shard: ShardId,
         time: i64,
         look: impl FnOnce() -> Result<(), E>,
-    ) -> Result<(), E> {
-        self.note(shard, time);
-        look()
+    ) -> Result<Note<'_>, E> {
+        let mut note = self.note(shard, time);
+        let allowed = look();
+        note.has_ended = allowed.is_err();
+        allowed.map(|()| note)
     }
 
     /// The latest time that was noted.
     pub(crate) fn latest(&self, shard: ShardId) -> Option<i64> {
-        self.0.get(&shard).map(|latest| *latest)
+        let times = self.0.get(&shard)?;
+        times.open.iter().copied().max().max(times.ended).max(times.abandoned)
+    }
+
+    /// Forgets the writes that have ended, because their points may have been deleted since. The caller reads the stores next.
+    pub(crate) fn forget_ended(&self, shard: ShardId) {
+        if let Some(mut times) = self.0.get_mut(&shard) {
+            times.ended = None;
+        }
     }
 
     /// Forgets shards that are gone; their ids do not come back.
@@ -59,8 +106,25 @@ mod tests {
             answer = accepted.latest(SHARD);
             Ok::<_, ()>(())
         });
-        assert_eq!((taken, answer), (Ok(()), Some(9)));
-        assert_eq!(accepted.accept(SHARD, 10, || Err("the map says no")), Err("the map says no"));
+        assert_eq!((taken.map(Note::end), answer), (Ok(()), Some(9)));
+        assert_eq!(
+            accepted.accept(SHARD, 10, || Err("the map says no")).map(Note::end),
+            Err("the map says no")
+        );
+    }
+
+    #[test]
+    fn only_writes_that_have_ended_are_forgotten() {
+        let (accepted, shard) = (Accepted::default(), ShardId(1));
+        drop(accepted.note(shard, 3));
+        let open = accepted.note(shard, 5);
+        accepted.note(shard, 9).end();
+        accepted.forget_ended(shard);
+        assert_eq!(accepted.latest(shard), Some(5));
+        open.end();
+        assert_eq!(accepted.latest(shard), Some(5), "the stores may have been read before");
+        accepted.forget_ended(shard);
+        assert_eq!(accepted.latest(shard), Some(3));
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl Replicas {
         self.cx.learn_floor_for(highest).await;
         self.pass_restored(shard, highest).await?;
         in_time(highest, self.cx.highest_credible()).map_err(refused)?;
-        self.accepted.accept(shard, times.1, look).map_err(refused)?;
+        let note = self.accepted.accept(shard, times.1, look).map_err(refused)?;
         // The version is raised before the rows become visible.
         self.saw_passed_on(highest);
         let (repairing, must_save) = self.ledger.repairing(shard, times, highest);
@@ -114,6 +114,7 @@ impl Replicas {
             self.save_ledger().await;
         }
         let done = store.await;
+        note.end();
         self.shards.note_arrival(shard);
         drop(repairing);
         // Followers are also told after a failure, because it may have come after the last commit.

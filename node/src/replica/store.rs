@@ -93,7 +93,7 @@ impl Replicas {
         // The batch is a slice of a buffer that may be many times as large, and would keep all of it until its fold.
         let bytes = Bytes::copy_from_slice(batch.bytes());
         // This comes after all other checks, because a noted time counts as accepted.
-        self.accepted.accept(part.shard, header.max_time, || {
+        let note = self.accepted.accept(part.shard, header.max_time, || {
             self.check_ownership(&self.cx.routing.current(), header)
         })?;
         // The version is raised before the record can be folded and released, because it must outlive the record.
@@ -107,6 +107,9 @@ impl Replicas {
             // The holder deletes the hint after the answer, so it is always synced.
             Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
         };
+        if appended.as_ref().err().is_none_or(JournalError::definite) {
+            note.end();
+        }
         appended.map_err(|error| Refusal {
             code: error.code(),
             retry_after_ms: match error {

@@ -340,7 +340,7 @@ impl Core {
         if batch.header().part.version > self.cx.highest_credible_elsewhere() {
             return Err(Code::ClockSkew.into());
         }
-        self.replicas.accepted.accept(shard, batch.header().max_time, || {
+        let note = self.replicas.accepted.accept(shard, batch.header().max_time, || {
             self.may_hint(&self.cx.routing.current(), target, batch)
         })?;
         self.replicas.saw_version(batch.header().part.version);
@@ -348,7 +348,11 @@ impl Core {
         self.cx.disk.simulate_sync().await;
         let bytes = batch.bytes().clone();
         let appended = self.handoff.append_unless(target, shard, bytes, any, now, gone.cancelled());
-        appended.await.map_err(|error| error.code().into())
+        let appended = appended.await.map_err(|error| error.code());
+        if matches!(appended, Ok(_) | Err(Code::QueueFull | Code::DiskFull | Code::TooLarge)) {
+            note.end();
+        }
+        appended.map_err(Refusal::from)
     }
 
     /// Whether this node may keep a batch for another one.

@@ -187,6 +187,7 @@ pub(super) async fn open(
         disk: data.watch().clone(),
         peer_health: Default::default(),
         reported: Default::default(),
+        held_groups: Default::default(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });

@@ -57,7 +57,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(truncate::reopen(Arc::clone(cx)));
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
     cx.spawn(grown_groups::collect_sizes(Arc::clone(cx), shards.clone()));
-    cx.spawn(grown_groups::end_outdated(Arc::clone(cx)));
+    cx.spawn(grown_groups::end_outdated(Arc::clone(cx), shards.clone()));
     cx.spawn(moves::lead::run(Arc::clone(core)));
     cx.spawn(moves::inherit_drains::run(Arc::clone(core)));
     cx.spawn(moves::low_space::run(Arc::clone(core)));

@@ -1,7 +1,7 @@
-//! The leader's work for growing policies: it collects the sizes of their shards, and ends the grown groups that no longer
-//! suit their policy or the cluster. [`super::large_groups`] ends those that become large.
+//! The work for long groups: the leader collects the sizes by which they grow, and ends those that no longer suit their policy
+//! or the cluster. [`super::large_groups`] ends those that become large.
 //!
-//! Invariants: no other node is asked about a shard of which the leader has a copy. No group is ended within its first seven
+//! Invariants: no other node is asked for the size of a shard of which the leader has a copy. No group is ended within its first seven
 //! days, so a policy never has more groups than it would have without growth.
 
 use std::{
@@ -22,10 +22,11 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::large_groups;
+use super::{held_groups::Watch, large_groups};
 use crate::{
     context::{
         Context,
+        group_end::Cause,
         growth::{Weights, weight},
     },
     meta::placed_owners,
@@ -43,25 +44,32 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut remote, mut round) = (Weights::new(), 0_u64);
     loop {
-        timer.tick().await;
-        let mut wanted = reporters(&cx);
-        let own = wanted.remove(&cx.node).unwrap_or_default();
+        tokio::select! {
+            biased;
+            _ = timer.tick() => {}
+            () = cx.reported.wanted.notified() => {}
+        }
+        let (lead, mut wanted) = (cx.lead(), reporters(&cx));
+        let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
+            let sizes = shards.sizes().into_iter();
+            weights(&cx, own, sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series)))
+        });
+        let publish = |remote: &Weights| {
+            cx.reported.replace(remote.clone().into_iter().chain(own.clone()).collect())
+        };
         if wanted.is_empty() {
             (remote, round) = (Weights::new(), 0);
         } else {
-            if round.is_multiple_of(REMOTE_ROUNDS) {
+            if round.is_multiple_of(REMOTE_ROUNDS) || *cx.reported.lead.borrow() != lead {
+                // A slow node must not delay the sizes that this node has itself.
+                publish(&remote);
                 let reports = wanted.into_iter().map(|(node, ids)| report(&cx, node, ids));
                 remote = join_all(reports).await.into_iter().flatten().flatten().collect();
             }
             round += 1;
         }
-        let mut all = remote.clone();
-        if !own.is_empty() {
-            let sizes = shards.sizes().into_iter();
-            let sizes = sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series));
-            all.extend(weights(&cx, own, sizes));
-        }
-        cx.reported.replace(all);
+        publish(&remote);
+        cx.reported.lead.send_replace(lead);
     }
 }
 
@@ -105,19 +113,23 @@ fn weights(
 }
 
 /// Ends the grown groups that are too long for their policy by now, or that keep writes from the owners who should get them.
-pub(crate) async fn end_outdated(cx: Arc<Context>) {
+pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
     let mut timer = interval(cx.config.housekeeping());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut logged = None;
+    let (mut logged, mut held, mut wanted) = (None, Watch::new(Cause::Outdated), Vec::new());
     loop {
         timer.tick().await;
-        if cx.meta.leads().is_none() {
-            continue;
-        }
-        let map = cx.meta.map();
-        for (id, at) in wanted_ends(&map, cx.clocks.now()) {
+        let (map, leads) = (cx.meta.map(), cx.meta.leads().is_some());
+        let before = std::mem::replace(&mut wanted, wanted_ends(&map, cx.clocks.now()));
+        held.update(&cx, &shards, &wanted).await;
+        for &(id, at) in &wanted {
             let Some((_, group)) = map.group(id) else { continue };
-            match large_groups::end(&cx, group, at).await {
+            // A leader of 0.1.6 overlooks some groups, so the other nodes step in one round later.
+            let has_turn = leads || before.iter().any(|(known, _)| *known == id);
+            if !has_turn || !large_groups::may_end(group, cx.clocks.now()) {
+                continue;
+            }
+            match large_groups::end(&cx, &shards, group, at).await {
                 Ok(Some(end_ns)) => {
                     tracing::info!(group = %id, end_ns, "a grown group ends early, because its policy or the cluster has changed");
                     metrics::counter!("quorate_groups_ended_early_total").increment(1);
@@ -141,9 +153,9 @@ fn wanted_ends(map: &ClusterMap, now_ns: u64) -> Vec<(GroupId, i64)> {
     // The groups of a restore must keep the bounds of the backup.
     let databases = map.databases.iter().filter(|it| Unfinished::of(it).is_none());
     for policy in databases.flat_map(|database| &database.policies) {
-        let Some(grows) = map.growth(policy) else { continue };
+        let grows = map.growth(policy) == Some(true);
         let open = policy.groups.iter().rev().take_while(|group| group.end > now);
-        for group in open.filter(|it| is_grown(policy, it) && large_groups::may_end(it, now_ns)) {
+        for group in open.filter(|it| is_grown(policy, it)) {
             let mut at = allowed_end(policy, grows, group, now);
             // A weekly group would have kept its owners until then too.
             let next_week = group_bounds(now.saturating_add(MARGIN), WEEK).1.max(first_end(group));
@@ -156,7 +168,7 @@ fn wanted_ends(map: &ClusterMap, now_ns: u64) -> Vec<(GroupId, i64)> {
     ends
 }
 
-/// Whether a group of a policy with a record of growth is longer than the ordinary ones.
+/// Whether a group is longer than the ordinary ones. The record of growth does not tell, because old backups lack it.
 fn is_grown(policy: &Policy, group: &Group) -> bool {
     group.end.abs_diff(group.start) > policy.group_duration.max(WEEK)
 }
@@ -169,7 +181,7 @@ const fn first_end(group: &Group) -> i64 {
 /// The earliest end of the group of each shard that has grown.
 pub(super) fn first_ends(map: &ClusterMap) -> BTreeMap<ShardId, i64> {
     let mut ends = BTreeMap::new();
-    for policy in map.policies().filter(|policy| map.growth(policy).is_some()) {
+    for policy in map.policies() {
         for group in policy.groups.iter().filter(|group| is_grown(policy, group)) {
             ends.extend(group.shards.iter().map(|shard| (shard.id, first_end(group))));
         }

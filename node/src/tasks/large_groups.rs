@@ -19,9 +19,12 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::grown_groups::first_ends;
+use super::{
+    grown_groups::first_ends,
+    held_groups::{RETRY_NS, Watch, is_still_held},
+};
 use crate::{
-    context::{Context, growth},
+    context::{Context, group_end::Cause, growth},
     shard::{ShardSize, ShardStore},
 };
 
@@ -31,8 +34,6 @@ const TIMEOUT_MS: u32 = 5_000;
 const BYTES_PER_SERIES: u64 = 1 << 10;
 /// The least distance between the latest point and the wanted end, in ns. It allows for senders whose clocks differ.
 const LEAST_MARGIN_NS: i64 = 60_000_000_000;
-/// The pause after a truncation that was given up, in ns.
-const RETRY_NS: u64 = 600_000_000_000;
 
 /// The latest time in a shard, and when the node first saw it.
 #[derive(Clone, Copy)]
@@ -59,11 +60,13 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
     let mut timer = interval(cx.config.housekeeping());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut known: BTreeMap<ShardId, Large> = BTreeMap::new();
+    let mut held = Watch::new(Cause::Large);
     loop {
         timer.tick().await;
         let mut before = std::mem::take(&mut known);
         let is_large = |size: &ShardSize| size.bytes >= limit.max(size.series * BYTES_PER_SERIES);
-        let grown = first_ends(&cx.meta.map());
+        let (map, now) = (cx.meta.map(), i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX));
+        let (grown, mut present) = (first_ends(&map), Vec::new());
         for size in shards.sizes() {
             let has_outgrown =
                 growth::weight(&cx.config, size.bytes, size.series) >= growth::limit(&cx.config);
@@ -72,6 +75,9 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
                 Some(first_end) if has_outgrown => *first_end,
                 _ => continue,
             };
+            let group = map.shard(size.shard).map(|place| place.group);
+            let group = group.filter(|group| (group.start..group.end).contains(&now));
+            present.extend(group.map(|group| (group.id, now.max(earliest))));
             let last = shards.progress(size.shard).last;
             let new = Large { last, latest: None, logged: false };
             let large =
@@ -80,6 +86,7 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
                 large.examine(&cx, &shards, size, earliest).await;
             }
         }
+        held.update(&cx, &shards, &present).await;
     }
 }
 
@@ -87,17 +94,18 @@ impl Large {
     /// Ends the group of a shard that is being written, if it can end. The end is not before `earliest`.
     async fn examine(&mut self, cx: &Context, shards: &ShardStore, size: ShardSize, earliest: i64) {
         let Ok(Some(time)) = shards.latest(size.shard).await else { return };
-        if self.latest.is_some_and(|latest| latest.time >= time) {
+        if self.latest.is_some_and(|latest| latest.time == time) {
             return;
         }
         let latest = Latest { time, seen: Instant::now() };
-        let Some(earlier) = self.latest.replace(latest) else { return };
+        // The latest time falls when points are deleted.
+        let Some(earlier) = self.latest.replace(latest).filter(|it| it.time < time) else { return };
         let map = cx.meta.map();
         let Some(group) = map.shard(size.shard).map(|place| place.group) else { return };
         let margin = margin(earlier, latest, longest_truncation(cx));
         let Some(at) = wanted_end(group, time, margin, cx.clocks.now()) else { return };
         let (shard, bytes) = (size.shard, size.bytes);
-        match end(cx, group, at.max(earliest)).await {
+        match end(cx, shards, group, at.max(earliest)).await {
             Ok(Some(end_ns)) => {
                 tracing::info!(group = %group.id, %shard, bytes, end_ns, "a large group ends early");
                 metrics::counter!("quorate_groups_ended_early_total").increment(1);
@@ -134,14 +142,23 @@ fn wanted_end(group: &Group, latest: i64, margin: i64, now_ns: u64) -> Option<i6
 /// Whether the last truncation of a group allows another one.
 pub(crate) fn may_end(group: &Group, now_ns: u64) -> bool {
     group.truncation.as_ref().is_none_or(|last| match last.state {
-        // A group that was kept has points up to its end, in another shard or in hints.
-        TruncationState::Closing | TruncationState::Kept => false,
+        TruncationState::Closing => false,
+        // `end` looks whether the point that has kept the group is still there.
+        TruncationState::Kept => true,
         TruncationState::Reopened => last.since_ns.saturating_add(RETRY_NS) <= now_ns,
     })
 }
 
 /// Asks for the end and waits for the outcome. Returns the group's new end, if it has one.
-pub(crate) async fn end(cx: &Context, group: &Group, at: i64) -> Result<Option<i64>, Failure> {
+pub(crate) async fn end(
+    cx: &Context,
+    shards: &ShardStore,
+    group: &Group,
+    at: i64,
+) -> Result<Option<i64>, Failure> {
+    if is_still_held(cx, shards, group).await {
+        return Ok(None);
+    }
     let proposed = cx.propose(Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
     let is_decided = |map: &Arc<ClusterMap>| {
         map.index >= proposed.index
@@ -191,7 +208,7 @@ mod tests {
         assert_eq!(wanted(5, None, 50), Some(60));
         assert_eq!(wanted(i64::MAX, None, 0), None);
         assert_eq!(wanted(0, Some(TruncationState::Closing), u64::MAX), None);
-        assert_eq!(wanted(0, Some(TruncationState::Kept), u64::MAX), None);
+        assert_eq!(wanted(0, Some(TruncationState::Kept), 0), Some(10));
         assert_eq!(wanted(0, Some(TruncationState::Reopened), RETRY_NS + 6), None);
         assert_eq!(wanted(0, Some(TruncationState::Reopened), RETRY_NS + 7), Some(10));
     }

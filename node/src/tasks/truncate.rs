@@ -22,6 +22,7 @@ use quorate_protocol::{
 };
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use super::held_groups::fold_deleted;
 use crate::{
     context::Context,
     handoff::{Handoff, HandoffError, Seen},
@@ -151,6 +152,7 @@ fn unanswered(map: &ClusterMap, node: NodeId) -> Vec<Arc<Group>> {
 async fn consents(replicas: &Replicas, handoff: &Handoff, groups: &[Arc<Group>]) -> Vec<Consent> {
     let shards = groups.iter().flat_map(|group| group.shards.iter().map(|shard| shard.id));
     let shards: BTreeSet<ShardId> = shards.collect();
+    shards.iter().for_each(|shard| replicas.accepted.forget_ended(*shard));
     let hinted = match hinted(handoff, &shards).await {
         Ok(hinted) => Some(hinted),
         Err(error) => {
@@ -164,6 +166,7 @@ async fn consents(replicas: &Replicas, handoff: &Handoff, groups: &[Arc<Group>])
         let end = group.end.saturating_sub(1);
         let mut highest = hinted.is_none().then_some(end);
         for shard in &group.shards {
+            fold_deleted(&replicas.cx, &replicas.shards, shard.id, closing.at).await;
             let stored = replicas.shards.latest(shard.id).await.unwrap_or_else(|error| {
                 tracing::warn!(shard = %shard.id, %error, "cannot tell what the shard has");
                 Some(end)

@@ -45,6 +45,14 @@ impl ShardStore {
         self.inner.run_read(move || inner.latest(shard)).await?
     }
 
+    /// Like [`Self::latest`], as far as memory tells. It may miss rows that are just being folded.
+    #[doc(hidden)]
+    pub fn latest_known(&self, shard: ShardId) -> Option<i64> {
+        let slot = self.inner.slot(shard)?;
+        let fresh = slot.fresh().within(i64::MIN, i64::MAX, Sequence(u64::MAX));
+        fresh.iter().map(|entry| entry.batch.header().max_time).max().max(slot.stored().latest)
+    }
+
     /// The time range of the shard, and its approximate number of rows. It fails like [`Self::latest`].
     #[boxed]
     pub async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {

@@ -41,6 +41,7 @@ impl Core {
         all.extend(self.compactions_notice());
         all.extend(self.purges_notice());
         all.extend(self.strays_notice());
+        all.extend(self.cx.held_groups.notice());
         all.extend(self.repairs.kept_copy_notice());
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());

@@ -70,7 +70,7 @@ async fn end_growing_groups(core: &Core, map: &ClusterMap) -> Result<(), Failure
     for (group, at) in wanted_ends(map, core.cx.node, &written, (now_ns, margin_ns)) {
         let Some((_, group)) = map.group(group) else { continue };
         // A group that waits for a silent owner must not hold up the others.
-        let ended = large_groups::end(&core.cx, group, at).await;
+        let ended = large_groups::end(&core.cx, &core.shards, group, at).await;
         if let Ok(Some(end_ns)) = ended {
             tracing::info!(group = %group.id, end_ns, "a group ends early, because this node is nearly full");
             metrics::counter!("quorate_groups_ended_early_total").increment(1);

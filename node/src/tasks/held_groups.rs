@@ -1,0 +1,204 @@
+//! Finds the points in the future that keep a group from ending, and decides when its end is worth another attempt.
+//!
+//! Invariants: nothing is proposed while an owner is known to store a point at the end of the group. The deletion in a notice
+//! covers only the seconds from the first of those points to the last, so it spares the present even if it is run much later.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+
+use bytes::Bytes;
+use quorate_certs::validity::Moment;
+use quorate_protocol::{
+    id::{GroupId, ShardId},
+    map::{ClusterMap, Group, ShardPlace, Truncation, TruncationState},
+    message::Span,
+    name::shell_word,
+};
+use tokio::time::Instant;
+
+use crate::{
+    context::{Context, group_end::Cause},
+    shard::{ScanFilter, ShardStore},
+};
+
+const SECOND: i64 = 1_000_000_000;
+/// A point that delays the end by less than this, in ns, is not worth a notice.
+const TOLERANCE: i64 = 3_600 * SECOND;
+/// The longest pause between two attempts to end a group, in ns.
+pub(super) const RETRY_NS: u64 = 600_000_000_000;
+/// The least time between two searches of a shard, unless there was a deletion.
+const SEARCH_PAUSE: Duration = Duration::from_secs(60);
+/// The timeout and the largest size of an owner's answer.
+const ANSWER: Duration = Duration::from_secs(2);
+const ANSWER_BYTES: usize = 1024;
+/// The characters of a series key that a notice shows.
+const KEY_CHARS: usize = 200;
+
+/// The last truncation of a group, if it has found points up to the end.
+fn kept(group: &Group) -> Option<&Truncation> {
+    group.truncation.as_ref().filter(|last| last.state == TruncationState::Kept)
+}
+
+/// When the last deletion was made that reaches a shard at or after `from`.
+fn last_deletion(map: &ClusterMap, shard: ShardId, from: i64) -> Option<u64> {
+    let ShardPlace { database, policy, group, .. } = map.shard(shard)?;
+    let mut deletions = map.deletions_in(database.id);
+    deletions.rfind(|it| it.predicate().overlaps(policy.id, from, group.end)).map(|it| it.at_ns)
+}
+
+/// Folds the fresh rows at or after `from` if some may be deleted, because they count for the end of a group until then.
+pub(super) async fn fold_deleted(cx: &Context, shards: &ShardStore, shard: ShardId, from: i64) {
+    if shards.latest_known(shard) >= Some(from)
+        && last_deletion(&cx.meta.map(), shard, from).is_some()
+    {
+        // After a failure the rows still count, and failing folds have a notice of their own.
+        let _ = shards.find_strays(shard, from).await;
+    }
+}
+
+/// Whether a group was kept for its last point, and would probably be kept again.
+pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Group) -> bool {
+    let Some(last) = kept(group) else { return false };
+    let (map, point) = (cx.meta.map(), group.end.saturating_sub(1));
+    // Hints and the memory of earlier versions show only in an attempt. The pauses double from the last deletion on.
+    let deleted = group.shards.first().and_then(|shard| last_deletion(&map, shard.id, point));
+    let pause = last.since_ns.saturating_sub(deleted.unwrap_or(0)).min(RETRY_NS);
+    if cx.clocks.now().abs_diff(last.since_ns) < pause
+        || group.shards.iter().any(|shard| shards.latest_known(shard.id) >= Some(point))
+    {
+        return true;
+    }
+    for shard in &group.shards {
+        let request = Span { shard: shard.id, meta_index: map.index };
+        for owner in shard.owners.iter().filter(|owner| **owner != cx.node) {
+            let Some(connection) = cx.connection(*owner) else { continue };
+            let answer =
+                connection.exchange(&request, Bytes::new(), Instant::now() + ANSWER, ANSWER_BYTES);
+            if answer.await.is_ok_and(|(span, _)| span.to > point) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// The points of a shard that lie well after the wanted end.
+struct Points {
+    times: RangeInclusive<i64>,
+    /// The series of the last one.
+    series: String,
+}
+
+/// The last search of a shard, with the shard's latest time and deletion as they were then.
+struct Search {
+    at: Instant,
+    latest: Option<i64>,
+    deleted: Option<u64>,
+    found: Option<Points>,
+}
+
+/// Keeps the notice current for the groups that should end for one cause.
+pub(super) struct Watch {
+    cause: Cause,
+    searches: BTreeMap<ShardId, Search>,
+}
+
+impl Watch {
+    pub(super) const fn new(cause: Cause) -> Self {
+        Self { cause, searches: BTreeMap::new() }
+    }
+
+    /// Reports those of the groups that cannot get their wanted end.
+    pub(super) async fn update(
+        &mut self,
+        cx: &Context,
+        shards: &ShardStore,
+        wanted: &[(GroupId, i64)],
+    ) {
+        let (map, mut texts) = (cx.meta.map(), BTreeMap::new());
+        let mut before = std::mem::take(&mut self.searches);
+        for &(id, at) in wanted {
+            let Some((_, group)) = map.group(id) else { continue };
+            let from = at.saturating_add(TOLERANCE);
+            for shard in group.shards.iter().map(|shard| shard.id) {
+                let latest = shards.latest_known(shard);
+                if latest < Some(from) || self.searches.contains_key(&shard) {
+                    continue;
+                }
+                let deleted = last_deletion(&map, shard, from);
+                let is_current = |last: &Search| {
+                    let are_ahead = last.found.as_ref().is_none_or(|it| *it.times.start() >= from);
+                    last.deleted == deleted
+                        && (last.latest == latest && are_ahead || last.at.elapsed() < SEARCH_PAUSE)
+                };
+                let search = if let Some(last) = before.remove(&shard).filter(is_current) {
+                    last
+                } else {
+                    fold_deleted(cx, shards, shard, from).await;
+                    let found = search(shards, shard, from).await;
+                    Search { at: Instant::now(), latest, deleted, found }
+                };
+                self.searches.insert(shard, search);
+            }
+            texts.extend(self.describe(&map, group, from).map(|text| (id, text)));
+        }
+        cx.held_groups.replace(self.cause, texts);
+    }
+
+    fn describe(&self, map: &ClusterMap, group: &Group, from: i64) -> Option<String> {
+        let date = |time: i64| Moment(time.div_euclid(SECOND));
+        let found =
+            || group.shards.iter().filter_map(|it| self.searches.get(&it.id)?.found.as_ref());
+        let (last, holder, advice) = match found().max_by_key(|it| it.times.end()) {
+            Some(Points { times, series }) => {
+                (*times.end(), format!("it has a point of {series}"), "")
+            }
+            None => (
+                kept(group)?.highest.filter(|time| *time >= from)?,
+                "a member has reported a point or a hint".to_owned(),
+                " (a member with 0.1.6 or earlier also needs a restart)",
+            ),
+        };
+        let first = found().map(|it| *it.times.start()).min().unwrap_or(last);
+        let ShardPlace { database, policy, .. } = map.shard(group.shards.first()?.id)?;
+        let why = match self.cause {
+            Cause::Outdated => "its policy or the cluster has changed",
+            Cause::Large => "it is large",
+        };
+        let expiry = match policy.duration {
+            0 => String::new(),
+            duration => format!(
+                ", so all its points stay until {}",
+                date(group.end.saturating_add_unsigned(duration))
+            ),
+        };
+        let (database, policy) = (shell_word(&database.name), shell_word(&policy.name));
+        let (from, to, last) = (date(first), date(last.saturating_add(SECOND)), date(last));
+        Some(format!(
+            "group {} of {database}.{policy} should end because {why}, but {holder} at {last}{expiry}; \
+             after 'quorate delete {database} --rp {policy} --from {from} --to {to}' the group ends by itself{advice}",
+            group.id
+        ))
+    }
+}
+
+/// The points of a shard at or after `from` that are not deleted, as far as they can be read.
+async fn search(shards: &ShardStore, shard: ShardId, from: i64) -> Option<Points> {
+    let filter = ScanFilter { from, takes_bundles: true, ..ScanFilter::default() };
+    let mut scan = shards.scan_begin(shard, filter).await.ok()?;
+    let (mut first, mut latest) = (i64::MAX, None);
+    loop {
+        let page;
+        (scan, page) = shards.scan_page(scan).await.ok()?;
+        if page.is_empty() {
+            break;
+        }
+        for item in page.into_iter().flatten() {
+            let Some((start, end)) = item.rows.time_range() else { continue };
+            (first, latest) = (first.min(start), latest.max(Some((end, item.key))));
+        }
+    }
+    let (last, key) = latest?;
+    let key = String::from_utf8_lossy(&key);
+    let series = key.chars().filter(|it| !it.is_control()).take(KEY_CHARS).collect();
+    Some(Points { times: first..=last, series })
+}
