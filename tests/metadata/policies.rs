@@ -1,8 +1,13 @@
 //! Policies that change while points are written, through every node and client at once; and groups
 //! that come and go with time.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
+use quorate_certs::validity::Moment;
 use quorate_client::{Client, WriteOptions};
 use quorate_node::NodeConfig;
 use quorate_protocol::{
@@ -309,6 +314,14 @@ fn rp_makes_alters_and_drops_policies() {
         run(&["write", "m", file.path().to_str().unwrap(), "--precision", "s"], 0, "").await;
         let longer = ["rp", "alter", "m", "autogen", "--retention", "100y"];
         run(&longer, 0, "stay up to 21 days longer").await;
+        run(&["rp", "create", "m", "years", "--retention", "2y"], 0, "by up to 10 weeks").await;
+        run(&["db", "create", "ahead", "--shard-duration", "100y"], 0, "").await;
+        let ahead = SystemTime::now() + Duration::from_nanos(70 * DAY);
+        let ahead = ahead.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs().cast_signed();
+        std::fs::write(file.path(), format!("m v=1 {ahead}\n")).unwrap();
+        run(&["write", "ahead", file.path().to_str().unwrap(), "--precision", "s"], 0, "").await;
+        let true_day = format!("the oldest until {}", Moment(ahead + 7 * 86_400));
+        run(&["rp", "alter", "ahead", "autogen", "--retention", "7d"], 0, &true_day).await;
         run(&["rp", "alter", "m", "raw"], 2, "nothing to alter").await;
         run(&["rp", "alter", "m", "raw", "--retention", "30d", "--default"], 0, "altered").await;
         run(&["rp", "ls", "m", "--json"], 0, "2592000000000000").await;

@@ -2,11 +2,16 @@
 //!
 //! Invariant: only what is missing is created, so a client without the role `admin` can import into existing policies.
 
+use std::collections::BTreeMap;
+
 use quorate_client::Client;
 use quorate_protocol::{
-    change::{Change, NewField, Outcome},
+    change::{Change, NewField, Outcome, PolicySpec},
     code::Code,
-    map::ClusterMap,
+    growth::{WEEK, is_left_to_grow, most_weeks},
+    id::PolicyId,
+    map::{self, ClusterMap},
+    name::shell_word,
     placement::default_group_duration,
 };
 
@@ -18,11 +23,7 @@ use crate::{
 pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
-        let (map, mut policy) = (client.map(), policy.spec.clone());
-        // InfluxDB does not say whether somebody has chosen its default. Left open, the duration stays the same or grows.
-        if policy.group_duration == default_group_duration(policy.duration) {
-            policy.group_duration = 0;
-        }
+        let (map, policy) = (client.map(), left_open(&policy.spec));
         let change = match map.database_named(name) {
             None => Change::CreateDatabase { name: name.clone(), policy },
             Some(known) if known.policy_named(Some(&policy.name)).is_some() => continue,
@@ -36,6 +37,46 @@ pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error
         register(client, name, policy).await?;
     }
     Ok(())
+}
+
+/// InfluxDB does not say whether somebody has chosen its default. Left open, the duration stays the same or grows.
+fn left_open(spec: &PolicySpec) -> PolicySpec {
+    let is_default = spec.group_duration == default_group_duration(spec.duration);
+    PolicySpec { group_duration: if is_default { 0 } else { spec.group_duration }, ..spec.clone() }
+}
+
+/// Says by how much growing groups let points outlive the retention of a policy, if that is more than in InfluxDB.
+pub(crate) fn overstay(
+    map: &ClusterMap,
+    growth: &BTreeMap<PolicyId, bool>,
+    database: &str,
+    spec: &PolicySpec,
+) -> Option<String> {
+    let new = map::Policy {
+        id: PolicyId::default(),
+        name: String::new(),
+        duration: spec.duration,
+        group_duration: spec.group_duration,
+        replication: spec.replication,
+        groups: Vec::new(),
+        deleted: Vec::new(),
+    };
+    let (policy, grows, first) =
+        match map.database_named(database).and_then(|it| it.policy_named(Some(&spec.name))) {
+            Some(known) => (known, growth.get(&known.id) == Some(&true), ""),
+            None => (&new, is_left_to_grow(&left_open(spec)), "import with --schema-only, and "),
+        };
+    let weeks = most_weeks(policy);
+    (grows && policy.duration > 0 && weeks * WEEK > spec.group_duration.max(WEEK)).then(|| {
+        format!(
+            "in database {database:?}, points of policy {:?} may outlive its retention by up to {weeks} weeks, which is longer than \
+             in InfluxDB, because small shard groups grow; to limit that to one week, {first}run \
+             'quorate rp alter {} {} --shard-duration 7d' before the points are copied",
+            spec.name,
+            shell_word(database),
+            shell_word(&spec.name)
+        )
+    })
 }
 
 async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Error> {

@@ -15,7 +15,7 @@ use crate::{
     catalog::{self, Catalog},
     compare::{Found, compare, compare_after, find},
     copy::{Mode, copy},
-    create::create,
+    create::{create, overstay},
     dry_run,
     error::Error,
     groups,
@@ -88,6 +88,13 @@ impl Import {
         }
         for warning in mem::take(&mut plan.warnings) {
             sides.options.emit(Event::Warning(&warning));
+        }
+        let growth = client.admin().growth().await;
+        for schema in &plan.schemas {
+            let specs = schema.policies.iter().map(|policy| &policy.spec);
+            for note in specs.filter_map(|spec| overstay(&map, &growth, &schema.name, spec)) {
+                sides.options.emit(Event::Note(&note));
+            }
         }
         let (queries, mut users) = (queries::read(&sides, &plan).await?, Vec::new());
         // InfluxDB shows these only to an admin.

@@ -98,7 +98,11 @@ async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
     let change = Change::CreateDatabase { name: args.name.clone(), policy };
     let outcome = args
         .connect
-        .with(&env, async |client| Ok(client.admin().change_metadata(change).await?))
+        .with(&env, async |client| {
+            let outcome = client.admin().change_metadata(change).await?;
+            rp::tell_of_growth(client, &args.name, FIRST_POLICY).await;
+            Ok(outcome)
+        })
         .await?;
     let id = match outcome {
         Outcome::Database(id) => json!(id),

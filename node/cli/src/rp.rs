@@ -7,6 +7,7 @@ mod drop;
 mod followers;
 mod groups;
 mod ls;
+mod overstay;
 mod truncate;
 
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
-pub(crate) use self::alter::effect as retention_effect;
+pub(crate) use self::{alter::effect as retention_effect, overstay::tell_of_growth};
 use super::{
     connect::{self, Connect, map_with},
     fail::Fail,
@@ -42,8 +43,9 @@ Examples:
   echo 'cpu usage=1' | quorate write metrics --rp raw
 
 Existing shard groups keep their time range, and without --existing their copies. Settings apply to new groups;
-'rp truncate' ends the present groups early. A shorter retention applies to new writes at once, and to
-stored points some minutes later. 'alter' says how much data that deletes, and on a terminal it asks first.
+'rp truncate' ends the present groups early, and one of over a week that is now too long ends by itself.
+A shorter retention applies to new writes at once, and to stored points some minutes later.
+'alter' says how much data that deletes, and on a terminal it asks first.
 Continuous queries and subscriptions stay with their policy. '--default' and 'drop' name them, and how to move them.
 In a duration, m is minutes and y is 365 days.";
 

@@ -150,3 +150,21 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
         assert!(problem.text.contains(name), "{}", problem.text);
     }
 }
+
+#[test]
+fn points_that_may_stay_longer_than_in_influxdb_are_announced() {
+    let said = |map: &ClusterMap, grows, days: u64, group_days: u64| {
+        let (duration, group_duration) = (days * DAY, group_days * DAY);
+        let spec =
+            PolicySpec { name: "autogen".to_owned(), duration, group_duration, replication: 0 };
+        crate::create::overstay(map, &[(PolicyId(1), grows)].into(), "db", &spec)
+    };
+    let (empty, known) = (ClusterMap::default(), cluster(Float, 365 * DAY));
+    let text = said(&empty, false, 730, 7).unwrap();
+    assert!(text.contains("10 weeks") && text.contains("db autogen --shard-duration 7d"), "{text}");
+    for (days, group_days) in [(0, 7), (730, 14), (179, 7), (30, 1)] {
+        assert_eq!(said(&empty, false, days, group_days), None);
+    }
+    assert!(said(&known, true, 365, 7).unwrap().contains("5 weeks"));
+    assert_eq!([said(&known, false, 365, 7), said(&known, true, 365, 35)], [None, None]);
+}

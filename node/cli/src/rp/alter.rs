@@ -2,29 +2,29 @@
 //!
 //! Invariant: a shorter retention is always reported together with the data that it deletes.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::RangeInclusive, time::Duration};
 
 use clap::Args;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::{Change, PolicyChange},
-    growth::{WEEK, allowed_end},
     map::{Policy, Wish},
-    name::shell_word,
     placement::default_group_duration,
 };
 
-use super::{followers::Followers, make, parse_shard_duration, policy, report};
+use super::{followers::Followers, make, overstay, parse_shard_duration, policy, report};
 use crate::{
     connect::{Connect, database, map_with},
     deletion::{Sizes, delete},
     fail::Fail,
     node_ctl,
-    time::{format_duration, format_time, parse_retention},
+    time::{format_duration, parse_retention},
 };
 
 /// How long the nodes may take to tell the time.
 const ANSWER: Duration = Duration::from_secs(5);
+/// The retentions that nodes take besides 0, in ns.
+const RETENTIONS: RangeInclusive<u64> = 60_000_000_000..=i64::MAX.cast_unsigned();
 
 /// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
 #[derive(Args, Debug)]
@@ -83,7 +83,14 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
             "nothing to alter: give --retention, --shard-duration, --replication or --default",
         ));
     }
-    args.connect.with(&env, async |client| apply(client, &args, changes).await).await?;
+    let altered = args.connect.with(&env, async |client| {
+        apply(client, &args, changes).await?;
+        if args.retention.or(args.shard_duration).is_some() {
+            overstay::tell_of_growth(client, &args.database, &args.name).await;
+        }
+        Ok(())
+    });
+    altered.await?;
     report(&args.connect, &args.database, ("altered", &args.name))
 }
 
@@ -101,8 +108,9 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
     let old = policy(&map, &args.database, Some(&args.name))?;
     let is_auto = args.shard_duration == Some(0);
     let work = async {
-        // This comes first, so that its refusal leaves the policy as it was.
-        if is_auto && !client.admin().let_groups_grow(old.id).await? {
+        // This comes first, so that its refusal leaves the policy as it was. So does the refusal of the retention.
+        let is_valid = args.retention.is_none_or(|it| it == 0 || RETENTIONS.contains(&it));
+        if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
             return Err(Fail::failed(
                 "groups can grow only when every node runs 0.1.6 or later; 'quorate status' shows the versions",
             ));
@@ -121,41 +129,18 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
     let now_ns = trusted_ns.unwrap_or_else(|| client.env().clock.wall_ns());
     let group_duration = match args.shard_duration {
         Some(0) => default_group_duration(duration),
+        None if old.group_duration > duration => default_group_duration(duration),
         chosen => chosen.unwrap_or(old.group_duration),
     };
     let mut new = Policy { duration, group_duration, ..old.clone() };
-    let grew = client.admin().growth().await.get(&old.id).copied();
-    let mut sooner = String::new();
-    if trusted_ns.is_some() && (grew.is_some() || is_auto) {
-        let grows = is_auto || grew == Some(true) && args.shard_duration.is_none();
-        sooner = end_grown_groups(&mut new, grows, &args.database, now_ns);
+    let (now, mut sooner) = (i64::try_from(now_ns).unwrap_or(i64::MAX), String::new());
+    if trusted_ns.is_some() {
+        let grew = super::grows(old, &client.admin().growth().await);
+        let grows = is_auto || grew && args.shard_duration.is_none();
+        let held = overstay::end_groups(client, &args.database, &mut new, grows, now).await;
+        sooner = overstay::describe(&args.database, &new, now) + &held;
     }
     delete(&(effect(&new, &Sizes::ask(client).await, now_ns) + &sooner), args.yes, work).await
-}
-
-/// Gives the groups of a policy the ends that the leader will give them. If a grown group keeps points for longer than a weekly one
-/// would, the result says until when, and how to remove them sooner.
-fn end_grown_groups(policy: &mut Policy, grows: bool, database: &str, now_ns: u64) -> String {
-    let now = i64::try_from(now_ns).unwrap_or(i64::MAX);
-    let settings = policy.without_groups();
-    for group in &mut policy.groups {
-        let end = allowed_end(&settings, grows, group, now);
-        Arc::make_mut(group).end = end;
-    }
-    let horizon = now.saturating_sub_unsigned(policy.duration);
-    let lasting = || policy.groups.iter().filter(|group| group.end > horizon);
-    let longest = lasting().map(|group| group.end.abs_diff(group.start)).max().unwrap_or(0);
-    let Some(oldest) = lasting().next().filter(|_| longest > WEEK) else { return String::new() };
-    let days = longest.div_ceil(WEEK / 7);
-    let until = format_time(oldest.end.saturating_add_unsigned(policy.duration));
-    // Whole seconds keep the command short.
-    let to = format_time(horizon.saturating_sub(horizon.rem_euclid(1_000_000_000)));
-    format!(
-        "; grown groups expire whole, so points stay up to {days} days longer, and the oldest until {until}; \
-         'quorate delete {} --rp {} --to {to}' removes those beyond the retention now",
-        shell_word(database),
-        shell_word(&policy.name)
-    )
 }
 
 /// Describes the data that the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.

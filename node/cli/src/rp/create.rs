@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
-use super::{followers::Followers, make, parse_shard_duration, report};
+use super::{followers::Followers, make, parse_shard_duration, report, tell_of_growth};
 use crate::{
     connect::{self, Connect, map_with},
     fail::Fail,
@@ -53,7 +53,10 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
             true => Followers::of_default(client, database, &args.name).await,
             false => Followers::default(),
         };
-        make(client, &args.database, vec![create]).await.map(|()| followers.tell())
+        make(client, &args.database, vec![create]).await?;
+        followers.tell();
+        tell_of_growth(client, &args.database, &args.name).await;
+        Ok(())
     });
     created.await?;
     report(&args.connect, &args.database, ("created", &args.name))
