@@ -101,7 +101,7 @@ codes! {
     /// The node is stopping.
     ShuttingDown = 13, RetryElsewhere, "node is shutting down";
     /// A failed sync stopped this node's writes until it is restarted.
-    Poisoned = 14, RetryElsewhere, "journal is poisoned by a failed sync; restart the node";
+    Poisoned = 14, RetryElsewhere, "storage has stopped after a failed sync or damage; 'quorate status' says what to do";
     /// No space left on the node's disk.
     DiskFull = 15, RetryElsewhere, "disk full";
     /// The node's disk failed.

@@ -50,6 +50,7 @@ impl Notice {
             "clock_jump"
                 | "copy_kept"
                 | "field_inventory"
+                | "group_held"
                 | "refilling"
                 | "restoring"
                 | "slow_node"
