@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{connection::Lost, env::Env};
+use quorate_client::{
+    connection::{Dialer, Lost},
+    env::Env,
+};
 use quorate_protocol::code::Close;
+use quorate_transport::{config::TransportConfig, local_node::LocalNode};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -12,7 +16,10 @@ use tokio::{
 
 use super::{
     streams::scan,
-    world::{Node, connect, dialer, host, later, shard, sim_dialer, sim_node, simulate, write_to},
+    world::{
+        Node, connect, dialer, host, later, node_credentials, shard, sim_dialer, sim_node,
+        simulate, write_to,
+    },
 };
 
 #[test]
@@ -29,6 +36,24 @@ fn only_requests_to_a_node_of_the_same_process_need_no_packets() {
             let traffic = connection.traffic();
             assert!(traffic.sent_bytes.min(traffic.received_bytes) > 1_500_000, "{traffic:?}");
         }
+    });
+}
+
+#[test]
+fn an_idle_gateway_keeps_its_own_node_with_few_packets() {
+    simulate(92, async |net| {
+        net.share_process(&[host(1), host(200)]);
+        let (node, env, config) =
+            (sim_node(&net, 1), net.env(host(200)), TransportConfig::default());
+        let endpoint = env.client_endpoint(&config).unwrap();
+        let dialer = Dialer::new(env, endpoint, node_credentials("n1"), config).unwrap();
+        let dialer = dialer.with_local_node(Some(LocalNode::in_process(node.addr)));
+        let connection = connect(&dialer, &node).await;
+        sleep(Duration::from_secs(10)).await;
+        let before = net.counters().sent;
+        sleep(Duration::from_secs(300)).await;
+        assert!(net.counters().sent - before < 40, "{:?}", net.counters());
+        connection.request(&write_to(shard::ECHO, 0), Bytes::new(), later()).await.unwrap();
     });
 }
 

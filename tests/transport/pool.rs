@@ -1,16 +1,16 @@
 //! The pool: who is up, who is down, and how often the dead are dialled.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{
     connection::{ConnectError, Lost},
     pool::{DownReason, PeerState, Pool},
 };
-use quorate_protocol::{id::NodeId, message::Ping};
-use tokio::time::{Instant, timeout};
+use quorate_protocol::{code::Close, id::NodeId, message::Ping};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::world::{host, later, on, sim_dialer, sim_node, simulate};
+use super::world::{connect, host, later, on, sim_dialer, sim_node, simulate};
 
 fn at(n: u8) -> (NodeId, String) {
     (NodeId(n.into()), on(n).to_string())
@@ -36,7 +36,7 @@ fn a_lost_peer_is_dialled_with_growing_waits_and_comes_back() {
         state.wait_for(|state| matches!(state, PeerState::Down { .. })).await.unwrap();
         let PeerState::Down { reason, since } = one.state() else { panic!() };
         assert!(matches!(reason, DownReason::Lost(Lost::Mute)), "{reason}");
-        tokio::time::sleep(Duration::from_secs(60)).await;
+        sleep(Duration::from_secs(60)).await;
         // Each dial takes 2 s, the waits grow to 5 s.
         let tried = dials() - 2;
         assert!((8..=20).contains(&tried), "{tried}");
@@ -62,7 +62,7 @@ fn a_nudge_saves_the_wait() {
         let pool = Pool::new(sim_dialer(&net));
         pool.update([at(1)]);
         let peer = pool.peer(NodeId(1)).unwrap();
-        tokio::time::sleep(Duration::from_secs(30)).await;
+        sleep(Duration::from_secs(30)).await;
         let mut state = peer.watch();
         // Right after a failed dial, so that the next one is seconds away.
         state.mark_unchanged();
@@ -135,6 +135,21 @@ fn a_peer_that_moved_is_followed_and_an_impostor_is_not_used() {
 }
 
 #[test]
+fn no_connection_gets_the_id_of_a_closed_one() {
+    simulate(79, async |net| {
+        let (node, dialer) = (sim_node(&net, 1), sim_dialer(&net));
+        let mut ids = BTreeSet::new();
+        for _ in 0..20 {
+            let connection = connect(&dialer, &node).await;
+            assert!(ids.insert(connection.stable_id()));
+            connection.close(Close::Done, "");
+            drop(connection);
+            sleep(Duration::from_secs(10)).await;
+        }
+    });
+}
+
+#[test]
 fn shutdown_ends_every_task_even_with_connections_in_use() {
     simulate(74, async |net| {
         let node = sim_node(&net, 1);
@@ -151,7 +166,7 @@ fn shutdown_ends_every_task_even_with_connections_in_use() {
         pool.update([at(1)]);
         assert!(pool.peers().is_empty(), "nothing comes up again");
         // The node was told: it need not wait for a timeout.
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        sleep(Duration::from_millis(100)).await;
         assert_eq!(node.server.sessions(), 0);
     });
 }
@@ -221,7 +236,7 @@ fn a_peer_that_keeps_leaving_is_on_trial() {
             let mut state = peer.watch();
             state.wait_for(|state| matches!(state, PeerState::Down { .. })).await.unwrap();
             drop(node);
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
         }
         // Restarts are no failures, until they do not end.
         assert_eq!(states, ["up", "up", "up", "trial"]);
