@@ -95,6 +95,24 @@ fn what_a_node_has_lost_of_its_own_is_marked() {
         assert_eq!(marks, [expected]);
         cluster.stop(ONE).await;
 
+        // Zeros in place of the last record look like no damage, but the stop has recorded that it was synced.
+        cluster.restore(ONE, &image);
+        let mut bytes = cluster.memory(ONE).content(&path).unwrap();
+        bytes[at..].fill(0);
+        cluster.memory(ONE).replace(&path, bytes);
+        cluster.restart(ONE).await;
+        cluster.wait_up(&client, &[ONE]).await;
+        wait_for("a mark for the lost end", TIME_LIMIT, async || {
+            let marks = marked(&client, "a lost end", ONE, ONE).await;
+            if marks.iter().any(|it| it.shard == fresh) {
+                Ok(())
+            } else {
+                Err(format!("{marks:?}"))
+            }
+        })
+        .await;
+        cluster.stop(ONE).await;
+
         // A segment that cannot be read at all may have had records of any shard.
         cluster.restore(ONE, &image);
         damage(cluster.memory(ONE), &path, 0, 128);

@@ -42,6 +42,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("node/base/src/disk_watch/files.rs", "passes calls on"),
     ("node/base/src/handoff/ledger.rs", "two slots that are written in turn, to need no room"),
+    (
+        "node/base/src/journal/bounds.rs",
+        "a note with a checksum, which proves nothing if it is torn",
+    ),
     ("node/base/src/journal/spare.rs", "reused segments"),
     ("node/base/src/lmdb/files.rs", "a lock"),
     ("node/cli/src/bench/", "scratch files"),

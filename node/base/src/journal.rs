@@ -10,6 +10,7 @@
 //! numbers, without gaps.
 
 mod batch_checksum;
+mod bounds;
 mod config;
 mod durability;
 mod error;
@@ -37,9 +38,11 @@ use crate::executor::Executor;
 use crate::poison::Poison;
 use crate::segment::commit::{Committer, Limits, SubmitError, TrySubmitError};
 use batch_checksum::Seed;
+use bounds::Bounds;
 use log::{Item, JournalLog};
 use spare::{Spares, Surplus};
 
+pub use bounds::BoundsFile;
 pub use config::{JournalConfig, JournalHome};
 pub use durability::{Durability, DurabilityError};
 pub use error::{JournalError, JournalOpenError};
@@ -127,6 +130,10 @@ pub struct JournalStats {
     pub spare_segments: u64,
     /// The last sequence given.
     pub last_sequence: Sequence,
+    /// The last sequence of the oldest segment that is not written any more.
+    pub oldest_end: Option<Sequence>,
+    /// The last sequence that the [`BoundsFile`] covers.
+    pub bound: Sequence,
     /// Syncs since the start.
     pub syncs: u64,
     /// Records since the start.
@@ -163,6 +170,22 @@ impl Journal {
         sink: Arc<dyn Sink>,
         recovered: &mut dyn FnMut(Committed),
     ) -> Result<(Self, Recovery), JournalOpenError> {
+        Self::open_with_bounds(config, home, None, disk, executor, sink, recovered)
+    }
+
+    /// Like [`Self::open`]. With a file of bounds, it also notices that the first or the last records are gone.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with_bounds(
+        config: JournalConfig,
+        home: JournalHome,
+        bounds_file: Option<BoundsFile>,
+        disk: Arc<dyn Disk>,
+        executor: Executor,
+        sink: Arc<dyn Sink>,
+        recovered: &mut dyn FnMut(Committed),
+    ) -> Result<(Self, Recovery), JournalOpenError> {
         let poison = Poison::new("the journal");
         let stats = Arc::new(Mutex::new(JournalStats::default()));
         let limits = Limits { group_bytes: config.group_bytes, queue_bytes: config.queue_bytes };
@@ -184,6 +207,8 @@ impl Journal {
             next_sequence: 1,
             next_number: 1,
             seed: Arc::clone(&seed),
+            bounds: Bounds::default(),
+            bounds_file,
             unsynced: 0,
             sync_wanted: Arc::clone(&sync_wanted),
         };

@@ -120,6 +120,10 @@ impl Repairs {
                 "no other node has them: load them from an export with 'quorate write DB FILE'; reads of the shard fail, and \
                  backups are incomplete, until 'quorate repair {shard} --accept-loss'"
             )
+        } else if alone && !is_stopped {
+            "no other node has them: load them from an export with 'quorate write DB FILE'; backups are incomplete until \
+             'quorate repair --accept-loss'"
+                .to_owned()
         } else if alone {
             "no other node has them: load them from an export with 'quorate write DB FILE'"
                 .to_owned()

@@ -22,7 +22,7 @@ use crate::{
     feed::Feeds,
     handoff::Handoff,
     hint_delivery::Deliveries,
-    journal::{Journal, JournalHome, Recovery},
+    journal::{BoundsFile, Journal, JournalHome, Recovery},
     leaving::Departure,
     losses::{Losses, Owner},
     marks::{self, MarkReason, Marks},
@@ -86,9 +86,10 @@ pub(super) async fn open(
     // Folds during the replay would hide that a shard has gone back.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable = BTreeSet::new();
-    let (journal, recovery) = Journal::open(
+    let (journal, recovery) = Journal::open_with_bounds(
         config.journal.clone(),
         home,
+        Some(BoundsFile::new(data.join("bounds"), identity.instance())),
         data.disk(),
         executor,
         sink.clone(),
@@ -314,8 +315,8 @@ fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
     tracing::error!(
         records,
         segments,
-        "the journal was damaged; what could not be read is in journal/quarantine, and repair marks \
-         say what this node may lack"
+        "the journal was damaged; what is left of its lost records is in journal/quarantine, and repair \
+         marks say what this node may lack"
     );
     let described: u64 = recovery.damage.iter().map(|damage| damage.records).sum();
     if segments > 0 || described < records {

@@ -200,7 +200,12 @@ impl Log for HandoffLog {
         for tail in self.tails.values_mut() {
             tail.writer.iter_mut().for_each(Writer::close);
             let accounts = tail.queue.state().accounts.clone();
-            if let Err(FlushError::Failed(error)) = tail.ledger.sync(&accounts) {
+            let mut stored = tail.ledger.sync(&accounts);
+            // Only a snapshot says how far the pending hints reach, so that the next start misses the last ones.
+            if accounts.pending() > 0 {
+                stored = tail.ledger.turn(&accounts);
+            }
+            if let Err(FlushError::Failed(error)) = stored {
                 tracing::warn!(%error, target_node = %tail.queue.target, "hint accounts not synced");
             }
         }

@@ -97,12 +97,17 @@ impl HandoffLog {
             self.losses.note(Owner::At(target), None, None);
             accounts.restart_at(first.header.first_sequence);
         }
-        let (mut writer, mut intact) = (None, Vec::new());
+        let (mut writer, mut intact, mut end) = (None, Vec::new(), accounts.floor());
         if let Some(last) = segments.last_mut() {
             let found = scan(&*disk, directory, last, accounts.next())?;
             accounts.accept(found.next_sequence);
             last.file = found.writer.as_ref().map(|writer| Arc::clone(writer.file()));
-            (writer, intact) = (found.writer, found.intact);
+            (writer, intact, end) = (found.writer, found.intact, found.next_sequence);
+        }
+        // Readers end these hints when they reach them, which may be days from now.
+        if !accounts.pending_in(end..accounts.next()).is_empty() {
+            tracing::error!(target_node = %target, "the last hints of a queue are missing");
+            self.losses.note(Owner::At(target), None, None);
         }
         if let Err(error) = quarantine::settle(&*disk, directory) {
             tracing::warn!(%error, target_node = %target, "the quarantine of a queue cannot be read");

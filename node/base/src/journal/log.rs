@@ -16,6 +16,7 @@ use quorate_protocol::id::{Sequence, ShardId};
 use tokio::sync::Notify;
 
 use super::batch_checksum::{Checksum, Seed};
+use super::bounds::{Bounds, BoundsFile};
 use super::spare::Spares;
 use super::{
     Appended, Committed, Durability, JournalConfig, JournalError, JournalHome, JournalStats, Sink,
@@ -49,6 +50,8 @@ pub(super) enum Item {
 /// A segment that is not written any more.
 pub(super) struct Sealed {
     pub(super) path: PathBuf,
+    /// Its first sequence, unless it has already got the header of its next use.
+    pub(super) first: Option<u64>,
     /// The sequence of its last record, or the one before its first if it has none.
     pub(super) last: u64,
     pub(super) bytes: u64,
@@ -70,6 +73,8 @@ pub(super) struct JournalLog {
     pub(super) next_sequence: u64,
     pub(super) next_number: u64,
     pub(super) seed: Arc<Seed>,
+    pub(super) bounds: Bounds,
+    pub(super) bounds_file: Option<BoundsFile>,
     /// Bytes that were answered and not synced.
     pub(super) unsynced: usize,
     /// Notified when a record must be synced within the interval.
@@ -123,6 +128,9 @@ impl Log for JournalLog {
         if let Some(upto) = trim {
             self.trim(upto);
         }
+        if let (Some(file), Some(active)) = (&mut self.bounds_file, &self.active) {
+            file.follow(&*self.disk, self.bounds, active.header().first_sequence);
+        }
         self.publish();
         outputs
     }
@@ -139,6 +147,7 @@ impl Log for JournalLog {
         // A failure here has poisoned the journal, and was logged.
         let _ = self.sync();
         self.active.iter_mut().filter(|_| !self.poison.is_set()).for_each(Writer::close);
+        self.save_bounds();
     }
 }
 
@@ -208,7 +217,7 @@ impl JournalLog {
                 }
                 self.sink.committed(&records);
                 if sync {
-                    self.sink.synced(Sequence(self.next_sequence - 1));
+                    self.note_synced();
                 }
                 for (index, record) in places.into_iter().zip(records) {
                     let appended = Appended { sequence: record.sequence, buffered: !sync };
@@ -226,6 +235,26 @@ impl JournalLog {
         for index in places {
             answer(outputs, index, Err(failure.clone()));
         }
+    }
+
+    fn note_synced(&mut self) {
+        self.bounds.synced = self.next_sequence - 1;
+        self.sink.synced(Sequence(self.bounds.synced));
+    }
+
+    /// Returns whether the bounds are durable.
+    pub(super) fn save_bounds(&mut self) -> bool {
+        let Some(file) = &mut self.bounds_file else { return true };
+        file.save(&*self.disk, self.bounds)
+            .inspect_err(|error| tracing::warn!(%error, "the journal's bounds could not be saved"))
+            .is_ok()
+    }
+
+    /// Makes sure that no start misses the records up to `upto`. Returns whether they may go.
+    pub(super) fn announce_release(&mut self, upto: u64) -> bool {
+        self.bounds.released = self.bounds.released.max(upto);
+        // A disk that has no room for the bounds needs the room of the segments.
+        self.save_bounds() || self.bounds_file.iter().all(|file| file.remove(&*self.disk).is_ok())
     }
 
     fn failed(&self, error: std::io::Error) -> JournalError {
@@ -248,7 +277,7 @@ impl JournalLog {
                 self.stats.lock().unwrap_or_else(PoisonError::into_inner).syncs += 1;
                 counter!("quorate_journal_syncs_total").increment(1);
                 // Every pushed record has been flushed at this point.
-                self.sink.synced(Sequence(self.next_sequence - 1));
+                self.note_synced();
                 Ok(())
             }
             Err(FlushError::Full) => Err(self.failed(std::io::ErrorKind::StorageFull.into())),
@@ -269,6 +298,7 @@ impl JournalLog {
                 if let Some(old) = self.install(writer) {
                     self.sealed.push_back(Sealed {
                         path: self.home.directory.join(name::of(old.header().number)),
+                        first: Some(old.header().first_sequence),
                         last: self.next_sequence - 1,
                         bytes: old.header().capacity,
                         empty: self.next_sequence == old.header().first_sequence,
@@ -313,11 +343,22 @@ impl JournalLog {
         (self.home.directory.join(name::of(number)), header)
     }
 
-    /// Gives back the segments whose records are all at or before `upto`.
+    /// Gives back the segments whose records are all at or before `upto`, and forgets records that were lost before the others.
     fn release(&mut self, upto: Sequence) {
         let released = self.sealed.iter().take_while(|segment| segment.last <= upto.0).count();
-        let released = self.sealed.drain(..released).collect();
-        self.give_back(released);
+        let gone = self.before_segment(released);
+        let is_new = released > 0 || self.bounds.released < gone;
+        if is_new && self.announce_release(upto.0.max(gone)) {
+            let released = self.sealed.drain(..released).collect();
+            self.give_back(released);
+        }
+    }
+
+    /// The sequence before those of the segments from this position on.
+    pub(super) fn before_segment(&self, position: usize) -> u64 {
+        let sealed = self.sealed.iter().skip(position).find_map(|segment| segment.first);
+        let active = self.active.as_ref().map(|active| active.header().first_sequence);
+        sealed.or(active).unwrap_or(self.next_sequence).saturating_sub(1)
     }
 
     pub(super) fn give_back(&mut self, segments: VecDeque<Sealed>) {
@@ -340,6 +381,8 @@ impl JournalLog {
         stats.segments = self.sealed.len() as u64 + u64::from(active > 0);
         stats.spare_segments = spare;
         stats.last_sequence = Sequence(self.next_sequence - 1);
+        stats.oldest_end = self.sealed.front().map(|segment| Sequence(segment.last));
+        stats.bound = Sequence(self.bounds_file.as_ref().map_or(0, BoundsFile::synced));
         gauge!("quorate_journal_size_bytes").set(stats.bytes as f64);
         gauge!("quorate_journal_segments").set(stats.segments as f64);
     }

@@ -1,7 +1,8 @@
 //! Opens a journal: it reads every intact record in order, copies damaged bytes to quarantine, and starts a new
 //! segment.
 //!
-//! Invariant: no acknowledged record is skipped silently. Only the last segment can have an unfinished write,
+//! Invariant: no acknowledged record is skipped silently, and none within the [bounds](super::bounds) is missed silently.
+//! Only the last segment can have an unfinished write,
 //! whose intact records move to the new segment. Damaged bytes go to `quarantine/` and are never served. What the previous process left only in the page
 //! cache is written again and synced before anything depends on it. Files of another node or of a newer format
 //! are refused and not touched. Called once, by [`Journal::open`].
@@ -9,10 +10,12 @@
 //! [`Journal::open`]: super::Journal::open
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
+use super::bounds::Bounds;
 use super::log::{JournalLog, Sealed};
 use super::skipped::SegmentEnd;
 use super::spare::is_spare;
@@ -40,6 +43,14 @@ struct Progress {
     ends: Vec<SegmentEnd>,
 }
 
+/// What is known of the journal from outside its segments.
+struct Expected {
+    /// The journal has all records after this one.
+    released: Option<u64>,
+    /// The journal was synced up to this record, so no crash explains an earlier end.
+    synced: u64,
+}
+
 impl JournalLog {
     /// Reads all segments, and opens a new one for the next records.
     pub(super) fn recover(
@@ -60,20 +71,26 @@ impl JournalLog {
             let parsed = if is_reused { None } else { Some(self.check(&path, *number, parsed)?) };
             segments.push((*number, parsed, path));
         }
-        let newest = segments.iter().rposition(|(_, it, _)| matches!(it, Some(Parsed::Header(_))));
-        let (mut progress, mut intact, mut may_skip) = (Progress::default(), Vec::new(), false);
-        for (index, (number, parsed, path)) in segments.into_iter().enumerate() {
+        let headers = Vec::from_iter(segments.iter().filter_map(|(_, parsed, _)| match parsed {
+            Some(Parsed::Header(header)) => Some(*header),
+            _ => None,
+        }));
+        let expected = self.expected(headers.last());
+        if let (Some(released), Some(oldest)) = (expected.released, headers.first()) {
+            note_missing(&mut recovery, oldest.number, released + 1..oldest.first_sequence);
+        }
+        let (mut progress, mut intact) = (Progress::default(), Vec::new());
+        for (number, parsed, path) in segments {
             self.next_number = self.next_number.max(number + 1);
             match parsed {
                 Some(Parsed::Header(header)) => {
                     let mut end = u64::MAX;
-                    if Some(index) == newest {
-                        may_skip =
-                            self.home.durability != Durability::Commit && proof::is_in(&header);
+                    if headers.last() == Some(&header) {
                         let tail;
                         (tail, intact) =
-                            self.settle(&path, &header, may_skip).map_err(failed(&path))?;
-                        (end, recovery.torn) = (tail.end + proof::MARK, tail.is_torn);
+                            self.settle(&path, &header, expected.synced).map_err(failed(&path))?;
+                        end = tail.end + proof::MARK;
+                        recovery.torn = tail.is_torn && tail.next_sequence > expected.synced;
                     }
                     self.read_segment(
                         (&path, &header, end),
@@ -90,23 +107,12 @@ impl JournalLog {
                 None => {
                     let bytes = self.disk.open(&path, Open::Read).and_then(|file| file.length());
                     let (bytes, last) = (bytes.map_err(failed(&path))?, progress.last.unwrap_or(0));
-                    self.sealed.push_back(Sealed { path, last, bytes, empty: false });
+                    self.sealed.push_back(Sealed { path, first: None, last, bytes, empty: false });
                     progress.ends.clear();
                 }
             }
         }
-        self.next_sequence = progress.last.unwrap_or(0).max(self.home.applied.0) + 1;
-        // A shard has folded a record that the journal no longer has. The records before it may be those of other shards.
-        if let Some(last) = progress.last.filter(|last| *last < self.home.applied.0) {
-            let (records, first_sequence) = (self.home.applied.0 - last, last + 1);
-            if may_skip {
-                tracing::warn!(records, "a power cut has taken records that were not synced yet");
-                self.skip(&progress.ends).map_err(failed(&directory))?;
-            } else {
-                let damage = Damage { range: 0..0, records, first_sequence, header: None };
-                note(&mut recovery, self.next_number - 1, &damage);
-            }
-        }
+        self.judge_end(&progress, &expected, &mut recovery).map_err(failed(&directory))?;
         self.start(&intact)?;
         for record in self.append_again(intact).map_err(failed(&directory))? {
             recovery.records += 1;
@@ -114,7 +120,57 @@ impl JournalLog {
             recovered(record);
         }
         recovery.highest = Sequence(self.next_sequence - 1);
+        self.begin_bounds(&recovery);
         Ok(recovery)
+    }
+
+    /// Reads the bounds, and works out what they and the shards say of a journal with this newest segment.
+    fn expected(&mut self, newest: Option<&Header>) -> Expected {
+        let found = self.bounds_file.as_ref().and_then(|file| file.read(&*self.disk));
+        self.bounds = found.unwrap_or_default();
+        let current = found.filter(|it| newest.is_some_and(|header| header.salt == it.salt));
+        let was_buffered =
+            current.map_or(self.home.durability != Durability::Commit, |it| it.is_buffered);
+        // A fold proves that its records were synced, unless the journal has shown them to the shards before the sync.
+        let is_proof = newest.is_some_and(|header| !was_buffered || !proof::is_in(header));
+        let folded = if is_proof { self.home.applied.0 } else { 0 };
+        Expected { released: current.map(|it| it.released), synced: self.bounds.synced.max(folded) }
+    }
+
+    /// Finds the next sequence, and accounts for the records between the journal's end and that one.
+    fn judge_end(
+        &mut self,
+        progress: &Progress,
+        expected: &Expected,
+        recovery: &mut Recovery,
+    ) -> io::Result<()> {
+        let last = progress.last.unwrap_or(self.bounds.released);
+        self.next_sequence = last.max(expected.synced).max(self.home.applied.0) + 1;
+        let missing = last + 1..self.next_sequence;
+        if last < expected.synced {
+            note_missing(recovery, self.next_number - 1, missing);
+        } else if !missing.is_empty() && progress.last.is_some() {
+            let records = missing.end - missing.start;
+            tracing::warn!(records, "a power cut has taken records that were not synced yet");
+            self.skip(&progress.ends)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the bounds over for this process.
+    fn begin_bounds(&mut self, recovery: &Recovery) {
+        // On a full disk, no header carries the sequence on yet.
+        let synced =
+            if self.active.is_some() { self.next_sequence - 1 } else { self.bounds.synced };
+        // The node may end before it has marked a loss, so the next start must find it too.
+        let lost_after = recovery.damage.first().map_or(u64::MAX, |damage| damage.after.0);
+        self.bounds = Bounds {
+            released: self.before_segment(0).min(lost_after),
+            synced,
+            salt: proof::salt(self.home.salt),
+            is_buffered: self.home.durability != Durability::Commit,
+        };
+        self.save_bounds();
     }
 
     /// Whether this is a released segment that has got its next header, while a power cut has undone its renaming.
@@ -126,16 +182,9 @@ impl JournalLog {
     }
 
     /// Clears an unfinished write from the last segment, and returns its intact records.
-    fn settle(
-        &self,
-        path: &Path,
-        header: &Header,
-        may_skip: bool,
-    ) -> io::Result<(Tail, Vec<Record>)> {
+    fn settle(&self, path: &Path, header: &Header, synced: u64) -> io::Result<(Tail, Vec<Record>)> {
         let file = self.disk.open(path, Open::Existing)?;
-        // A fold proves that its records were synced, unless the journal shows them to the shards before the sync.
-        let durable = if may_skip { 0 } else { self.home.applied.0.saturating_add(1) };
-        let tail = Tail::read(&*file, header, durable)?;
+        let tail = Tail::read(&*file, header, synced.saturating_add(1))?;
         let directory = &self.home.directory.join(QUARANTINE);
         let intact =
             tail.settle(&*file, Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX })?;
@@ -231,9 +280,7 @@ impl JournalLog {
             && last < before
             && !end.skips_to(&*self.disk, first).map_err(failed(&end.path))?
         {
-            let (records, first_sequence) = (before - last, last + 1);
-            let damage = Damage { range: 0..0, records, first_sequence, header: None };
-            note(recovery, header.number, &damage);
+            note_missing(recovery, header.number, last + 1..first);
         }
         let mut seen = progress.last.unwrap_or(before).max(before);
         let bytes = file.length().map_err(failed(path))?;
@@ -262,7 +309,13 @@ impl JournalLog {
             }
         };
         let empty = seen == before;
-        self.sealed.push_back(Sealed { path: path.to_owned(), last: seen, bytes, empty });
+        self.sealed.push_back(Sealed {
+            path: path.to_owned(),
+            first: Some(first),
+            last: seen,
+            bytes,
+            empty,
+        });
         progress.last = Some(seen);
         if !empty {
             progress.ends.clear();
@@ -339,6 +392,13 @@ impl JournalLog {
         self.sealed = sealed;
         self.give_back(empty);
         Ok(())
+    }
+}
+
+fn note_missing(recovery: &mut Recovery, segment: u64, sequences: Range<u64>) {
+    if !sequences.is_empty() {
+        let (records, first_sequence) = (sequences.end - sequences.start, sequences.start);
+        note(recovery, segment, &Damage { range: 0..0, records, first_sequence, header: None });
     }
 }
 

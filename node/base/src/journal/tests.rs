@@ -454,6 +454,7 @@ async fn concurrent_appends_on_a_real_disk_share_syncs_and_reach_the_sink_in_ord
     assert_eq!((sequences(&records), recovery.damaged_records), (up_to(200), 0));
 }
 
+mod bounds;
 mod busy;
 mod interval;
 mod power_cuts;

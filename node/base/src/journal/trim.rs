@@ -22,6 +22,10 @@ impl JournalLog {
         if !idle || self.poison.is_set() || self.sync().is_err() {
             return;
         }
+        let has_records = self.active.as_ref().is_some_and(|it| it.position() > header::LENGTH);
+        if has_records && !self.announce_release(upto.0) {
+            return;
+        }
         if let Err(error) = self.shrink() {
             // The next idle period tries again.
             tracing::warn!(%error, "the idle journal could not give its disk space back");

@@ -116,3 +116,30 @@ async fn every_hint_before_a_tear_is_delivered_whatever_stands_behind_it() {
         }
     }
 }
+
+#[tokio::test]
+async fn the_last_hints_are_missed_after_a_stop_unless_they_were_delivered() {
+    for (kept, delivered) in [0, 2].into_iter().flat_map(|kept| [(kept, 0), (kept, 4)]) {
+        let disk = MemoryDisk::new();
+        let handoff = open(&disk);
+        fill(&handoff, 1..=4).await;
+        assert_eq!(take_all(&handoff).await, up_to(4));
+        deliver(&handoff, &up_to(delivered)).await;
+        handoff.close().await;
+        let disk = disk.crash(Keep::Synced);
+        let mut bytes = disk.content(&segment(1)).unwrap();
+        let end = ends(&bytes)[..kept].last().copied().unwrap_or(0);
+        bytes[end..].fill(0);
+        disk.replace(&segment(1), bytes);
+
+        let (losses, path) = (Losses::default(), PathBuf::from("/handoff"));
+        let (disk, noted) = (Arc::new(disk), losses.clone());
+        let (handoff, _) =
+            Handoff::open_noting(config(), path, 6, disk, Executor::Inline, noted).unwrap();
+        assert_eq!(losses.waiting().is_empty(), delivered == 4);
+        fill(&handoff, 5..=5).await;
+        let left = Vec::from_iter((delivered + 1..=kept as u64).chain([5]));
+        assert_eq!(take_all(&handoff).await, left);
+        assert_eq!(stats(&handoff).quarantined, 4 - delivered.max(kept as u64));
+    }
+}

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::segment::proof;
 
-const MODES: [Durability; 2] = [Durability::Commit, Durability::Interval(Duration::from_secs(1))];
+pub(super) const MODES: [Durability; 2] =
+    [Durability::Commit, Durability::Interval(Duration::from_secs(1))];
 
 /// Batches of less than a sector and of several, each with its index.
 fn uneven(index: u64) -> Bytes {
@@ -14,12 +15,25 @@ fn uneven(index: u64) -> Bytes {
     index.to_le_bytes().repeat(words).into()
 }
 
-fn start(disk: impl Disk + 'static, durability: Durability, applied: u64) -> Option<Opened> {
+pub(super) fn start(
+    disk: impl Disk + 'static,
+    durability: Durability,
+    applied: u64,
+) -> Option<Opened> {
     let config = JournalConfig { segment_bytes: 8192, spare_segments: 2, ..config() };
     let home = JournalHome { durability, applied: Sequence(applied), ..home() };
     let (sink, mut records) = (Arc::new(Seen::default()), Vec::new());
     let (seen, mut take) = (Arc::<Seen>::clone(&sink), |record| records.push(record));
-    let opened = Journal::open(config, home, Arc::new(disk), Executor::Inline, seen, &mut take);
+    let bounds = Some(BoundsFile::new("/data/bounds".into(), 1));
+    let opened = Journal::open_with_bounds(
+        config,
+        home,
+        bounds,
+        Arc::new(disk),
+        Executor::Inline,
+        seen,
+        &mut take,
+    );
     opened.ok().map(|(journal, recovery)| Opened { journal, recovery, records, sink })
 }
 

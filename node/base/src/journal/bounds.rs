@@ -1,0 +1,107 @@
+//! The file that says which records the journal must have. Segments cannot show that the first or the last of them are gone.
+//!
+//! Invariants: the file never claims too much. A sequence enters it only after its sync, so that write needs no sync of its own.
+//! A release is durable in it before a segment goes. A file that is missing, torn or of another data directory proves nothing.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::disk::{Disk, Open, directory_of};
+
+const MAGIC: [u8; 4] = *b"QBND";
+const LENGTH: usize = 49;
+/// The pause between two writes of the file. It is just under a minute, so that for a sender with that interval the file system
+/// stores the file and the record in one commit.
+const PAUSE: Duration = Duration::from_secs(55);
+
+/// What a process has known of its journal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Bounds {
+    /// The journal has all records after this one.
+    pub(super) released: u64,
+    /// The journal reaches at least this record.
+    pub(super) synced: u64,
+    /// The salt of that process's segments. If the newest segment has another one, an earlier release may have run since, and
+    /// only `synced` still holds.
+    pub(super) salt: u64,
+    /// Whether shards got records before their sync.
+    pub(super) is_buffered: bool,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct BoundsFile {
+    path: PathBuf,
+    instance: u128,
+    /// What this process has tried to write last, and when.
+    written: Option<(Bounds, Instant)>,
+}
+
+impl BoundsFile {
+    /// The file at `path`, in the data directory that has this instance.
+    #[must_use]
+    pub const fn new(path: PathBuf, instance: u128) -> Self {
+        Self { path, instance, written: None }
+    }
+
+    fn encode(&self, bounds: Bounds) -> Vec<u8> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(self.instance.to_le_bytes());
+        bytes.extend([bounds.released, bounds.synced, bounds.salt].map(u64::to_le_bytes).concat());
+        bytes.push(bounds.is_buffered.into());
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        bytes
+    }
+
+    pub(super) fn read(&self, disk: &dyn Disk) -> Option<Bounds> {
+        let mut bytes = [0; LENGTH];
+        disk.open(&self.path, Open::Read).ok()?.read_at(0, &mut bytes).ok()?;
+        let word = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_le_bytes);
+        let (released, synced, salt) = (word(20)?, word(28)?, word(36)?);
+        let bounds = Bounds { released, synced, salt, is_buffered: bytes[44] != 0 };
+        (self.encode(bounds) == bytes).then_some(bounds)
+    }
+
+    /// The last record that the file covers.
+    pub(super) fn synced(&self) -> u64 {
+        self.written.map_or(0, |(bounds, _)| bounds.synced)
+    }
+
+    /// Overwrites the file once a minute. It does so at once for the record that `begins` the newest segment, so that the loss of
+    /// that whole segment always shows.
+    pub(super) fn follow(&mut self, disk: &dyn Disk, bounds: Bounds, begins: u64) {
+        let is_due = |(written, at): (Bounds, Instant)| {
+            written.synced < bounds.synced && (written.synced < begins || at.elapsed() >= PAUSE)
+        };
+        if self.written.is_some_and(is_due)
+            && let Err(error) = self.write(disk, bounds, false)
+        {
+            tracing::debug!(%error, "the bounds of the journal could not be written");
+        }
+    }
+
+    /// Overwrites the file durably.
+    pub(super) fn save(&mut self, disk: &dyn Disk, bounds: Bounds) -> io::Result<()> {
+        let may_be_new = self.written.is_none();
+        self.write(disk, bounds, true)?;
+        if may_be_new { disk.sync_directory(directory_of(&self.path)) } else { Ok(()) }
+    }
+
+    /// Removes the file durably.
+    pub(super) fn remove(&self, disk: &dyn Disk) -> io::Result<()> {
+        match disk.remove(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => disk.sync_directory(directory_of(&self.path)),
+        }
+    }
+
+    fn write(&mut self, disk: &dyn Disk, bounds: Bounds, sync: bool) -> io::Result<()> {
+        self.written = Some((bounds, Instant::now()));
+        let file = disk.open(&self.path, Open::Create)?;
+        file.write_at(0, &self.encode(bounds))?;
+        if sync { file.sync_data() } else { Ok(()) }
+    }
+}
