@@ -95,6 +95,8 @@ struct LedgerState {
     has_gap: bool,
     /// The number of repairs that are writing rows.
     repairs: usize,
+    /// Whether the file lacks something that the journal does not have.
+    is_urgent: bool,
     shards: BTreeMap<ShardId, Shard>,
 }
 
@@ -134,6 +136,7 @@ impl Drop for Repairing<'_> {
         let mut state = locked(&self.ledger.state);
         state.note(self.shard, self.extent, None);
         state.repairs -= 1;
+        state.is_urgent = true;
     }
 }
 
@@ -156,6 +159,7 @@ impl Ledger {
             through,
             has_gap,
             repairs: 0,
+            is_urgent: false,
             shards: shards.into_iter().map(|(id, saved)| (id, shard(saved))).collect(),
         };
         Self { cluster, state: Mutex::new(state), written: Mutex::default() }
@@ -262,14 +266,18 @@ impl Ledger {
         state.shards.iter().filter_map(latest).collect()
     }
 
-    /// Notes that a shard has everything up to a position in the log of a node. `needs` is the shard's last record.
-    pub(crate) fn advance(&self, shard: ShardId, node: NodeId, position: u64, needs: Sequence) {
+    /// Notes that a shard has everything up to a position in the log of a node.
+    pub(crate) fn advance(&self, shard: ShardId, node: NodeId, position: u64, own: Progress) {
         let mut state = locked(&self.state);
         let cursor = state.shards.entry(shard).or_default().cursors.entry(node).or_default();
         cursor.folded = cursor.folded.min(position);
         cursor.waiting.retain(|(earlier, _)| *earlier < position);
+        // Of the positions that wait no longer, the next save needs only the latest.
+        while cursor.waiting.get(1).is_some_and(|(_, needs)| *needs <= own.folded) {
+            cursor.waiting.pop_front();
+        }
         cursor.waiting.truncate(UNFOLDED - 1);
-        cursor.waiting.push_back((position, needs));
+        cursor.waiting.push_back((position, own.last));
     }
 
     /// At most `most` shards whose comparison as a whole is due. A shard without a date gets one, `period` from now.
@@ -288,7 +296,9 @@ impl Ledger {
 
     /// Plans the next comparison of a whole shard.
     pub(crate) fn plan(&self, shard: ShardId, due_ms: u64) {
-        locked(&self.state).shards.entry(shard).or_default().due_ms = due_ms;
+        let mut state = locked(&self.state);
+        state.shards.entry(shard).or_default().due_ms = due_ms;
+        state.is_urgent = true;
     }
 
     /// Shortens the log of a shard whose dense pass is over.
@@ -308,6 +318,11 @@ impl Ledger {
         });
     }
 
+    /// Whether the ledger has changed in a way that a start could not recover from the journal.
+    pub(crate) fn is_urgent(&self) -> bool {
+        locked(&self.state).is_urgent
+    }
+
     /// Writes the file unless it would stay the same. Blocks.
     pub(crate) fn save(&self, data: &DataDir, store: &ShardStore) -> Result<(), DataError> {
         let mut written = locked(&self.written);
@@ -318,7 +333,8 @@ impl Ledger {
         if hash != written.hash {
             // After a failure either file may be on the disk.
             *written = Written::default();
-            data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())?;
+            data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())
+                .inspect_err(|_| locked(&self.state).is_urgent = true)?;
             *written = Written { hash, repairing: saved.repairing };
         }
         Ok(())
@@ -329,6 +345,7 @@ impl Ledger {
         let stamps: BTreeMap<ShardId, Stamp> =
             store.shards().into_iter().map(|id| (id, stamp(store.progress(id)))).collect();
         let mut state = locked(&self.state);
+        state.is_urgent = false;
         let saved = |(id, shard): (&ShardId, &mut Shard)| {
             let stamp = stamps.get(id).copied().unwrap_or_default();
             let cursors = shard.cursors.iter_mut().map(|(node, cursor)| {

@@ -16,6 +16,7 @@ mod vitals;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
+use quorate_node_base::ticks::Ticks;
 use quorate_protocol::{
     code::Code,
     id::{ClusterId, MetaIndex, NodeId, ShardId},
@@ -184,6 +185,11 @@ impl Context {
     pub(crate) async fn read_clocks(&self, every: Duration) {
         let timeout = self.config.transport.mute_after;
         self.clocks.read_peers(self.node, &self.pool, &self.meta, every, timeout).await;
+    }
+
+    /// The ticks that all polling tasks of this node share.
+    pub(crate) const fn ticks(&self) -> Ticks {
+        self.meta.ticks()
     }
 
     /// Runs work until it ends or the node stops.

@@ -24,7 +24,7 @@ use quorate_protocol::{
 };
 use tokio::{
     sync::watch,
-    time::{Instant, MissedTickBehavior, interval, sleep},
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -69,13 +69,12 @@ impl Departure {
 /// Runs until the node has left, or as long as it lives.
 pub(crate) async fn run(departure: Arc<Departure>) {
     let config = departure.cx.config.leaving.clone();
-    let mut timer = interval(Duration::from_millis(config.ask_ms.max(1)));
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = departure.cx.ticks().every(Duration::from_millis(config.ask_ms.max(1)));
     let mut maps = departure.cx.routing.changes();
     while !is_removed(&departure.cx.routing.current().map, departure.cx.node) {
         tokio::select! {
             biased;
-            _ = timer.tick() => {
+            () = timer.tick() => {
                 let role = departure.cx.meta.role();
                 // A node with an old directory never campaigns, so its role does not show that it has no leader.
                 let is_unled = departure.membership.has_forgotten() || !departure.cx.meta.has_been_led();

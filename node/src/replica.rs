@@ -24,13 +24,16 @@ pub(crate) mod store;
 mod unlisted_fields;
 pub(crate) mod versions;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use self::{check::Checks, fence::Fences, latest_times::Accepted, versions::Versions};
 use crate::{
     arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
     journal::Journal, shard::ShardStore,
 };
+
+/// How often the ledger and the versions are saved while a start could recover them from the journal.
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// See the module.
 pub(crate) struct Replicas {

@@ -1,8 +1,9 @@
 //! The regular work of a node: following the map and the clocks, releasing journal segments, and cleaning up.
 //!
-//! Invariant: each task has its own timer, so no task can delay another. [`crate::start`] spawns them.
+//! Invariant: the tasks share their ticks, but no task can delay another. [`crate::start`] spawns them.
 
 mod cardinality;
+mod checkpoint;
 pub(crate) mod checksums;
 pub(crate) mod grown_groups;
 mod held_groups;
@@ -16,7 +17,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::batch::EncodedBatch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 
 use crate::{
     context::Context,
@@ -29,7 +30,7 @@ use crate::{
         FORMAT, ShardStore,
         retention::{self, LiveShards},
     },
-    tasks::cardinality::SeriesWatch,
+    tasks::{cardinality::SeriesWatch, checkpoint::Checkpoints},
 };
 
 /// How often the node checks whether Raft's group still has a member that has left.
@@ -103,7 +104,7 @@ pub(crate) async fn follow_clocks(cx: &Context) {
         tokio::select! {
             biased;
             _ = changes.changed() => {}
-            () = sleep(CLOCK_POLL) => {}
+            () = cx.ticks().next(CLOCK_POLL) => {}
         }
     }
 }
@@ -115,23 +116,24 @@ pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
             tracing::warn!(%error, "the trusted time could not be saved");
             sleep(60 * CLOCK_POLL).await;
         }
-        sleep(CLOCK_POLL).await;
+        cx.ticks().next(CLOCK_POLL).await;
     }
 }
 
 /// Keeps the floor of versions going, and the highest version within it.
 pub(crate) async fn follow_floor(replicas: Arc<Replicas>) {
     loop {
-        sleep(CLOCK_POLL).await;
+        replicas.cx.ticks().next(CLOCK_POLL).await;
         replicas.review_versions().await;
     }
 }
 
 /// Keeps the free space current that notices and metrics report.
-pub(crate) async fn follow_space(data: Arc<DataDir>) {
+pub(crate) async fn follow_space(cx: Arc<Context>, data: Arc<DataDir>) {
+    let mut meter = data.space_meter();
     loop {
-        sleep(SPACE_POLL).await;
-        data.measure_free_bytes().await;
+        cx.ticks().next(SPACE_POLL).await;
+        data.measure_free_bytes_on(&mut meter).await;
     }
 }
 
@@ -147,12 +149,10 @@ fn mark_finished_shards(replicas: &Replicas) {
     }
 }
 
-/// Releases folded journal segments, trims the journal and the cache of checked series when they are idle, and drops
-/// the shards that the map no longer has.
+/// Frees what the journal no longer needs, and drops the shards that the map no longer has.
 pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
-    let mut timer = interval(replicas.cx.config.housekeeping());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut idle = (replicas.journal.stats().last_sequence, Instant::now());
+    let mut timer = replicas.cx.ticks().every(replicas.cx.config.housekeeping());
+    let mut checkpoints = Checkpoints::new();
     let mut series = SeriesWatch::default();
     loop {
         timer.tick().await;
@@ -160,33 +160,13 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
         replicas.feeds.tidy();
         drop_dead_shards(&replicas).await;
         series.note(&replicas.cx, &replicas.shards);
-        let folded = replicas.shards.applied_through();
-        // The ledger is saved first. A start that finds a record neither in the journal nor in the ledger compares
-        // whole shards.
-        replicas.save_ledger().await;
-        // The highest version must outlive the records that are released.
-        if let Err(error) = replicas.save_versions().await {
-            tracing::warn!(%error, "the highest version could not be saved");
-            continue;
-        }
-        if let Err(error) = replicas.journal.release(folded).await {
-            tracing::warn!(%error, "journal segments could not be released");
-        }
-        let last = replicas.journal.stats().last_sequence;
-        if last != idle.0 {
-            idle = (last, Instant::now());
-        } else if last <= folded && idle.1.elapsed() >= replicas.cx.config.idle_trim() {
-            // Trimming a trimmed journal does nothing, and a disk error was logged above.
-            let _ = replicas.journal.trim(folded).await;
-            replicas.checks.forget();
-        }
+        checkpoints.advance(&replicas).await;
     }
 }
 
 /// Expires old hints. It has its own timer, so that no delivery can delay it.
 pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
-    let mut timer = interval(cx.config.expiry());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.expiry());
     let range_of = |bytes: &[u8]| {
         let batch = EncodedBatch::parse(Bytes::copy_from_slice(bytes)).ok()?;
         Some((batch.header().min_time, batch.header().max_time))

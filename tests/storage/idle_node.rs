@@ -1,6 +1,6 @@
-//! What a node that nobody writes to keeps on its disk.
+//! What a node that gets few writes or none keeps on its disk, and how often it writes there.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_client::WriteOptions;
 use quorate_protocol::id::NodeId;
@@ -31,7 +31,7 @@ fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
         let plan = Plan::of(1).configured(|_, config| {
             config.journal.segment_bytes = 1 << 20;
             config.journal.idle_trim_ms = IDLE.as_millis() as u64;
-            config.shard.fold_age_ms = 1_000;
+            config.shard.fold_age_ms = 50;
         });
         let mut cluster = Cluster::simulated_with(plan, 411).await;
         let client = cluster.client().await;
@@ -55,6 +55,35 @@ fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
             let text = export(&client, "db", Some(ONE)).await.unwrap();
             ledger.check(&[(ONE, text)]).assert_whole();
         }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_trickle_leaves_the_small_files_alone_for_ten_minutes_and_survives_a_power_cut() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 412).await;
+        let (client, ledger) = (cluster.client().await, Ledger::new());
+        create_database(&client, "db", 1).await;
+        let mut seen = ["compared", "version", "bounds"].map(|name| (name, BTreeSet::new()));
+        for n in 0..42 {
+            write(&client, "db", &[sample(0, n)], &WriteOptions::default(), &ledger).await.unwrap();
+            sleep(Duration::from_secs(20)).await;
+            let memory = cluster.memory(ONE);
+            for (name, contents) in &mut seen {
+                let path = memory.paths().into_iter().find(|path| path.ends_with(*name));
+                contents.insert(memory.content(&path.unwrap()));
+            }
+        }
+        let [compared, version, bounds] = seen.map(|(_, contents)| contents.len());
+        assert_eq!((compared, version), (2, 2));
+        assert!((14..=16).contains(&bounds), "{bounds}");
+        cluster.crash(ONE, Keep::Synced);
+        cluster.wait_up(&client, &[]).await;
+        cluster.restart(ONE).await;
+        cluster.wait_up(&client, &[ONE]).await;
+        ledger.check(&[(ONE, export(&client, "db", Some(ONE)).await.unwrap())]).assert_whole();
+        assert_eq!(client.marks(ONE, IDLE).await.unwrap(), []);
         cluster.finish().await;
     });
 }

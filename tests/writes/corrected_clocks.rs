@@ -126,6 +126,19 @@ fn busy_idle_and_new_clients_keep_their_order_from_the_moment_of_the_correction(
 }
 
 #[test]
+fn an_only_owner_recovers_the_floor_that_no_node_has_saved_yet() {
+    simulated(async {
+        let (mut cluster, first) = start(3, 1, 7329).await;
+        sleep(A_WHILE).await;
+        write_ahead(&mut cluster, &first, 480_000).await;
+        cut_power(&mut cluster).await;
+        sleep(A_WHILE).await;
+        wins(&new_client(&mut cluster).await, 90).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn the_floor_outlives_power_cuts_and_a_lost_disk() {
     for nodes in [1, 3] {
         simulated(async {

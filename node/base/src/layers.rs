@@ -7,7 +7,7 @@ mod check;
 #[rustfmt::skip]
 const ORDER: &[&str] = &[
     "journal", "handoff", "marks",
-    "handoff_error", "losses", "poison", "lmdb", "disk_watch",
+    "handoff_error", "losses", "poison", "lmdb", "disk_watch", "ticks",
 ];
 
 /// Names at the root that belong to other crates, or exist only in tests.

@@ -7,6 +7,7 @@
 //! | `marks` | keeps notes of what has to be repaired |
 //! | `lmdb` | opens, grows and audits the files of shards and metadata |
 //! | `disk_watch` | times the calls to the disk |
+//! | `ticks` | lets tasks that poll wake together |
 //! | `handoff_error`, `losses`, `poison` | report failures to the node |
 //!
 //! Invariant: the modules depend on each other in one direction, and `layers.rs` has the order. They are hidden, because they
@@ -36,6 +37,8 @@ mod small_disk;
 #[cfg(test)]
 #[path = "../../../protocol/tests/spec/mod.rs"]
 mod spec;
+#[doc(hidden)]
+pub mod ticks;
 
 use quorate_segment::{self as segment, disk, executor};
 

@@ -17,11 +17,11 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{MetaConfig, command::Raft};
+use super::{MetaConfig, Ticks, command::Raft};
 
 /// When a leader was last heard of, and whether this node may not campaign.
 pub(super) struct Heard {
@@ -109,6 +109,7 @@ pub(super) async fn watch(
     heard: Arc<Heard>,
     node: u64,
     config: Arc<MetaConfig>,
+    ticks: Ticks,
     cancel: CancellationToken,
 ) {
     let timeout = config.raft(node).election_timeout_max;
@@ -116,8 +117,7 @@ pub(super) async fn watch(
     let limit = Duration::from_millis(2 * timeout + config.heartbeat_ms * 3 / 2);
     // Ticks of two elections.
     let election_ticks = 2 * timeout / config.heartbeat_ms.max(1);
-    let mut timer = interval(Duration::from_millis(config.heartbeat_ms));
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = ticks.every(Duration::from_millis(config.heartbeat_ms));
     let metrics = raft.metrics();
     let mut vote = None;
     // Ticks since there was a leader.
@@ -126,7 +126,7 @@ pub(super) async fn watch(
         tokio::select! {
             biased;
             () = cancel.cancelled() => return,
-            _ = timer.tick() => {}
+            () = timer.tick() => {}
         }
         let now = metrics.borrow().clone();
         if vote != Some(now.vote) {

@@ -43,7 +43,7 @@ pub(super) async fn watch(
 ) {
     let work = async {
         loop {
-            sleep(Duration::from_millis(control.config.heartbeat_ms)).await;
+            control.ticks.next(Duration::from_millis(control.config.heartbeat_ms)).await;
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
             if !stall.is_on()
                 && !stall.has_resigned()

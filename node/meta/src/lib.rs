@@ -83,7 +83,7 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{BasicNode, error::Fatal};
-use quorate_node_base::{disk_watch, lmdb};
+use quorate_node_base::{disk_watch, lmdb, ticks::Ticks};
 use quorate_protocol::{
     boxed,
     change::{Change, Outcome},
@@ -174,6 +174,7 @@ pub struct Meta {
     appended: authors::Appended,
     cancel: CancellationToken,
     tasks: TaskTracker,
+    ticks: Ticks,
 }
 
 impl Meta {
@@ -213,6 +214,7 @@ impl Meta {
             stall,
             forgotten,
             tasks: TaskTracker::new(),
+            ticks: Ticks::default(),
         })
     }
 

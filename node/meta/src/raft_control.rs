@@ -11,8 +11,8 @@ use quorate_protocol::{boxed, change::Change, id::NodeId};
 use tokio::{sync::RwLock, time::Instant};
 
 use super::{
-    Meta, MetaConfig, MetaError, RaftTransport, command::Raft, handover, network::Network, quorum,
-    removal_advice,
+    Meta, MetaConfig, MetaError, RaftTransport, Ticks, command::Raft, handover, network::Network,
+    quorum, removal_advice,
 };
 
 /// A node's handle for controlling its Raft instance.
@@ -22,6 +22,7 @@ pub(super) struct RaftControl {
     pub(super) network: Network,
     pub(super) transport: Arc<dyn RaftTransport>,
     pub(super) config: Arc<MetaConfig>,
+    pub(super) ticks: Ticks,
     /// Each proposal holds this lock for reading, and a handover holds it for writing.
     pub(super) proposals: Arc<RwLock<()>>,
 }
@@ -147,6 +148,7 @@ impl Meta {
 
     pub(super) fn control(&self, node: u64, raft: Raft) -> RaftControl {
         RaftControl {
+            ticks: self.ticks,
             node,
             raft,
             network: Network::new(

@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    Meta, MetaError, NewNode, StoreError, command::Raft, election, inspect, lease, log, machine,
-    membership, network, pre_vote, stall, stopped,
+    Meta, MetaError, NewNode, StoreError, Ticks, command::Raft, election, inspect, lease, log,
+    machine, membership, network, pre_vote, stall, stopped,
 };
 
 /// The id of the node that bootstraps a cluster.
@@ -63,6 +63,12 @@ impl Meta {
     /// vote or lead: the cluster may count on entries and promises that it no longer has.
     pub fn has_forgotten(&self) -> bool {
         self.forgotten.load(Ordering::Relaxed)
+    }
+
+    /// The ticks at which the tasks of the metadata poll. The node's other tasks share them.
+    #[doc(hidden)]
+    pub const fn ticks(&self) -> Ticks {
+        self.ticks
     }
 
     /// Changes [`Meta::has_forgotten`], durably.
@@ -227,6 +233,7 @@ impl Meta {
                 Arc::clone(&self.heard),
                 node.0,
                 Arc::clone(&self.config),
+                self.ticks,
                 self.cancel.clone(),
             )
             .boxed(),

@@ -21,4 +21,5 @@ mod ranges;
 mod refusals;
 mod replaced;
 pub(super) mod scheduler;
+mod trickle;
 mod watchdog;

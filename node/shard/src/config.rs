@@ -53,7 +53,7 @@ pub struct Config {
     /// processor cores, and at most 8. More lets one shard take more writes.
     pub fold_threads: usize,
     /// Age at which a part is due to be folded, in milliseconds; default 10,000. A shard that gets very little data
-    /// waits up to six times as long.
+    /// waits up to 60 times as long.
     pub fold_age_ms: u64,
     /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes whole columns of
     /// blocks.

@@ -20,10 +20,7 @@ use quorate_protocol::{
     message::{ArrivalList, Arrivals},
 };
 use quorate_transport::connection::{Connection, RequestError};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval},
-};
+use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -96,8 +93,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     if !is_on(&anti_entropy.cx) {
         return;
     }
-    let mut timer = interval(TICK);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = anti_entropy.cx.ticks().every(TICK);
     let mut changes = anti_entropy.cx.pool.changes();
     let mut rounds = Rounds {
         anti_entropy: Arc::clone(&anti_entropy),
@@ -118,7 +114,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
                 }
                 Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
             },
-            _ = timer.tick() => rounds.plan_whole_shards(),
+            () = timer.tick() => rounds.plan_whole_shards(),
             () = anti_entropy.wake.notified() => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
@@ -240,8 +236,8 @@ impl Rounds {
 
     /// Passes a cursor that has moved to the ledger.
     fn keep(&self, connection: &Connection, shard: ShardId, cursor: u64) {
-        let needs = self.anti_entropy.shards.progress(shard).last;
-        self.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
+        let own = self.anti_entropy.shards.progress(shard);
+        self.anti_entropy.ledger.advance(shard, connection.node(), cursor, own);
     }
 
     /// Begins the most urgent comparisons.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio_util::task::TaskTracker;
 
 use super::{DataDir, DataError};
-use crate::executor::Executor;
+use crate::executor::{Executor, Worker};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -50,6 +50,19 @@ impl DataDir {
     /// Asks the system how many bytes may still be written here.
     pub(crate) async fn measure_free_bytes(self: &Arc<Self>) -> Option<u64> {
         self.run(|data| Ok(data.note_free_bytes())).await.ok()?
+    }
+
+    /// A thread for regular measurements. The runtime would start a new one for each.
+    pub(crate) fn space_meter(&self) -> Worker {
+        self.background.executor.worker("space", 0)
+    }
+
+    /// Like [`Self::measure_free_bytes`], on the thread of [`Self::space_meter`].
+    pub(crate) async fn measure_free_bytes_on(&self, meter: &mut Worker) {
+        let (disk, path) = (self.disk(), self.path.clone());
+        if let Ok(free) = meter.run(move || disk.available(&path).ok()).await {
+            *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free;
+        }
     }
 
     /// The result of the last measurement.

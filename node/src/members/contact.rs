@@ -14,10 +14,7 @@ use quorate_protocol::{
     message::{Contact, Contacted, Extent, Place},
 };
 use quorate_transport::{connection::Connection, pool::PeerHandle};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval},
-};
+use tokio::{task::JoinSet, time::Instant};
 
 use super::Membership;
 use crate::{
@@ -44,8 +41,7 @@ struct LastReport {
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(membership: Arc<Membership>) {
-    let mut timer = interval(POLL_INTERVAL);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = membership.cx.ticks().every(POLL_INTERVAL);
     let mut changes = membership.cx.pool.changes();
     let mut told: BTreeMap<NodeId, LastReport> = BTreeMap::new();
     let mut asked = JoinSet::<(Option<Contacted>, Arc<Connection>)>::new();
@@ -58,7 +54,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
                 Ok((None, connection)) => drop(told.remove(&connection.node())),
                 Err(_) => {}
             },
-            _ = timer.tick() => {
+            () = timer.tick() => {
                 membership.judge_freshness();
                 directions::allow_relays(&membership.cx);
             }

@@ -20,7 +20,7 @@ use quorate_protocol::{
     succession::Kin,
 };
 use quorate_transport::connection::Dialer;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Membership;
 use crate::{context::Context, notice::notice};
@@ -70,7 +70,7 @@ impl Membership {
 /// Asks the predecessors that dial this node whether they refuse its cluster, and goes back to the first that does.
 pub(crate) async fn watch(membership: Arc<Membership>) {
     while !membership.is_outlived() {
-        sleep(ASK_INTERVAL).await;
+        membership.cx.ticks().next(ASK_INTERVAL).await;
         let Some(addr) = locked(&membership.relatives.predecessor).take() else { continue };
         let Some(map) = map_at(&membership.cx, addr).await else { continue };
         let is_known = map.node(membership.cx.node).is_some();

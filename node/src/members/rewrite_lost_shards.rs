@@ -25,7 +25,7 @@ use quorate_protocol::{
     },
 };
 use quorate_transport::env::{BoxFuture, Env};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 
 use super::Membership;
 use crate::{
@@ -80,8 +80,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
     if membership.writers.is_none() {
         return;
     }
-    let mut timer = interval(POLL_INTERVAL);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = membership.cx.ticks().every(POLL_INTERVAL);
     loop {
         timer.tick().await;
         let kept = membership.kept_shards();

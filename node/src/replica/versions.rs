@@ -15,11 +15,14 @@ use std::{
 
 use quorate_protocol::{code::Code, id::Version, message::Failure};
 
-use super::{Replicas, highest_version::VersionsAhead};
+use super::{Replicas, SAVE_INTERVAL, highest_version::VersionsAhead};
 use crate::{
     context::Context,
     data::{DataError, VersionRecord},
 };
+
+/// The most by which the floor rises before it is saved, in ns.
+const UNSAVED_NS: u64 = SAVE_INTERVAL.as_nanos() as u64;
 
 /// See the module.
 pub(crate) struct Versions {
@@ -46,7 +49,10 @@ impl Versions {
         // An earlier release has left such a version, or a crash has come before the floor was saved.
         let is_beyond = highest.0 > time.saturating_add(cx.config.max_clock_skew_ns());
         let reached = if is_beyond { saved.reached.max(highest) } else { saved.reached };
-        cx.clocks.floor.resume(saved.floor_ns, reached);
+        // A version of the last minutes shows how far the floor had come since it was saved.
+        let shown_ns = highest.0.saturating_sub(cx.config.max_clock_skew_ns());
+        let is_recent = is_beyond && shown_ns <= saved.floor_ns.saturating_add(UNSAVED_NS);
+        cx.clocks.floor.resume(if is_recent { shown_ns } else { saved.floor_ns }, reached);
         cx.judge_floor();
         Self {
             highest: AtomicU64::new(highest.0),
@@ -162,9 +168,8 @@ impl Replicas {
         if version > limit { self.raise_floor(version).await } else { Ok(()) }
     }
 
-    /// Saves the versions if they have changed. The floor only has to keep them credible, so an idle node writes nothing.
-    pub(crate) async fn save_versions(&self) -> Result<(), DataError> {
-        let mut saved = self.versions.saved.lock().await;
+    /// The present versions, unless `saved` will do. The floor only has to keep them credible, so an idle node writes nothing.
+    fn unsaved_versions(&self, saved: VersionRecord) -> Option<VersionRecord> {
         let record = VersionRecord {
             version: self.highest_version(),
             disputed: self.disputed_version().unwrap_or_default(),
@@ -175,7 +180,22 @@ impl Replicas {
         let gist = |it: VersionRecord| {
             (it.version, it.disputed, it.version.0 <= it.floor_ns.saturating_add(skew_ns))
         };
-        if gist(record) != gist(*saved) {
+        (gist(record) != gist(saved)).then_some(record)
+    }
+
+    /// Whether the versions have changed in a way that a start could not recover from the journal.
+    pub(crate) async fn has_urgent_versions(&self) -> bool {
+        let saved = *self.versions.saved.lock().await;
+        self.unsaved_versions(saved).is_some_and(|record| {
+            record.disputed.max(saved.disputed) > Version(0)
+                || record.floor_ns >= saved.floor_ns.saturating_add(UNSAVED_NS)
+        })
+    }
+
+    /// Saves the versions if they have changed.
+    pub(crate) async fn save_versions(&self) -> Result<(), DataError> {
+        let mut saved = self.versions.saved.lock().await;
+        if let Some(record) = self.unsaved_versions(*saved) {
             self.data.run(move |data| data.save_versions(&record)).await?;
             *saved = record;
         }

@@ -213,7 +213,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         if is_well && !is_calming && times.small.max(times.read) < SUSPECT {
             proved.clear();
             core.update_verdict(symptoms, false, BTreeSet::new());
-            sleep(HEALTHY_INTERVAL).await;
+            core.cx.ticks().next(HEALTHY_INTERVAL).await;
             continue;
         }
         let (answers, mut well) =

@@ -20,7 +20,7 @@ use quorate_protocol::{
     placement::group_bounds,
     restore::Unfinished,
 };
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::{held_groups::Watch, large_groups};
 use crate::{
@@ -40,13 +40,12 @@ const ANSWER: Duration = Duration::from_secs(2);
 
 /// Keeps the sizes current by which the leader lets groups grow.
 pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
-    let mut timer = interval(cx.config.housekeeping());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.housekeeping());
     let (mut remote, mut round) = (Weights::new(), 0_u64);
     loop {
         tokio::select! {
             biased;
-            _ = timer.tick() => {}
+            () = timer.tick() => {}
             () = cx.reported.wanted.notified() => {}
         }
         let (lead, mut wanted) = (cx.lead(), reporters(&cx));
@@ -114,8 +113,7 @@ fn weights(
 
 /// Ends the grown groups that are too long for their policy by now, or that keep writes from the owners who should get them.
 pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
-    let mut timer = interval(cx.config.housekeeping());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.housekeeping());
     let (mut logged, mut held, mut wanted) = (None, Watch::new(Cause::Outdated), Vec::new());
     loop {
         timer.tick().await;

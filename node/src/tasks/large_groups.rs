@@ -17,7 +17,7 @@ use quorate_protocol::{
     map::{ClusterMap, Group, TruncationState},
     message::Failure,
 };
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::{
     grown_groups::first_ends,
@@ -57,8 +57,7 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
     if limit == 0 {
         return;
     }
-    let mut timer = interval(cx.config.housekeeping());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.housekeeping());
     let mut known: BTreeMap<ShardId, Large> = BTreeMap::new();
     let mut held = Watch::new(Cause::Large);
     loop {

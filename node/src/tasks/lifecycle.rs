@@ -12,7 +12,6 @@ use quorate_protocol::{
     map::{ClusterMap, Policy},
     message::RaftRole,
 };
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{context::Context, shard::ShardStore};
 
@@ -23,8 +22,7 @@ const KEPT_FOR_QUERIES_NS: u64 = 86_400_000_000_000;
 
 /// Proposes the deletion of expired groups and old tombstones.
 pub(crate) async fn expire(cx: Arc<Context>) {
-    let mut timer = interval(cx.config.retention_check());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.retention_check());
     let grace_ns = cx.config.retention_grace_ns();
     loop {
         timer.tick().await;
@@ -48,8 +46,7 @@ pub(crate) async fn expire(cx: Arc<Context>) {
 
 /// Proposes the groups that will be needed soon.
 pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
-    let mut timer = interval(cx.config.precreate_check());
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(cx.config.precreate_check());
     loop {
         timer.tick().await;
         let now = i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX);

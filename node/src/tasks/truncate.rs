@@ -20,7 +20,7 @@ use quorate_protocol::{
     map::{ClusterMap, Group},
     message::RaftRole,
 };
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 
 use super::held_groups::fold_deleted;
 use crate::{
@@ -66,8 +66,7 @@ pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: A
 
 /// Finishes or cancels the truncations that some member does not answer.
 pub(crate) async fn reopen(cx: Arc<Context>) {
-    let mut timer = interval(POLL_INTERVAL);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = cx.ticks().every(POLL_INTERVAL);
     let older_ns = cx.config.truncate_patience_ns();
     loop {
         timer.tick().await;

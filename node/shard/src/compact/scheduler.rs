@@ -16,7 +16,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
@@ -28,6 +27,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use super::{
     prune, purge,
     refusals::Kind,
+    trickle::Trickles,
     watchdog::{self, Watchdog},
 };
 use crate::{
@@ -39,11 +39,6 @@ use crate::{
     store::slot::Slot,
 };
 
-/// A shard that is still being written, but has fewer fresh bytes than this, gets a trickle. Each fold writes about that
-/// much in pages of the file, however little it stores.
-const TRICKLE_BYTES: u64 = 256 << 10;
-/// The number of ticks after which a trickle is folded too.
-const TRICKLE_TICKS: usize = 6;
 /// A shard that holds much is folded once its writes have paused for this part of a tick. The node has time then, and the
 /// first read after a load would otherwise pay for the fold.
 const PAUSES_IN_A_TICK: u32 = 20;
@@ -82,8 +77,9 @@ struct Plan {
     failed: BTreeSet<ShardId>,
     /// The shards whose last merge failed. Their folds do not wait for the next merge.
     unmergeable: BTreeSet<ShardId>,
-    /// The last accepted record at each of the latest ticks, the newest first.
-    seen: [Sequence; TRICKLE_TICKS],
+    /// The last accepted record at each of the last two ticks, the newer first.
+    seen: [Sequence; 2],
+    trickles: Trickles,
     /// The shard that was merged last.
     turn: ShardId,
     /// The idle shards that wait for a dense pass.
@@ -108,13 +104,6 @@ impl Plan {
     /// When a job may become due that nothing else announces.
     fn next_look(&self) -> Option<Instant> {
         self.resting_folds.values().map(|rest| rest.until).chain(self.next_pause).min()
-    }
-
-    /// Whether fresh batches are old enough to be folded: a whole tick old, or more for a trickle.
-    fn is_due(&self, records: RangeInclusive<Sequence>, bytes: u64) -> bool {
-        let [_, old, .., oldest] = self.seen;
-        let is_trickle = bytes < TRICKLE_BYTES && *records.end() > old;
-        *records.start() <= if is_trickle { oldest } else { old }
     }
 }
 
@@ -244,8 +233,8 @@ impl Pool {
         plan.refused.retain(|_, until| *until > now);
         unpurged.retain(|id, _| !plan.resting.contains_key(id));
         plan.unpurged = unpurged;
-        plan.seen.rotate_right(1);
-        plan.seen[0] = self.store.accepted();
+        plan.seen = [self.store.accepted(), plan.seen[0]];
+        plan.trickles.tick(&slots, self.store.budget.folded());
         plan.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass runs.
         plan.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
@@ -331,16 +320,17 @@ impl Pool {
             if waits && slot.mergeable() >= store.config.max_runs {
                 continue;
             }
-            let (first, last, bytes, paused_since) = {
+            let (first, bytes, paused_since) = {
                 let fresh = slot.fresh();
-                (fresh.first(), fresh.last(), fresh.bytes(), fresh.paused_since(&store.config))
+                (fresh.first(), fresh.bytes(), fresh.paused_since(&store.config))
             };
             let Some(first) = first else { continue };
             let pause_ends = paused_since.and_then(|since| since.checked_add(pause));
             let has_paused = pause_ends.is_some_and(|end| end <= now);
             plan.next_pause =
                 pause_ends.filter(|_| !has_paused).into_iter().chain(plan.next_pause).min();
-            let worth = bytes >= enough || plan.is_due(first..=last, bytes) || has_paused;
+            let is_due = first <= plan.seen[1] && !plan.trickles.holds(slot.id, bytes);
+            let worth = bytes >= enough || is_due || has_paused;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));
             }
@@ -364,6 +354,7 @@ impl Pool {
     /// Runs a job and records its outcome in the plan.
     fn run(&self, store: &Inner, job: Job) {
         let began = Instant::now();
+        let fresh_bytes = if let Job::Fold(slot) = &job { slot.fresh().bytes() } else { 0 };
         let (slot, done) = match &job {
             Job::Fold(slot) => (slot, store.fold(slot)),
             Job::Merge(slot) => (slot, store.merge(slot)),
@@ -386,6 +377,9 @@ impl Pool {
         }
         let mut plan = self.plan();
         plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
+        if more && fresh_bytes > 0 {
+            plan.trickles.folded(slot.id, fresh_bytes);
+        }
         if let Some(kind) = refused {
             // The same rows would fail again, perhaps only after minutes of work.
             plan.refused

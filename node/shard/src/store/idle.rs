@@ -1,6 +1,6 @@
 //! Closes the unused shards that take much memory, so that an idle node gives it back.
 //!
-//! Invariant: a shard that is used at least once a minute stays open, unless it is open for writing although its time
+//! Invariant: a shard that is read or written at least once a minute stays open, unless it is open for writing although its time
 //! range is over. Its next read then opens it for reading only. Small read-only shards stay open however long nobody uses them.
 
 use std::{sync::Arc, time::Duration};
@@ -14,7 +14,7 @@ use crate::{Inner, ShardStore, executor::Stopped, lmdb};
 /// The time between two sweeps.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The number of intervals without use after which a writable or large shard is closed. They are longer than the time between the
-/// folds of a shard that is scraped once a minute, so that such a shard keeps its series cache.
+/// writes to a shard that is scraped once a minute, so that such a shard keeps its series cache.
 const UNUSED_SWEEPS: u32 = 9;
 /// One in so many sweeps also looks for shards whose file was removed.
 const PRESENCE_SWEEPS: u64 = 6;
@@ -73,6 +73,9 @@ impl Inner {
     fn is_due(&self, unused: &Unused) -> bool {
         let is_over = || self.slot(unused.id).is_some_and(|slot| slot.is_over());
         let is_costly = unused.is_writable || unused.is_large;
-        is_costly && unused.sweeps >= UNUSED_SWEEPS || unused.is_writable && is_over()
+        // Closing a shard between the folds of a trickle would write as much as they do.
+        let awaits_fold = || self.slot(unused.id).is_some_and(|it| it.fresh().first().is_some());
+        is_costly && unused.sweeps >= UNUSED_SWEEPS && !awaits_fold()
+            || unused.is_writable && is_over()
     }
 }

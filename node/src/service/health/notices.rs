@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use quorate_protocol::message::Notice;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::memory::memory_notice;
 use crate::{notice::notice, service::Core};
@@ -102,8 +101,7 @@ impl Core {
 
 /// Logs the beginning and the end of each notice, and sets its gauge.
 pub(crate) async fn watch(core: Arc<Core>) {
-    let mut timer = interval(POLL_INTERVAL);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = core.cx.ticks().every(POLL_INTERVAL);
     let mut known: BTreeMap<String, Notice> = BTreeMap::new();
     loop {
         timer.tick().await;

@@ -15,18 +15,18 @@ use quorate_protocol::{
     message::{Failure, Load, MakeWish},
     restore::Unfinished,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::ANSWER;
 use crate::{repair::rebuild::propose, service::Core, tasks::large_groups};
 
-const PAUSE: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(core: Arc<Core>) {
     loop {
-        sleep(PAUSE).await;
-        let Some(free) = core.data.measure_free_bytes().await else { continue };
+        core.cx.ticks().next(PAUSE).await;
+        let Some(free) = core.data.free_bytes() else { continue };
         core.growth.note(Instant::now(), free);
         if let Err(failure) = attend(&core, free).await {
             tracing::debug!(why = failure.detail, "new data could not be kept off this node yet");

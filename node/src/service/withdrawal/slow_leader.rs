@@ -50,7 +50,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     loop {
         let began = Instant::now();
         while !lead(&cx).await {
-            sleep(REST).await;
+            cx.ticks().next(REST).await;
         }
         if began.elapsed() >= LONGEST_PAUSE {
             tenure.reset();

@@ -163,23 +163,44 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     assert_eq!(folded(), [true, true]);
 }
 
-#[test]
-fn a_trickle_is_folded_seldom_and_its_end_soon() {
+/// The ticks at which a shard is folded that gets a row in `every` so many of its first 130 ticks. `each_tick` is the rest of the node.
+fn folds_of_a_trickle(every: i64, each_tick: impl Fn(&ShardStore)) -> Vec<i64> {
     let dir = scratch();
     let store = open(Config::default(), dir.path());
-    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let (mut journal, pool) = (Journal::default(), pool(&store, u32::MAX));
     let mut folded_at = Vec::new();
-    for tick in 1..=20 {
-        if tick <= 14 {
+    for tick in 0..200 {
+        if tick < 130 && tick % every == 0 {
             journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, tick, 0, 1)]));
         }
+        each_tick(&store);
         pool.tick();
         while let Some(job) = pool.next() {
             folded_at.extend(matches!(job, Job::Fold(_)).then_some(tick));
             pool.run(&store.inner, job);
         }
     }
-    assert_eq!(folded_at, [6, 12, 15]);
+    folded_at
+}
+
+#[test]
+fn a_trickle_is_folded_seldom_however_seldom_it_is_written() {
+    assert_eq!(folds_of_a_trickle(1, |_| {}), [1, 61, 121, 181]);
+    assert_eq!(folds_of_a_trickle(6, |_| {}), [1, 65, 125, 185]);
+}
+
+#[test]
+fn a_trickle_holds_up_neither_the_journal_of_a_busy_node_nor_a_dense_pass() {
+    let busy = |store: &ShardStore| {
+        let budget = &store.inner.budget;
+        std::mem::forget(budget.admit(8 << 20, 100).unwrap());
+        budget.fold(8 << 20);
+    };
+    for each_tick in [busy, |store: &ShardStore| store.set_over(SHARD)] {
+        let steady = Vec::from_iter((1..130).step_by(6).chain([130]));
+        assert_eq!(folds_of_a_trickle(1, each_tick), steady);
+        assert_eq!(folds_of_a_trickle(50, each_tick), [1, 51, 101]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,64 @@
+//! Saves what the node knows from its journal, and then lets the journal free those records.
+//!
+//! Invariant: the ledger and the highest version are saved before any record goes that they cover. Until then a start recovers both
+//! from the journal, so they are saved seldom, which spares the disk.
+
+use std::sync::Arc;
+
+use quorate_protocol::id::Sequence;
+use tokio::time::Instant;
+
+use crate::replica::{Replicas, SAVE_INTERVAL};
+
+/// The state of that work.
+pub(super) struct Checkpoints {
+    /// The record up to which everything was folded at the last save, and the time of that save.
+    saved: (Sequence, Instant),
+    /// The journal's last record, and since when it has been folded.
+    idle: (Sequence, Instant),
+    /// The last record at the last trim.
+    trimmed: Option<Sequence>,
+}
+
+impl Checkpoints {
+    pub(super) fn new() -> Self {
+        let start = (Sequence(0), Instant::now());
+        Self { saved: start, idle: start, trimmed: None }
+    }
+
+    /// Releases folded segments, and trims the journal and the cache of checked series when they are idle.
+    pub(super) async fn advance(&mut self, replicas: &Arc<Replicas>) {
+        let (folded, journal) = (replicas.shards.applied_through(), replicas.journal.stats());
+        let last = journal.last_sequence;
+        let is_idle = last == self.idle.0 && last <= folded;
+        if !is_idle {
+            self.idle = (last, Instant::now());
+        }
+        let is_due = self.saved.1.elapsed() >= SAVE_INTERVAL;
+        // A trim that has failed is repeated with each regular save.
+        let trims = is_idle
+            && self.idle.1.elapsed() >= replicas.cx.config.idle_trim()
+            && (is_due || self.trimmed != Some(last));
+        let frees = trims || journal.oldest_end.is_some_and(|end| end <= folded);
+        if frees || is_due || replicas.ledger.is_urgent() || replicas.has_urgent_versions().await {
+            // If this fails, a start that finds a record neither in the journal nor in the ledger compares whole shards.
+            replicas.save_ledger().await;
+            match replicas.save_versions().await {
+                Ok(()) => self.saved = (folded, Instant::now()),
+                Err(error) => tracing::warn!(%error, "the highest version could not be saved"),
+            }
+        }
+        // The journal writes its bounds when it is called, and no further write may come.
+        if (frees || journal.bound < last)
+            && let Err(error) = replicas.journal.release(self.saved.0).await
+        {
+            tracing::warn!(%error, "journal segments could not be released");
+        }
+        if trims && self.saved.0 == folded {
+            // The journal logs an error of the disk.
+            let _ = replicas.journal.trim(folded).await;
+            replicas.checks.forget();
+            self.trimmed = Some(last);
+        }
+    }
+}
