@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from .benchmarks import (
+    always_on,
     backups,
     influx_import,
     long_links,
@@ -58,6 +59,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "sick-node": sick_node,
     "import": influx_import,
     "small-machine": small_machine,
+    "always-on": always_on,
     "many-series": many_series,
     "overwrites": overwrites,
     "long-links": long_links,
