@@ -135,6 +135,8 @@ impl RaftTransport for Lanes {
                     std::future::pending().await
                 }
             }
+            // A new connection wakes several tasks in a random order. Raft goes last, so that a simulation is repeatable.
+            tokio::time::sleep(Duration::from_millis(1)).await;
         })
     }
 
