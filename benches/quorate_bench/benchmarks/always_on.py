@@ -78,7 +78,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(setup: Setup, arguments: argparse.Namespace) -> None:
-    titles = tables.columns({"http": "Quorate", "three": "one of three nodes"}, tables.TITLES, ["http", *setup.pick(["three"], []), *setup.peers])
+    titles = tables.columns(
+        {"http": "Quorate", "three": "one of three nodes"}, tables.TITLES, ["http", *setup.pick(["three"], []), *setup.peers]
+    )
     warm, counted, pause = setup.pick((12, 6 * arguments.minutes, 10.0), (1, 6, 0.1))
     with ExitStack() as stack:
         servers = {(load, name): stack.enter_context(on_card(setup, name)) for load in LOADS for name in titles}
@@ -98,4 +100,6 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
             if isinstance(system, Cluster):
                 system.restart({}, kills=True)
                 found = sum(count for _, count in retry(partial(system.gateway.query, "bench", "SELECT count(value) FROM /.*/")))
-                check(found == SENSORS * len(range(0, warm + counted, LOADS[load])), f"with {load}, only {found} points are left after a kill")
+                check(
+                    found == SENSORS * len(range(0, warm + counted, LOADS[load])), f"with {load}, only {found} points are left after a kill"
+                )
