@@ -33,7 +33,7 @@ impl Scene {
     async fn start(seed: u64) -> Self {
         let plan = Plan::of(3).configured(|_: NodeId, config: &mut NodeConfig| {
             (config.large_shard_bytes, config.housekeeping_s) = (4_000, 1);
-            config.shard.fold_age_ms = 1_000;
+            config.shard.fold_age_ms = 100;
             (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 3_000);
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
