@@ -120,7 +120,7 @@ impl Repairs {
                 "no other node has them: load them from an export with 'quorate write DB FILE'; reads of the shard fail, and \
                  backups are incomplete, until 'quorate repair {shard} --accept-loss'"
             )
-        } else if alone && !is_stopped {
+        } else if alone && !is_stopped && !self.shards.with_damaged_blocks().contains(&shard) {
             "no other node has them: load them from an export with 'quorate write DB FILE'; backups are incomplete until \
              'quorate repair --accept-loss'"
                 .to_owned()
