@@ -4,6 +4,8 @@
 //! memory in proportion to the count that the caller asks for, plus a little for at most 2^15 bins. A chunk needs no
 //! length, because the decoder finds its end.
 
+use std::sync::LazyLock;
+
 use pco::{
     ChunkConfig, DeltaSpec, ModeSpec,
     data_types::Number,
@@ -27,6 +29,13 @@ const MODES: [u8; 3] = [0, 2, 3];
 pub(super) type Orders = [bool; MAX_ORDER + 1];
 /// The orders are judged by about this many numbers.
 const SAMPLE: usize = 512;
+
+/// The chunk of the 16-bit numbers 0, 1, 2 and so on. It is the same however many they are, because their differences take no bits.
+pub(super) fn counting() -> Option<&'static [u8]> {
+    static CHUNK: LazyLock<Option<Vec<u8>>> =
+        LazyLock::new(|| chunk(&Vec::from_iter(0..1_024_u16), ModeSpec::Classic, 1).ok());
+    CHUNK.as_deref()
+}
 
 /// Estimates which orders of delta encoding are worth trying, which is many times faster than compressing with each.
 /// An order qualifies if its deltas are on average at most a quarter of a bit wider than those of the best order.

@@ -75,6 +75,47 @@ fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usi
     }
 }
 
+/// Integers that ascend by equal steps. They are stored in an ordinary dense encoding, which needs no decompression once it is recognised.
+#[derive(Clone, Copy)]
+pub(super) struct Steady {
+    first: i64,
+    step: i64,
+    count: usize,
+}
+
+impl Steady {
+    /// Returns `None` unless the integers ascend without overflow, and 16 bits can count them.
+    fn new(first: i64, step: i64, count: usize) -> Option<Self> {
+        let steps = u16::try_from(count.checked_sub(1)?).ok()?;
+        first.checked_add(step.checked_mul(steps.into())?)?;
+        (step > 0 && count >= FEW).then_some(Self { first, step, count })
+    }
+
+    /// Appends the integers if they are steady, and returns whether they are.
+    pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64]) -> bool {
+        let [first, second, ..] = *numbers else { return false };
+        let steady = Self::new(first, second.wrapping_sub(first), numbers.len());
+        let steady = steady.filter(|it| it.numbers().eq(numbers.iter().copied()));
+        let Some((steady, chunk)) = steady.zip(dense::counting()) else { return false };
+        out.push(DENSE_16);
+        put_varint(out, zigzag(first));
+        put_varint(out, steady.step.cast_unsigned());
+        out.extend_from_slice(chunk);
+        true
+    }
+
+    /// Recognises what [`Self::encode`] has written for `count` integers.
+    pub(super) fn parse(bytes: &[u8], count: usize) -> Option<Self> {
+        let mut reader = Reader::new(bytes.strip_prefix(&[DENSE_16])?);
+        let (first, step) = (reader.zigzag().ok()?, reader.varint().ok()?.cast_signed());
+        Self::new(first, step, count).filter(|_| Some(reader.rest()) == dense::counting())
+    }
+
+    pub(super) fn numbers(self) -> impl Iterator<Item = i64> {
+        (0..self.count).map(move |at| self.first + at as i64 * self.step)
+    }
+}
+
 /// Keeps the shorter of the two encodings that begin at `first` and `second`. An empty one does not count.
 pub(super) fn keep_shorter(out: &mut Vec<u8>, first: usize, second: usize) {
     if first == second || (1..second - first).contains(&(out.len() - second)) {

@@ -13,10 +13,12 @@ use std::{
 use quorate_protocol::batch::codec::{Reader, put_varint};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{BlockError, VersionTable, seal, unseal};
+use super::{BlockError, TIMES_IN_LIST, VersionTable, seal, unseal};
 
 /// A section of up to this many bytes is not worth a lookup.
 const SHORT: usize = 32;
+/// The same for times. It is less than steady times take, because those count beside values that hardly change.
+const SHORT_TIMES: usize = 20;
 /// The most sections that a writer remembers. They take 3 MiB.
 const REMEMBERED: usize = 56_000;
 
@@ -118,7 +120,8 @@ impl Lists {
             Some(listed) => listed,
             None => {
                 let flags = encode(out);
-                let is_long = out.len() - start > SHORT;
+                let short = if in_list == TIMES_IN_LIST { SHORT_TIMES } else { SHORT };
+                let is_long = out.len() - start > short;
                 match is_long.then(|| self.known().note(hash, &out[start..], flags)).flatten() {
                     Some(listed) => listed,
                     None => return flags,

@@ -2,10 +2,15 @@
 //!
 //! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. A block
 //! that is not cheap stores the plain times instead if that is smaller, which happens when the interval has much jitter.
+//! Evenly spaced times of one series are always stored plain, because a reader can then compute them.
 
 use quorate_protocol::batch::codec::{Reader, times};
 
-use super::{BlockError, Density, Span, excerpt::Excerpt, integers};
+use super::{
+    BlockError, Density, Span,
+    excerpt::Excerpt,
+    integers::{self, Steady},
+};
 
 /// Deviations from a regular interval.
 const DISTANCES: u8 = 0;
@@ -20,9 +25,14 @@ pub(super) fn encode(
     (density, width): (Density, usize),
     scratch: &mut Vec<i64>,
 ) {
+    let start = out.len();
+    out.push(PLAIN);
+    if Steady::encode(out, times) {
+        return;
+    }
+    out.truncate(start);
     scratch.clear();
     times::distances(times, spans.iter().map(|span| span.rows.len()), scratch);
-    let start = out.len();
     out.push(DISTANCES);
     integers::encode_for_all_columns(out, scratch, (density, width));
     // Times that take less than a bit each are regular, and those that take two bytes have hardly any interval.
@@ -79,7 +89,13 @@ pub(super) fn decode(
 ) -> Result<(Vec<i64>, bool), BlockError> {
     let mut reader = Reader::new(section);
     let form = reader.u8()?;
-    let excerpt = Excerpt::before(spans.last().map_or(0, |last| last.range().end), rows);
+    let end = spans.last().map_or(0, |last| last.range().end);
+    if form == PLAIN
+        && let Some(steady) = Steady::parse(reader.rest(), rows)
+    {
+        return Ok((steady.numbers().take(end).collect(), false));
+    }
+    let excerpt = Excerpt::before(end, rows);
     let mut times = integers::decode_excerpt(&mut reader, &excerpt)?;
     if excerpt.needed() == rows {
         reader.finish()?;
@@ -101,7 +117,33 @@ pub(super) fn decode(
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn steady_times_are_computed_and_equal_what_a_released_reader_decodes(
+            first in -(1_i64 << 62)..1 << 62,
+            step in prop_oneof![1_i64..3, 1_i64..1 << 45],
+            rows in prop_oneof![10 => 60_u32..70, 10 => 2_u32..1_100, 1 => 65_535_u32..65_538],
+            gap in any::<Option<prop::sample::Index>>(),
+        ) {
+            let gap = gap.map_or(i64::MAX, |it| 1 + it.index(rows as usize - 1) as i64);
+            let time = |row: i64| first + (row + i64::from(row >= gap)) * step;
+            let times = Vec::from_iter((0..rows.into()).map(time));
+            let (mut out, spans) = (Vec::new(), [Span { series: 1, rows: 0..rows }]);
+            encode(&mut out, &times, &spans, (Density::Cheap, 1), &mut Vec::new());
+            prop_assert_eq!(&decode(&out, &spans, times.len()).unwrap().0, &times);
+            let is_steady = gap == i64::MAX && (64..=65_536).contains(&rows);
+            prop_assert_eq!(Steady::parse(&out[1..], times.len()).is_some(), is_steady);
+            if is_steady {
+                let mut reader = Reader::new(&out[1..]);
+                prop_assert_eq!(&integers::decode(&mut reader, times.len()).unwrap(), &times);
+                prop_assert!(out[0] == PLAIN && reader.finish().is_ok());
+            }
+        }
+    }
 
     #[test]
     fn regular_times_of_an_open_shard_are_compressed_only_beside_few_values() {
