@@ -31,8 +31,8 @@ const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
 
 /// The error header has at most this many bytes: some proxies refuse longer heads.
 const MAX_ERROR_HEADER: usize = 1_024;
-/// Shorter bodies hardly get shorter.
-const WORTH_PACKING: usize = 300;
+/// A shorter body fits into the ten packets that TCP sends at once, so packing it would save no round trip.
+const WORTH_PACKING: usize = 12 << 10;
 
 pub(crate) type Answer = Response<Content>;
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn any_long_answer_is_packed_for_those_who_ask_for_it() {
-        let long = "unable to parse 'm': missing fields\n".repeat(20);
+        let long = "unable to parse 'm': missing fields\n".repeat(200);
         let answered = |text: &str, accepted: &'static str| {
             let asked =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accepted))]);
@@ -226,7 +226,8 @@ mod tests {
         let mut text = String::new();
         GzDecoder::new(&body[..]).read_to_string(&mut text).unwrap();
         assert!(is_packed && text.contains("missing fields"), "{text}");
-        for (text, accepted) in [("short", "gzip"), (&long, "identity"), (&long, "gzip;q=0")] {
+        for (text, accepted) in [(&long[..4_000], "gzip"), (&long, "identity"), (&long, "gzip;q=0")]
+        {
             assert!(!answered(text, accepted).0, "{accepted}");
         }
     }

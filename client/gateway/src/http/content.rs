@@ -8,12 +8,13 @@ use std::{
     io::Write,
     mem::take,
     pin::Pin,
+    sync::Mutex,
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
-use flate2::{Compression, write::GzEncoder};
+use flate2::{Compress, Compression, FlushCompress, Status, write::GzEncoder};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream, stream::BoxStream};
 use hyper::body::{Body, Frame, SizeHint};
 use quorate_influxql::{Governor, Held};
@@ -28,7 +29,9 @@ const PIECE_BYTES: usize = 64 << 10;
 /// The memory of a body up to this size is counted with its connection.
 const SMALL_BYTES: usize = 8 << 10;
 /// The state of a gzip encoder.
-const GZIP_BYTES: usize = 320 << 10;
+const GZIP_BYTES: usize = 384 << 10;
+/// The encoders that are kept for whole bodies, because making one takes as long as packing a small panel.
+static ENCODERS: [Mutex<Option<Compress>>; 4] = [const { Mutex::new(None) }; 4];
 /// How often, and how many times, a failed stream checks whether its last piece has left.
 const LINGER: (Duration, usize) = (Duration::from_millis(10), 500);
 
@@ -99,15 +102,12 @@ impl Content {
 
     /// Compresses the body with gzip. Each piece is flushed, so the client can read everything before a failure.
     pub(crate) fn packed(self) -> Self {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        // Writing into a `Vec` cannot fail.
         let pieces = match self {
-            Self::Whole(plain) => {
-                let _ = encoder.write_all(&plain);
-                return Self::Whole(encoder.finish().unwrap_or_default().into());
-            }
+            Self::Whole(plain) => return Self::Whole(gzip(&plain).into()),
             Self::Stream(pieces) => pieces,
         };
+        // Writing into a `Vec` cannot fail.
+        let encoder = GzEncoder::new(Vec::new(), Compression::fast());
         let packed = stream::unfold(Some((pieces, encoder)), |state| async {
             let (mut pieces, mut encoder) = state?;
             Some(match pieces.next().await {
@@ -178,6 +178,23 @@ impl Content {
         match self {
             Self::Whole(bytes) => Some(bytes),
             Self::Stream(_) => None,
+        }
+    }
+}
+
+/// Compresses a whole body.
+fn gzip(plain: &[u8]) -> Vec<u8> {
+    let (mut kept, mut own) = (ENCODERS.iter().find_map(|it| it.try_lock().ok()), None);
+    let place = kept.as_deref_mut().unwrap_or(&mut own);
+    let encoder = place.get_or_insert_with(|| Compress::new_gzip(Compression::fast(), 15));
+    encoder.reset();
+    let mut packed = Vec::new();
+    loop {
+        packed.reserve_exact(plain.len() / 8 + SMALL_BYTES);
+        let rest = &plain[encoder.total_in() as usize..];
+        if !matches!(encoder.compress_vec(rest, &mut packed, FlushCompress::Finish), Ok(Status::Ok))
+        {
+            return packed;
         }
     }
 }
@@ -307,6 +324,16 @@ mod tests {
             bytes.extend_from_slice(frame.data_ref().unwrap());
         }
         (bytes, true)
+    }
+
+    #[test]
+    fn a_kept_encoder_packs_each_body_alone_even_if_it_grows() {
+        let noise = |at: u64| (at.wrapping_mul(at).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
+        for plain in [Vec::from_iter((0..200_000).map(noise)), Vec::new(), vec![7; 50_000]] {
+            let mut unpacked = Vec::new();
+            GzDecoder::new(&gzip(&plain)[..]).read_to_end(&mut unpacked).unwrap();
+            assert!(unpacked == plain, "{} bytes", plain.len());
+        }
     }
 
     #[tokio::test(start_paused = true)]
