@@ -9,6 +9,7 @@ pub(crate) mod backlog;
 mod clock_check;
 pub(crate) mod cluster;
 mod connection_check;
+mod digest_seed;
 pub(crate) mod field_claims;
 mod health;
 mod hedge;
@@ -45,6 +46,7 @@ use self::{
     clock_check::ClockCheck,
     cluster::{confirmations::Confirmations, lineage::Lineage, topology::Topology},
     connection_check::ClientGreeter,
+    digest_seed::DigestSeed,
     field_claims::FieldClaims,
     lockout::Lockout,
     metadata_requests::MetadataRequests,
@@ -78,6 +80,7 @@ pub(crate) struct Core {
     /// The types that writes have for new fields, so that the earliest write registers its own.
     pub(crate) field_claims: FieldClaims,
     pub(crate) versions: Arc<Versions>,
+    pub(crate) digest_seed: DigestSeed,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
     /// The write budget: bytes of encoded parts that may still be sent.
@@ -143,6 +146,7 @@ impl Core {
             probes: Probes::default(),
             subscribers: Subscribers::default(),
             versions,
+            digest_seed: DigestSeed::default(),
             clock_check: ClockCheck::default(),
             trusted_time: TrustedTime::default(),
             gave_up: AtomicBool::new(false),

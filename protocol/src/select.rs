@@ -29,6 +29,8 @@ mod table;
 mod totals;
 mod wire;
 
+#[doc(hidden)]
+pub use self::reducer::recording::{Recording, Reduction};
 pub use self::{
     answer::{Content, EncodedAnswer, SeriesAnswer},
     condition::{Comparison, Condition, MAX_DEPTH},
@@ -184,7 +186,7 @@ pub struct Pick {
 }
 
 /// Chooses one value of a window. Among equal values the earliest wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Selector {
     /// The smallest value.
     Min,

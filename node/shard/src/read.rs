@@ -11,6 +11,7 @@
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
 //! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`] in their place.
+//!   [`window_cache`] keeps what selections have computed from blocks.
 //! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record.
 //!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
@@ -48,3 +49,4 @@ pub(super) mod time_range;
 pub(super) mod time_slice;
 mod usage;
 pub(super) mod walk;
+pub(super) mod window_cache;

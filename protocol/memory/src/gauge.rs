@@ -59,6 +59,16 @@ impl Gauge {
         }
         fits(last.used)
     }
+
+    pub(crate) fn is_tight(&self, measure: impl Fn() -> Option<u64>) -> bool {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        // Whatever takes much memory measures by itself, so an older measurement will do.
+        if last.measured.is_none_or(|then| then.elapsed() >= 100 * PERIOD) {
+            (last.used, last.asked, last.measured) =
+                (measure().unwrap_or(0), 0, Some(Instant::now()));
+        }
+        last.used + self.limit.bytes / 16 > Purpose::Query.threshold(self.limit.bytes)
+    }
 }
 
 #[cfg(test)]
@@ -70,6 +80,15 @@ mod tests {
     thread_local! {
         /// The MiB that are in use, and those that the allocator keeps although they are free.
         static MEMORY: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    }
+
+    #[test]
+    fn memory_is_tight_before_queries_are_refused() {
+        let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release: || () });
+        for (used, is_tight) in [(54, false), (56, true), (54, false)] {
+            assert!(gauge.can_allocate(Purpose::Query, STEP, || Some(used << 20)));
+            assert_eq!(gauge.is_tight(|| Some(used << 20)), is_tight);
+        }
     }
 
     #[test]

@@ -100,6 +100,12 @@ pub fn can_allocate(purpose: Purpose, bytes: u64) -> bool {
     GAUGE.get().is_none_or(|gauge| gauge.can_allocate(purpose, bytes, used))
 }
 
+/// Whether the process is close to refusing queries, so that caches should give their memory back.
+#[must_use]
+pub fn is_tight() -> bool {
+    GAUGE.get().is_some_and(|gauge| gauge.is_tight(used))
+}
+
 /// Makes the allocator return its free memory to the system, including what it keeps for the calling thread.
 pub fn release() {
     if let Some(limit) = Limit::installed() {

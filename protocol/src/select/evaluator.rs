@@ -43,7 +43,7 @@ struct Compiled {
     answered: Vec<Bytes>,
     /// Those and the fields that the condition tests, sorted; empty for all.
     read: Vec<Bytes>,
-    /// The number of tests in the condition, and how many of them match a field against a pattern.
+    /// The number of tests for each row, and how many of them match a field against a pattern.
     tests: (usize, usize),
 }
 
@@ -63,13 +63,15 @@ impl Evaluator {
             Output::Rows { .. } | Output::Versions { .. } => &[],
         };
         let answered = widened(&selection.fields, picking);
-        let read = widened(&answered, &selection.condition.fields());
+        let tested = selection.condition.fields();
+        let read = widened(&answered, &tested);
         let measurement = selection.measurement.as_ref().map(|name| {
             let mut escaped = Vec::new();
             escape_measurement(&mut escaped, name);
             escaped
         });
-        let tests = tests_of(&matcher);
+        // A condition on tags alone is decided once for a series.
+        let tests = if tested.is_empty() { (0, 0) } else { tests_of(&matcher) };
         let compiled =
             Arc::new(Compiled { selection, matcher, measurement, answered, read, tests });
         Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES })

@@ -122,6 +122,19 @@ impl Grid {
         Self { every: self.every, offset: self.offset, zone }
     }
 
+    /// Numbers that two grids share only if they divide the times from `first` to `last` alike. Unlike the grid itself, they do
+    /// not depend on the range of the query for which it was made.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn signature(&self, (first, last): (i64, i64)) -> Vec<i64> {
+        // From one boundary to the next change of the clock, all windows have the same length.
+        let changes = self.changes(first..last.saturating_add(1)).iter().flat_map(|(at, _)| {
+            let (start, end) = self.bounds(*at);
+            [*at, start, end]
+        });
+        [self.every.cast_signed(), self.bounds(first).1].into_iter().chain(changes).collect()
+    }
+
     /// The length of a window in ns, apart from clock changes; 0 for a single window.
     #[must_use]
     pub const fn every(&self) -> u64 {

@@ -8,11 +8,14 @@
 //! depend only on the values of those series, and not on the pieces in which they were pushed. The reducer declines before
 //! its columns would exceed their size.
 
+pub(super) mod recording;
+
 use std::{mem::take, ops::Range};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::recording::Recording;
 use super::{
     Evaluator, Grouping, Selector,
     cells::{Cells, Run},
@@ -48,6 +51,8 @@ pub struct Reducer {
     series: Option<Series>,
     runs: Vec<Run>,
     has_declined: bool,
+    /// The open recording, and the rows that the series had before it.
+    recording: Option<(Recording, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +104,7 @@ impl Reducer {
             series: None,
             runs: Vec::new(),
             has_declined: false,
+            recording: None,
         })
     }
 
@@ -186,6 +192,7 @@ impl Reducer {
         times.dedup();
         series.rows += times.len();
         if !times.is_empty() && self.locate(&times, 0..times.len()) {
+            self.add_recorded(RowsRef { times: &times, versions: &[], columns: &[] });
             bundles.iter().for_each(|it| self.add((it.borrowed(), 0..it.len()), true, true));
         }
     }
@@ -296,16 +303,19 @@ impl Reducer {
         self.table.cells.bytes(self.width())
     }
 
+    /// The seed for the digests of the current series. Without its key, two series of a group could swap their values unnoticed.
+    fn series_seed(&self) -> Option<u64> {
+        Some(xxh3_64_with_seed(&self.series.as_ref()?.key, self.evaluator.seed?))
+    }
+
     /// Adds some rows to the digests of their cells, to their aggregates, or to both.
     fn add(&mut self, (rows, range): (RowsRef<'_>, Range<usize>), digests: bool, reduces: bool) {
-        if range.is_empty() || !self.locate(rows.times, range) {
+        if range.is_empty() || !self.locate(rows.times, range) || self.add_recorded(rows) {
             return;
         }
-        if let (true, Some(seed), Some(series)) = (digests, self.evaluator.seed, &self.series) {
-            // Without the key, two series of a group could swap their values unnoticed.
-            let (seed, sums) = (xxh3_64_with_seed(&series.key, seed), &mut self.table.digests);
-            sums.resize(self.table.cells.len(), 0);
-            add_to_cells(seed, rows, &self.runs, sums);
+        if digests && let Some(seed) = self.series_seed() {
+            self.table.digests.resize(self.table.cells.len(), 0);
+            add_to_cells(seed, rows, &self.runs, &mut self.table.digests);
         }
         for column in rows.columns.iter().filter(|it| reduces && it.present.any()) {
             if self.evaluator.answers(&column.name) {

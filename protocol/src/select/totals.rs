@@ -140,6 +140,31 @@ impl Totals {
         }
     }
 
+    /// Adds columns with one cell for each run. That gives the same bits as adding the values of those runs.
+    pub(super) fn merge(&mut self, other: &Self, runs: &[Run]) {
+        fn each<T: Copy>(ours: &mut [T], theirs: &[T], runs: &[Run], add: impl Fn(T, T) -> T) {
+            runs.iter()
+                .zip(theirs)
+                .for_each(|((cell, _), more)| ours[*cell] = add(ours[*cell], *more));
+        }
+        each(&mut self.counts, &other.counts, runs, |one, more| one + more);
+        if let (Some(ours), Some(theirs)) = (&mut self.floats, &other.floats) {
+            each(ours, theirs, runs, plus);
+        }
+        if let (Some(ours), Some(theirs)) = (&mut self.integers, &other.integers) {
+            each(ours, theirs, runs, |one, more| one + more);
+        }
+        for ((_, ours), (_, theirs)) in self.scores.iter_mut().zip(&other.scores) {
+            each(ours, theirs, runs, Ord::max);
+        }
+    }
+
+    /// The memory of the columns.
+    pub(super) const fn bytes(&self) -> usize {
+        self.counts.capacity() * self.width()
+            + self.scores.capacity() * size_of::<(Selector, Vec<Score>)>()
+    }
+
     /// Adds a summary of some values. Its first time stands in for those of its smallest and its largest value.
     pub(super) fn add_summary(&mut self, cell: usize, partial: &Partial) {
         self.counts[cell] += partial.count;

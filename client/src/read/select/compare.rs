@@ -33,7 +33,7 @@ pub(super) struct Comparison {
 impl Comparison {
     pub(super) fn new(core: &Core, shards: &[Shard], evaluator: Evaluator) -> Self {
         let compares = shards.iter().any(|shard| shard.required() > 1);
-        let seed = compares.then(|| core.env.entropy.next_u64());
+        let seed = compares.then(|| core.digest_seed.current(&core.env));
         let count = |owners: &'static str| match seed {
             Some(_) => counter!("quorate_client_query_compared_series_total", "owners" => owners),
             None => Counter::noop(),

@@ -21,7 +21,7 @@ pub(crate) const KEY_LEN: usize = 20;
 const SIGN: u64 = 1 << 63;
 
 /// The key of a block in the table `runs`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BlockKey {
     pub(crate) run: u32,
     pub(crate) series: SeriesId,

@@ -66,6 +66,10 @@ impl Seats {
         let threads = Arc::new(Semaphore::new(2 * available_parallelism().map_or(1, usize::from)));
         Self { rows: [(); 3].map(row), units, threads }
     }
+
+    pub(super) fn taken_bytes(&self) -> usize {
+        self.rows.iter().map(|row| (self.units - row.free.available_permits()) * UNIT).sum()
+    }
 }
 
 /// Counts a read as waiting, until it is dropped.
@@ -118,8 +122,7 @@ impl ShardStore {
     #[doc(hidden)]
     #[must_use]
     pub fn seated_bytes(&self) -> usize {
-        let seats = &self.inner.reads().seats;
-        seats.rows.iter().map(|row| (seats.units - row.free.available_permits()) * UNIT).sum()
+        self.inner.reads().seats.taken_bytes()
     }
 
     /// The claim of a read with pages of `page_bytes`, whose condition and answers take `more_bytes`. It has no seat yet.

@@ -6,13 +6,16 @@
 //! | 30 % | the [index of fresh batches](super::fresh_index) |
 //! | 25 % | spare memory, which reads lease for caches while there is some |
 //!
+//! The [cache of windows](super::window_cache) borrows what these leave unused, up to half of the total. Before each step of a read, it
+//! gives back what they have taken since, so no read gets less because of it.
+//!
 //! Invariants: a read waits for memory only while it holds none, so reads cannot deadlock. A read that gets no spare memory
 //! gives the same answer, more slowly.
 
-use quorate_memory::{Counter, Purpose, Share, can_allocate};
+use quorate_memory::{Counter, Purpose, Share, can_allocate, is_tight};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
-use super::{admission::Seats, selections::Selections};
+use super::{admission::Seats, selections::Selections, window_cache::WindowCache};
 use crate::{Config, Inner, ShardStore};
 
 /// The memory of a store that is used without a node.
@@ -33,6 +36,7 @@ pub(crate) struct ReadMemory {
     pub(crate) indexed: Counter,
     pub(super) seats: Seats,
     pub(super) selections: Selections,
+    pub(crate) windows: WindowCache,
     spare: Counter,
 }
 
@@ -46,8 +50,16 @@ impl ReadMemory {
             indexed: Counter::new((config.fresh_bytes / 2).min(share(30) as u64) as usize),
             seats: Seats::new(share(15)),
             selections: Selections::new(share(8)),
+            windows: WindowCache::default(),
             spare: Counter::new(share(25)),
         }
+    }
+
+    /// Fits the cache of windows into the memory that is unused now.
+    pub(crate) fn lend_to_windows(&self) {
+        let used = self.seats.taken_bytes() + self.indexed.used() + self.spare.used();
+        let unused = if is_tight() { 0 } else { self.total.saturating_sub(used) };
+        self.windows.limit(unused.min(self.total / 2));
     }
 
     /// A lease that is still empty.

@@ -109,6 +109,7 @@ impl<S: Stepped> Paged<S> {
     }
 
     fn step(&mut self) {
+        self.access.store.reads().lend_to_windows();
         self.ready.allowance = self.step_bytes;
         let most = self.access.store.reads().step_bytes;
         self.ready.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);

@@ -13,6 +13,7 @@ use quorate_protocol::{
     deletion::Cover,
     id::{Sequence, ShardId},
     rows::{Rows, RowsRef, sparse},
+    select::Reducer,
 };
 
 use super::{
@@ -70,6 +71,11 @@ pub(super) trait Consumer {
 
     /// Like [`Self::take`], for rows that are still in the columns of their block. Returns `None` if they must be copied out.
     fn take_in_place(&mut self, _rows: RowsRef<'_>, _range: Range<usize>) -> Option<bool> {
+        None
+    }
+
+    /// The reducer that takes the rows. There must be one if the scope has a reduction.
+    fn reducer(&mut self) -> Option<&mut Reducer> {
         None
     }
 
@@ -227,6 +233,7 @@ impl<C: Consumer> Scanner<C> {
             blocks: Decoded::new(access.store.reads(), config.scan_cache_bytes, &scope),
             environment: None,
             merger: Merger {
+                store: Arc::clone(&access.store),
                 shard: access.id,
                 consumer,
                 fresh,
@@ -262,11 +269,12 @@ impl<C: Consumer> Scanner<C> {
         }
         blocks.keep_to(walk.ids());
         let pending = at.pending.filter(|pending| pending.concerns(scope));
-        let mut reader = Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks);
+        let mut reader =
+            Reader::new(at.shard, at.txn, at.tables, runs, scope, (blocks, &at.memory.windows));
         walk.page(at, scope, |key, id| {
             merger.visit((key, id), &mut reader, (scope, pending), ready)
         })?;
-        metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.finish());
+        reader.finish();
         at.time_slice.overdraw(blocks.overdraft());
         Ok(())
     }
@@ -283,6 +291,7 @@ struct OpenSeries {
 
 /// Joins the stored series with the fresh ones.
 struct Merger<C> {
+    store: Arc<Inner>,
     shard: ShardId,
     consumer: C,
     fresh: FreshRows,
@@ -392,24 +401,52 @@ impl<C: Consumer> Merger<C> {
             ready.push(size_of::<ScanError>(), Err(ScanError::Damaged { shard, key, from, to }));
             self.damaged.push(block);
         }
-        window.parts.into_iter().all(|part| match part {
+        let mut parts = window.parts.into_iter();
+        parts.all(|part| self.feed_part(part, (series, &window.times), cover, ready))
+    }
+
+    fn feed_part(
+        &mut self,
+        part: Part,
+        (series, times): (&OpenSeries, &Range<i64>),
+        cover: Option<&Cover<'_>>,
+        ready: &mut Ready<C::Item>,
+    ) -> bool {
+        match part {
             Part::Summary(fields) => self.consumer.take(Piece::Summary(fields), ready),
-            Part::Packed(group, range) => {
-                match self.consumer.take_in_place(group.borrowed(), range.clone()) {
-                    Some(wants_more) => {
-                        ready.spend(range.len() * (2 + group.columns.len()));
-                        wants_more
-                    }
-                    None => self.feed_rows(vec![group.rows_of(range)], cover, ready),
+            Part::Recorded(recording) => self.consumer.reducer().is_some_and(|reducer| {
+                reducer.replay(&recording);
+                reducer.wants_rows()
+            }),
+            Part::ToRecord(inner) => {
+                let (part, vacancy) = *inner;
+                self.consumer.reducer().into_iter().for_each(Reducer::begin_recording);
+                let wants_more = self.feed_part(part, (series, times), cover, ready);
+                if let Some(recording) = self.consumer.reducer().and_then(Reducer::end_recording) {
+                    self.store.reads().windows.insert(vacancy, recording);
                 }
+                wants_more
+            }
+            Part::InPlace(group, range) => {
+                if let Some(wants_more) =
+                    self.consumer.take_in_place(group.borrowed(), range.clone())
+                {
+                    ready.spend(range.len() * (2 + group.columns.len()));
+                    return wants_more;
+                }
+                let rows = match range.len() == group.times.len() {
+                    true => Arc::unwrap_or_clone(group).into_rows(),
+                    false => group.rows_of(range),
+                };
+                self.feed_rows(vec![rows], cover, ready)
             }
             Part::Rows(mut rows, has_fresh) => {
                 if let Some(fresh) = series.fresh.as_ref().filter(|_| has_fresh) {
-                    rows.append(&mut self.fresh.rows(fresh, &window.times));
+                    rows.append(&mut self.fresh.rows(fresh, times));
                 }
                 self.feed_rows(rows, cover, ready)
             }
-        })
+        }
     }
 
     fn feed_rows(

@@ -3,13 +3,13 @@
 //! Invariant: a scope judges a series by its canonical key alone, so it decides the same for a fresh batch and for
 //! a run.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
     hash::{Slice, series_hash},
     point::key::{escape_measurement, measurement_of},
-    select::{Grid, Matcher},
+    select::{Grid, Matcher, Reduction},
 };
 
 use super::filter::{ScanFilter, TagFilter};
@@ -48,6 +48,8 @@ pub(crate) struct Scope {
     pub(super) takes_bundles: bool,
     /// The windows of an aggregation. The statistics of a block that lies within one may replace its rows.
     pub(super) grid: Option<Grid>,
+    /// What the aggregation computes in each window, if it may use the cache of windows.
+    pub(super) reduction: Option<Arc<Reduction>>,
     /// The size of a page, in bytes.
     pub(super) page_bytes: usize,
 }
@@ -77,6 +79,7 @@ impl From<ScanFilter> for Scope {
             needs_versions: true,
             takes_bundles: filter.takes_bundles,
             grid: None,
+            reduction: None,
             page_bytes: filter.page_bytes,
         }
     }

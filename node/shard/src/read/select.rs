@@ -3,7 +3,7 @@
 //! Invariants: the store decides only what need not be read, and the evaluator computes every answer. No row of a series
 //! is decoded after its answer is complete or cut. An answer that follows a report of damage must not be used.
 
-use std::{collections::VecDeque, iter::Peekable, ops::Range};
+use std::{collections::VecDeque, iter::Peekable, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
@@ -42,9 +42,10 @@ impl Selecting {
         page_bytes: usize,
     ) -> Self {
         let page_bytes = Self::page_bytes(page_bytes);
-        let scope = Scope { after, page_bytes, encoded_condition, ..scope_of(&evaluator) };
+        let (scope, evaluating) = (scope_of(&evaluator), Evaluating::new(evaluator));
+        let reduction = evaluating.reducer.as_deref().and_then(Reducer::reduction).map(Arc::new);
+        let scope = Scope { after, page_bytes, encoded_condition, reduction, ..scope };
         let (scratch, answers, backlog) = Default::default();
-        let evaluating = Evaluating::new(evaluator);
         Self(Start::with(access, scope).feed(Encoding { evaluating, scratch, answers, backlog }))
     }
 
@@ -268,6 +269,11 @@ impl Consumer for Encoding {
                 series.push_in_place(rows, range).then(|| !series.is_done())
             }
         }
+    }
+
+    fn reducer(&mut self) -> Option<&mut Reducer> {
+        debug_assert!(self.backlog.is_empty(), "only tests of fields put work off");
+        self.evaluating.reducer.as_deref_mut()
     }
 
     fn end(&mut self, ready: &mut Ready<Bytes>) {

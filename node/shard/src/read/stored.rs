@@ -6,19 +6,26 @@
 //!
 //! An aggregation uses the statistics in a block's header instead of decoding it, if the block has one series, overlaps
 //! no other rows, and lies within one window of the aggregation. The first and the last row of such a block come from its
-//! header too. Versions are decoded only from the point on at which a read needs them.
+//! header too. If such a block spans several windows, the [`WindowCache`] may have them.
+//! Versions are decoded only from the point on at which a read needs them.
+
+mod position;
+mod window;
 
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range, sync::Arc};
 
 use heed::RoTxn;
 use quorate_protocol::{rows::Rows, select::Grid};
 
+use self::position::{RunPosition, Solo, clip};
+pub(super) use self::window::{Part, Window};
 use super::{
     block_cache::{Cache, Damaged, Packed, bytes_of},
     field_summary::FieldSummary,
     memory::{Lease, ReadMemory, WINDOW_BYTES},
     scope::Scope,
     seek::{LocatedBlock, confirm_start, follows, seek},
+    window_cache::{Block, Lookup, WindowCache},
 };
 use crate::{
     format::{
@@ -83,53 +90,12 @@ impl Decoded {
     }
 }
 
-/// The stored rows of a series within some times.
-pub(super) struct Window {
-    pub(super) times: Range<i64>,
-    /// The parts, in the order of the scope. There is at most one if the scope needs versions.
-    pub(super) parts: Vec<Part>,
-    /// The blocks that could not be read, and may have rows within these times.
-    pub(super) damaged: Vec<Arc<Damaged>>,
-}
-
-/// A part of a window.
-pub(super) enum Part {
-    /// Rows that may have to be merged with each other, and whether the window's fresh rows belong to them.
-    Rows(Vec<Rows>, bool),
-    /// Rows of a packed block that overlap no others, and have not been copied out of it.
-    Packed(Arc<RowGroup>, Range<usize>),
-    /// The summary of each field of a block that lies within one window of an aggregation.
-    Summary(Vec<FieldSummary>),
-}
-
 /// Some rows of a window.
 struct Source {
     /// The rows lie between these two times, which are included.
     times: (i64, i64),
     /// The position of their run in the reader, or `None` for the fresh rows.
     run: Option<usize>,
-}
-
-/// The block that a run has for the current series.
-#[expect(clippy::large_enum_variant, reason = "one per run of the shard")]
-enum RunPosition<'txn> {
-    /// The run was not searched yet.
-    Unknown,
-    Nothing,
-    Solo(Solo<'txn>),
-    Packed(Arc<RowGroup>, Range<usize>),
-    /// A damaged block, and whether it was reported.
-    Damaged(Arc<Damaged>, bool),
-}
-
-/// A block of one series.
-struct Solo<'txn> {
-    key: BlockKey,
-    end: Option<i64>,
-    bytes: &'txn [u8],
-    view: View<'txn>,
-    /// The decoded rows, while a later window may need some of them.
-    rows: Option<RowGroup>,
 }
 
 struct RunReader<'txn> {
@@ -147,11 +113,14 @@ pub(super) struct Reader<'txn, 'a> {
     tables: &'a Tables,
     scope: &'a Scope,
     blocks: &'a mut Decoded,
+    windows: &'a WindowCache,
     /// The runs, in the order in which the read reaches them.
     runs: Vec<RunReader<'txn>>,
     /// The number of bytes that were read.
     pub(super) bytes: usize,
+    /// The blocks of one series that were decoded, and those for which the cache had windows.
     decoded: u64,
+    hits: u64,
     /// Whether a deletion may cover values of the current series, so that no header can answer for its rows.
     is_covered: bool,
 }
@@ -163,7 +132,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         tables: &'a Tables,
         mut runs: Vec<Run>,
         scope: &'a Scope,
-        blocks: &'a mut Decoded,
+        (blocks, windows): (&'a mut Decoded, &'a WindowCache),
     ) -> Self {
         match scope.newest_first {
             true => runs.sort_by_key(|run| Reverse(run.max_time)),
@@ -176,13 +145,28 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             times: std::mem::take(&mut blocks.times),
         });
         let runs = runs.collect();
-        Self { shard, txn, tables, scope, blocks, runs, bytes: 0, decoded: 0, is_covered: false }
+        Self {
+            shard,
+            txn,
+            tables,
+            scope,
+            blocks,
+            windows,
+            runs,
+            bytes: 0,
+            decoded: 0,
+            hits: 0,
+            is_covered: false,
+        }
     }
 
-    /// Ends the transaction, and returns the number of single-series blocks that were decoded.
-    pub(super) fn finish(self) -> u64 {
+    /// Ends the transaction.
+    pub(super) fn finish(self) {
         self.blocks.times = self.runs.into_iter().next().map(|run| run.times).unwrap_or_default();
-        self.decoded
+        metrics::counter!("quorate_shard_decoded_blocks_total").increment(self.decoded);
+        if self.hits > 0 {
+            metrics::counter!("quorate_shard_window_cache_hits_total").increment(self.hits);
+        }
     }
 
     /// Moves to the next series. If a deletion may cover some of its values, all of its rows come with their versions.
@@ -248,13 +232,11 @@ impl<'txn, 'a> Reader<'txn, 'a> {
 
     /// Counts the memory of a window that needs the blocks of several runs at once.
     fn count(&mut self, parts: &[Part]) {
-        let rows =
-            parts.iter().flat_map(|it| if let Part::Rows(rows, _) = it { &rows[..] } else { &[] });
         let kept = self.runs.iter().filter_map(|run| match &run.position {
             RunPosition::Solo(solo) => solo.rows.as_ref().map(bytes_of),
             _ => None,
         });
-        let bytes = rows.map(Rows::approximate_bytes).chain(kept).sum::<usize>();
+        let bytes = parts.iter().map(Part::bytes).chain(kept).sum::<usize>();
         self.blocks.largest = self.blocks.largest.max(bytes);
         self.blocks.windows.hold(self.blocks.largest.saturating_sub(WINDOW_BYTES));
     }
@@ -299,18 +281,66 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     ) -> heed::Result<Part> {
         if let [Source { run: Some(at), .. }] = sources
             && !self.is_covered
-            && let Some(known) = self.known(*at, within, grid)
         {
-            return Ok(known);
+            return Ok(self.lone_part(*at, within, grid)?.unwrap_or_else(|block| {
+                damaged.push(block);
+                Part::Rows(Vec::new(), false)
+            }));
         }
         let mut rows = Vec::with_capacity(sources.len());
         for at in sources.iter().filter_map(|source| source.run) {
-            match self.rows(at, within)? {
-                Ok(mut of) => rows.append(&mut of),
+            match self.decode(at, within)? {
+                Ok(groups) => rows.append(&mut self.rows(at, groups, within)),
                 Err(block) => damaged.push(block),
             }
         }
         Ok(Part::Rows(rows, sources.iter().any(|source| source.run.is_none())))
+    }
+
+    /// Reads the rows of a run that neither other rows nor a deletion overlap.
+    fn lone_part(
+        &mut self,
+        at: usize,
+        within: &Range<i64>,
+        grid: Option<&Grid>,
+    ) -> heed::Result<Result<Part, Arc<Damaged>>> {
+        if let Some(known) = self.known(at, within, grid) {
+            return Ok(Ok(known));
+        }
+        let vacancy = match self.look_up(at, within) {
+            Some(Lookup::Hit(recording)) => {
+                (self.hits, self.bytes) = (self.hits + 1, self.bytes + recording.bytes());
+                return Ok(Ok(Part::Recorded(recording)));
+            }
+            Some(Lookup::Vacant(vacancy)) => Some(vacancy),
+            None => None,
+        };
+        Ok(self.decode(at, within)?.map(|mut groups| {
+            let fits = groups.len() == 1 && !self.scope.needs_versions;
+            let part = match groups.pop_if(|group| fits && is_within(group, within)) {
+                Some(group) => {
+                    let all = 0..group.times.len();
+                    Part::InPlace(Arc::new(group), all)
+                }
+                None => Part::Rows(self.rows(at, groups, within), false),
+            };
+            match vacancy {
+                Some(vacancy) => Part::ToRecord(Box::new((part, vacancy))),
+                None => part,
+            }
+        }))
+    }
+
+    /// Asks the cache about the block of a run, if that has one series and the window has all of its rows.
+    fn look_up(&self, at: usize, within: &Range<i64>) -> Option<Lookup> {
+        let (reduction, grid) = self.scope.reduction.as_ref().zip(self.scope.grid.as_ref())?;
+        let RunPosition::Solo(Solo { key, bytes, view, .. }) = &self.runs[at].position else {
+            return None;
+        };
+        let times = clip(view.time_range(), within).filter(|it| *it == view.time_range())?;
+        let block =
+            Block { opening: self.shard.opening(), key: *key, checksum: *bytes.first_chunk()? };
+        self.windows.look_up(block, (view.rows(), times), reduction, grid)
     }
 
     /// Finds the blocks of the oldest window, and returns its end. If the read may stop early, the window ends before
@@ -461,7 +491,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let solo = match &self.runs[at].position {
             RunPosition::Solo(solo) => solo,
             RunPosition::Packed(group, range) => {
-                return Some(Part::Packed(
+                return Some(Part::InPlace(
                     Arc::clone(group),
                     narrowed(group, range.clone(), within),
                 ));
@@ -484,63 +514,62 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         Some(Part::Summary(heads.map(FieldSummary::of).collect::<Option<_>>()?))
     }
 
-    /// Returns the rows of a run within the window: one part, or the bundles of a sparse block. If the block turns out to be
-    /// damaged, the reader remembers that.
-    fn rows(
+    /// Decodes the block of a run if it has one series: as one group, or as the bundles that reach into the window. If the block
+    /// turns out to be damaged, the reader remembers that.
+    fn decode(
         &mut self,
         at: usize,
         within: &Range<i64>,
-    ) -> heed::Result<Result<Vec<Rows>, Arc<Damaged>>> {
+    ) -> heed::Result<Result<Vec<RowGroup>, Arc<Damaged>>> {
         let of = &mut self.runs[at];
-        let solo = match &mut of.position {
+        let RunPosition::Solo(solo) = &mut of.position else { return Ok(Ok(Vec::new())) };
+        if let Some(group) = solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
+            return Ok(Ok(vec![group]));
+        }
+        self.decoded += 1;
+        let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
+        let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
+        let shared = Shared { table: versions.as_ref(), entries: &entries };
+        let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
+        let rows = self.blocks.rows.as_ref();
+        let groups = match solo.view.is_sparse() {
+            true => {
+                solo.view.bundles(shared, rows.is_none(), &|it| wanted(it) && may_reach(it, within))
+            }
+            false => solo.view.decode_for(&mut of.times, rows, shared, &wanted).map(|it| vec![it]),
+        };
+        let groups =
+            groups.ok().filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
+        let Some(groups) = groups else {
+            let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
+            let damaged = Arc::new(Damaged { key, bytes, end });
+            of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
+            return Ok(Err(damaged));
+        };
+        self.bytes += groups.iter().map(bytes_of).sum::<usize>() / EXPANSION;
+        Ok(Ok(groups))
+    }
+
+    /// Returns the rows of a run within the window. `groups` come from [`Self::decode`].
+    fn rows(&mut self, at: usize, mut groups: Vec<RowGroup>, within: &Range<i64>) -> Vec<Rows> {
+        let solo = match &mut self.runs[at].position {
             RunPosition::Packed(group, range) => {
-                return Ok(Ok(vec![group.rows_of(narrowed(group, range.clone(), within))]));
+                return vec![group.rows_of(narrowed(group, range.clone(), within))];
             }
             RunPosition::Solo(solo) => solo,
-            _ => return Ok(Ok(Vec::new())),
-        };
-        let mut groups = match solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
-            Some(group) => vec![group],
-            None => {
-                self.decoded += 1;
-                let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
-                let entries = RunEntries { txn: self.txn, runs: &self.tables[0], run: of.run.id };
-                let shared = Shared { table: versions.as_ref(), entries: &entries };
-                let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
-                let rows = self.blocks.rows.as_ref();
-                let groups = match solo.view.is_sparse() {
-                    true => solo
-                        .view
-                        .bundles(shared, rows.is_none(), &|it| wanted(it) && may_reach(it, within)),
-                    false => solo
-                        .view
-                        .decode_for(&mut of.times, rows, shared, &wanted)
-                        .map(|it| vec![it]),
-                };
-                let groups = groups
-                    .ok()
-                    .filter(|_| solo.end.is_none_or(|end| solo.view.time_range().1 < end));
-                let Some(groups) = groups else {
-                    let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
-                    let damaged = Arc::new(Damaged { key, bytes, end });
-                    of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
-                    return Ok(Err(damaged));
-                };
-                self.bytes += groups.iter().map(bytes_of).sum::<usize>() / EXPANSION;
-                groups
-            }
+            _ => return Vec::new(),
         };
         let range = |group: &RowGroup| narrowed(group, 0..group.times.len(), within);
-        let is_whole = |group: &RowGroup| range(group).len() == group.times.len();
+        let is_whole = |group: &RowGroup| is_within(group, within);
         // Bundles are not kept for the next window, because that may want others.
         if let Some(group) = groups.pop_if(|group| !solo.view.is_sparse() && !is_whole(group)) {
             let group = solo.rows.insert(group);
-            return Ok(Ok(vec![group.rows_of(range(group))]));
+            return vec![group.rows_of(range(group))];
         }
         let part = |group: RowGroup| {
             if is_whole(&group) { group.into_rows() } else { group.rows_of(range(&group)) }
         };
-        Ok(Ok(groups.into_iter().map(part).collect()))
+        groups.into_iter().map(part).collect()
     }
 }
 
@@ -549,52 +578,14 @@ fn may_reach(head: &ColumnHead, times: &Range<i64>) -> bool {
     head.statistics.as_ref().is_none_or(|it| it.first.0 < times.end && it.last.0 >= times.start)
 }
 
+/// Whether all rows of a group of one series lie within some times.
+fn is_within(group: &RowGroup, times: &Range<i64>) -> bool {
+    [group.times.first(), group.times.last()].into_iter().flatten().all(|it| times.contains(it))
+}
+
 /// Narrows the rows of one series to those within some times.
 fn narrowed(group: &RowGroup, rows: Range<usize>, within: &Range<i64>) -> Range<usize> {
     let times = group.times.get(rows.clone()).unwrap_or_default();
     let before = |time: i64| rows.start + times.partition_point(|row| *row < time);
     before(within.start)..before(within.end)
-}
-
-/// The part of a first and a last time that lies within some times, which must not be empty.
-fn clip((first, last): (i64, i64), times: &Range<i64>) -> Option<(i64, i64)> {
-    Some((first.max(times.start), last.min(times.end - 1))).filter(|(first, last)| first <= last)
-}
-
-impl RunPosition<'_> {
-    fn of(packed: Packed, series: SeriesId) -> Self {
-        match packed {
-            Packed::Damaged(block) => Self::Damaged(block, false),
-            Packed::Group(group) => match group.span_of(series) {
-                Some(range) => Self::Packed(group, range),
-                None => Self::Nothing,
-            },
-        }
-    }
-
-    /// For a block that begins with the series: its first time, and that of the series' next block in the run.
-    fn block(&self, series: SeriesId) -> Option<(i64, Option<i64>)> {
-        match self {
-            Self::Solo(Solo { key, end, .. }) => Some((key.start, *end)),
-            Self::Damaged(it, _) if it.key.series == series => Some((it.key.start, it.end)),
-            _ => None,
-        }
-    }
-
-    /// The part of [`Self::range`] that lies within some times, which must not be empty.
-    fn range_in(&self, times: &Range<i64>) -> Option<(i64, i64)> {
-        clip(self.range()?, times)
-    }
-
-    /// The first and the last time.
-    fn range(&self) -> Option<(i64, i64)> {
-        match self {
-            Self::Solo(solo) => Some(solo.view.time_range()),
-            Self::Packed(group, range) => {
-                let times = group.times.get(range.clone())?;
-                Some((*times.first()?, *times.last()?))
-            }
-            Self::Unknown | Self::Nothing | Self::Damaged(..) => None,
-        }
-    }
 }

@@ -59,6 +59,10 @@ impl Inner {
 
     /// Ends an interval, and closes the shards that have been unused for long enough.
     fn sweep(&self) {
+        if let Some(reads) = self.reads.get() {
+            reads.lend_to_windows();
+            reads.windows.age(INTERVAL);
+        }
         let mut unused = self.open.sweep();
         unused.retain(|unused| self.is_due(unused));
         if unused.is_empty() {

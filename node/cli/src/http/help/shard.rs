@@ -97,4 +97,14 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "When background verification last finished all shards, in seconds since 1970; 0 before that.",
     ),
+    (
+        "quorate_shard_window_cache_bytes",
+        Gauge,
+        "Memory of the windows that aggregations have computed from blocks, and that the node remembers.",
+    ),
+    (
+        "quorate_shard_window_cache_hits_total",
+        Counter,
+        "Blocks that reads did not decode, because the node remembered their windows.",
+    ),
 ];

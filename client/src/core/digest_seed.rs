@@ -1,0 +1,26 @@
+//! The seed of the digests by which reads compare owners.
+//!
+//! Invariant: a seed is random and lasts at most an hour, so no stored values collide for good. It lasts that long because nodes
+//! can use the windows that they remember only for the same seed.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_transport::env::Env;
+use tokio::time::Instant;
+
+const LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// The seed, and when it was drawn.
+#[derive(Default)]
+pub(crate) struct DigestSeed(Mutex<Option<(u64, Instant)>>);
+
+impl DigestSeed {
+    pub(crate) fn current(&self, env: &Env) -> u64 {
+        let mut seed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        seed.take_if(|(_, drawn)| drawn.elapsed() >= LIFETIME);
+        seed.get_or_insert_with(|| (env.entropy.next_u64(), Instant::now())).0
+    }
+}

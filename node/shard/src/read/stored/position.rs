@@ -1,0 +1,79 @@
+//! Where a reader stands in one run.
+//!
+//! Invariant: a position is about one series, and lives no longer than its read transaction.
+
+use std::{ops::Range, sync::Arc};
+
+use crate::{
+    format::{
+        block::{RowGroup, View},
+        run::BlockKey,
+        series::SeriesId,
+    },
+    read::block_cache::{Damaged, Packed},
+};
+
+/// The block that a run has for the current series.
+#[expect(clippy::large_enum_variant, reason = "one per run of the shard")]
+pub(super) enum RunPosition<'txn> {
+    /// The run was not searched yet.
+    Unknown,
+    Nothing,
+    Solo(Solo<'txn>),
+    Packed(Arc<RowGroup>, Range<usize>),
+    /// A damaged block, and whether it was reported.
+    Damaged(Arc<Damaged>, bool),
+}
+
+/// A block of one series.
+pub(super) struct Solo<'txn> {
+    pub(super) key: BlockKey,
+    pub(super) end: Option<i64>,
+    pub(super) bytes: &'txn [u8],
+    pub(super) view: View<'txn>,
+    /// The decoded rows, while a later window may need some of them.
+    pub(super) rows: Option<RowGroup>,
+}
+
+/// The part of a first and a last time that lies within some times, which must not be empty.
+pub(super) fn clip((first, last): (i64, i64), times: &Range<i64>) -> Option<(i64, i64)> {
+    Some((first.max(times.start), last.min(times.end - 1))).filter(|(first, last)| first <= last)
+}
+
+impl RunPosition<'_> {
+    pub(super) fn of(packed: Packed, series: SeriesId) -> Self {
+        match packed {
+            Packed::Damaged(block) => Self::Damaged(block, false),
+            Packed::Group(group) => match group.span_of(series) {
+                Some(range) => Self::Packed(group, range),
+                None => Self::Nothing,
+            },
+        }
+    }
+
+    /// For a block that begins with the series: its first time, and that of the series' next block in the run.
+    pub(super) fn block(&self, series: SeriesId) -> Option<(i64, Option<i64>)> {
+        match self {
+            Self::Solo(Solo { key, end, .. }) => Some((key.start, *end)),
+            Self::Damaged(it, _) if it.key.series == series => Some((it.key.start, it.end)),
+            _ => None,
+        }
+    }
+
+    /// The part of [`Self::range`] that lies within some times, which must not be empty.
+    pub(super) fn range_in(&self, times: &Range<i64>) -> Option<(i64, i64)> {
+        clip(self.range()?, times)
+    }
+
+    /// The first and the last time.
+    pub(super) fn range(&self) -> Option<(i64, i64)> {
+        match self {
+            Self::Solo(solo) => Some(solo.view.time_range()),
+            Self::Packed(group, range) => {
+                let times = group.times.get(range.clone())?;
+                Some((*times.first()?, *times.last()?))
+            }
+            Self::Unknown | Self::Nothing | Self::Damaged(..) => None,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Records what some rows of a series add to a table, so that a later query can add it again without the rows.
+//!
+//! Invariant: replaying a recording changes a reducer exactly as pushing its rows would, down to the bits of its sums and the end
+//! of its table. That needs the same series, the same [`Reduction`], and a grid that divides those rows alike.
+
+use bytes::Bytes;
+
+use super::{Reducer, Selector, Totals, add_to_cells};
+use crate::rows::RowsRef;
+
+/// What a reducer computes from the rows of one window.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub struct Reduction {
+    fields: Vec<Box<[u8]>>,
+    sums: bool,
+    selectors: Vec<Selector>,
+    only_digests: bool,
+    seed: Option<u64>,
+}
+
+impl Reduction {
+    /// Its memory.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let names = self.fields.iter().map(|name| size_of::<Box<[u8]>>() + name.len());
+        size_of::<Self>() + self.selectors.len() + names.sum::<usize>()
+    }
+}
+
+/// The windows of some rows of one series.
+#[derive(Debug)]
+pub struct Recording {
+    rows: usize,
+    pieces: Vec<Piece>,
+}
+
+/// The windows of rows that were added together. Each list has an item for each window, or is empty.
+#[derive(Debug)]
+struct Piece {
+    /// The time of a row in the window.
+    times: Vec<i64>,
+    digests: Vec<u64>,
+    fields: Vec<Totals>,
+}
+
+impl Recording {
+    /// Its memory.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let of = |Piece { times, digests, fields }: &Piece| {
+            let columns = fields.iter().map(Totals::bytes).sum::<usize>();
+            8 * (times.len() + digests.len()) + fields.capacity() * size_of::<Totals>() + columns
+        };
+        self.pieces.capacity() * size_of::<Piece>() + self.pieces.iter().map(of).sum::<usize>()
+    }
+}
+
+impl Reducer {
+    /// What the reducer computes. Returns `None` if it cannot record, because it tests fields or wants only an end of each series.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reduction(&self) -> Option<Reduction> {
+        let tests_fields = !self.evaluator.selection().condition.fields().is_empty();
+        // A shared name would keep its whole request in memory.
+        let copy = |name: &Bytes| name[..].into();
+        (!tests_fields && self.end.is_none()).then(|| Reduction {
+            fields: self.evaluator.fields_to_read().iter().map(copy).collect(),
+            sums: self.grouping.sums,
+            selectors: self.grouping.selectors.clone(),
+            only_digests: self.grouping.only_digests,
+            seed: self.evaluator.seed,
+        })
+    }
+
+    /// Records the next rows of the current series, which must lie within the selected times. There must be a [`Self::reduction`].
+    #[doc(hidden)]
+    pub fn begin_recording(&mut self) {
+        let empty = Recording { rows: 0, pieces: Vec::with_capacity(1) };
+        self.recording = self.series.as_ref().map(|series| (empty, series.rows));
+    }
+
+    /// Ends the recording. Returns `None` if the reducer has ignored some of its rows.
+    #[doc(hidden)]
+    pub fn end_recording(&mut self) -> Option<Recording> {
+        let (recording, before) = self.recording.take().filter(|_| self.wants_rows())?;
+        Some(Recording { rows: self.series.as_ref()?.rows - before, ..recording })
+    }
+
+    /// Takes a recording instead of the next rows of the current series.
+    #[doc(hidden)]
+    pub fn replay(&mut self, recording: &Recording) {
+        self.series.iter_mut().for_each(|series| series.rows += recording.rows);
+        for piece in &recording.pieces {
+            if self.locate(&piece.times, 0..piece.times.len()) {
+                self.add_piece(piece);
+            }
+        }
+    }
+
+    /// Adds the rows that were just located to the open recording, and from there to the table. Returns false if none is open.
+    pub(super) fn add_recorded(&mut self, rows: RowsRef<'_>) -> bool {
+        let Some((mut recording, before)) = self.recording.take() else { return false };
+        let runs = Vec::from_iter(self.runs.iter().map(|(_, rows)| rows.clone()).enumerate());
+        let times = runs.iter().map(|(_, run)| rows.times[run.start]).collect();
+        let mut piece =
+            Piece { times, digests: Vec::new(), fields: Vec::with_capacity(rows.columns.len()) };
+        if let Some(seed) = self.series_seed() {
+            piece.digests.resize(runs.len(), 0);
+            add_to_cells(seed, rows, &runs, &mut piece.digests);
+        }
+        for column in rows.columns.iter().filter(|it| it.present.any()) {
+            let mut totals = Totals::new((column.field, column.kind()), &self.grouping);
+            if !self.grouping.only_digests {
+                totals.resize(runs.len());
+                totals.add(rows.times, column, &runs);
+            }
+            piece.fields.push(totals);
+        }
+        self.add_piece(&piece);
+        recording.pieces.push(piece);
+        self.recording = Some((recording, before));
+        true
+    }
+
+    /// Adds a piece whose windows were just located.
+    fn add_piece(&mut self, piece: &Piece) {
+        debug_assert_eq!(self.runs.len(), piece.times.len());
+        if !piece.digests.is_empty() {
+            let sums = &mut self.table.digests;
+            sums.resize(self.table.cells.len(), 0);
+            for ((cell, _), digest) in self.runs.iter().zip(&piece.digests) {
+                sums[*cell] = sums[*cell].wrapping_add(*digest);
+            }
+        }
+        for totals in &piece.fields {
+            let Some(at) = self.field(totals.id) else { return };
+            self.table.fields[at].merge(totals, &self.runs);
+            self.series.iter_mut().for_each(|series| series.has_values = true);
+        }
+    }
+}
