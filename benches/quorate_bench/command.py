@@ -14,6 +14,7 @@ from typing import Protocol
 from .benchmarks import (
     always_on,
     backups,
+    dashboard,
     influx_import,
     long_links,
     many_series,
@@ -52,6 +53,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "native": native,
     "queries": queries,
     "panels": panels,
+    "dashboard": dashboard,
     "shapes": shapes,
     "years": years,
     "backups": backups,

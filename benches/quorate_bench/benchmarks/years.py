@@ -161,23 +161,33 @@ def beside(figures: list[float]) -> str:
     return number(figures[0]) + "".join(f" ({figures[0] / theirs:.2f})" for theirs in figures[1:])
 
 
+def line_bytes(setup: Setup, system: System, case: Case) -> list[float]:
+    """The allocated bytes for a line while the system is open and once it is finished, and then the lengths of its files."""
+    system.flush()
+    return [size / len(case.lines) for size in (stages.settle(setup, system), stages.finish(setup, system).bytes, system.length())]
+
+
 def rows(setup: Setup, case: Case) -> Iterator[list[str]]:
+    # The home has text, which VictoriaMetrics does not keep.
+    if "vm" in setup.peers and case.name == "recording":
+        with setup.peer("vm", {}) as victoria:
+            deliver(victoria, case.lines)
+            yield [case.name, "VictoriaMetrics", "-", *map(number, line_bytes(setup, victoria, case)), "-", "-"]
     with ExitStack() as stack:
         influx = None
-        theirs: list[list[float]] = [[], []]
+        theirs: list[list[float]] = [[], [], []]
         if "influx" in setup.peers:
             influx = stack.enter_context(setup.peer("influx", stages.OPEN_INFLUX))
             influx.gateway.query("", "DROP DATABASE bench")
             influx.create_database("bench", case.clause)
             deliver(influx, case.lines)
-            influx.flush()
-            theirs = [[size / len(case.lines)] for size in (stages.settle(setup, influx), stages.finish(setup, influx).bytes)]
+            theirs = [[size] for size in line_bytes(setup, influx, case)]
             groups = len(influx.gateway.query("", "SHOW SHARD GROUPS"))
             yield [case.name, "InfluxDB", str(groups), *map(beside, theirs), "-", "-"]
         peers: list[System] = [influx] if influx else []
         for arrival, nodes in ((arrival, nodes) for arrival in case.arrivals for nodes in case.nodes):
             with loaded(setup, case, arrival, nodes, influx) as cluster:
-                sizes = [stages.settle(setup, cluster), stages.finish(setup, cluster).bytes]
+                sizes = line_bytes(setup, cluster, case)
                 cluster.wait_healthy()
                 for statement in filter(None, ["SELECT count(*) FROM /.*/", case.panel]):
                     ours = cells(cluster, statement)
@@ -185,7 +195,7 @@ def rows(setup: Setup, case: Case) -> Iterator[list[str]]:
                         check(len(ours) == len(other) and all(map(math.isclose, ours, other)), f"the answers differ: {statement}")
                 rest([*cluster.pids, *(influx.pids if influx else [])], setup.pick(2, 0), share=0.1, patience=60)
                 costs = panel_ms(setup, [cluster, *peers], case.panel) if case.panel else []
-                disk = [beside([size / len(case.lines), *other]) for size, other in zip(sizes, theirs, strict=True)]
+                disk = [beside([size, *other]) for size, other in zip(sizes, theirs, strict=True)]
                 groups = len(cluster.gateway.query("", "SHOW SHARD GROUPS"))
                 system = f"{arrival}, {'one node' if nodes == 1 else 'three nodes'}"
                 yield [case.name, system, str(groups), *disk, beside(costs) if costs else "-", number(costs[1]) if costs[1:] else "-"]
@@ -215,5 +225,5 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
         return Case("recording", sorted(recorded, key=time_of), arrivals, [1])
 
     print("The ratios to InfluxDB are in brackets. The disk is that of one node.\n")
-    head = ["data", "system", "groups", "bytes for a line, open", "finished", "panel, processor ms", "InfluxDB beside it"]
+    head = ["data", "system", "groups", "bytes for a line, open", "finished", "in lengths of files", "panel, processor ms", "InfluxDB beside it"]
     print_table(head, (row for part in parts for row in rows(setup, case(part))))

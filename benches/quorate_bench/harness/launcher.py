@@ -74,6 +74,10 @@ class System:
     def size(self) -> int:
         return disk_bytes(self.home / store for store in self.stores)
 
+    def length(self) -> int:
+        """The lengths of the files behind `size`, without what the file system adds."""
+        return sum(file.stat().st_size for store in self.stores for file in (self.home / store).rglob("*") if file.is_file())
+
     def create_database(self, name: str, clause: str = "") -> None:
         """Every server gets a copy of it."""
         retry(partial(self.gateway.query, "", f"CREATE DATABASE {name} WITH REPLICATION {len(self.servers)} {clause}"), pause=0.1)

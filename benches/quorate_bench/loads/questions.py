@@ -1,6 +1,6 @@
 """Questions in InfluxQL and MetricsQL, and a reader that asks each system in its language.
 
-Invariant: both forms of a question have the same values as their answer, and no cache of results is used.
+Invariant: both forms of a question have the same values as their answer. VictoriaMetrics uses its cache only if the reader allows that.
 """
 
 import json
@@ -62,12 +62,14 @@ def hourly() -> Question:
 class Reader:
     """Asks over a connection that is kept open."""
 
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: System, headers: dict[str, str] | None = None, may_cache: bool = False) -> None:
         self.connection, self.is_victoria = Connection(system.gateway), isinstance(system, VictoriaMetrics)
+        self.connection.headers |= headers or {}
+        self.caching = {} if may_cache else {"nocache": 1}
 
     def ask(self, question: Question) -> bytes:
         if self.is_victoria:
-            return self.connection.request("GET", f"{question.path}?{urlencode({**question.parameters, 'nocache': 1})}")
+            return self.connection.request("GET", f"{question.path}?{urlencode({**question.parameters, **self.caching})}")
         target = "/query?" + urlencode({"db": question.database, "epoch": "ms", "q": question.influxql})
         return self.connection.request("POST" if " INTO " in question.influxql else "GET", target)
 
