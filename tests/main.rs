@@ -186,6 +186,7 @@ mod reads {
     mod many_shards;
     mod pushdown;
     mod queries;
+    mod refreshes;
     mod restarted_owner;
     mod subscriptions;
 }

@@ -53,6 +53,7 @@ mod unreadable;
 mod usage;
 mod vectors;
 mod waits;
+mod window_cache;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Counting = allocator::Counting;

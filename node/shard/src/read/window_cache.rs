@@ -19,8 +19,8 @@ use quorate_protocol::select::{Grid, Recording, Reduction};
 
 use crate::format::run::BlockKey;
 
-/// Windows of fewer rows save too little for their memory.
-const LEAST_ROWS: u64 = 8;
+/// Windows of fewer rows save too little for their memory. Each block draws its own limit from these, so the cost of a panel does not jump.
+const LEAST_ROWS: [u64; 8] = [3, 4, 5, 6, 7, 8, 9, 11];
 /// A block is recorded at its first miss if it has so many rows for each window, because that adds hardly anything to the query.
 const MANY_ROWS: u64 = 64;
 /// Making an entry takes as long as recording this many windows.
@@ -102,7 +102,7 @@ impl WindowCache {
         grid: &Grid,
     ) -> Option<Lookup> {
         let windows = times.1.abs_diff(times.0).checked_div(grid.every()).unwrap_or(0);
-        if rows as u64 / LEAST_ROWS <= windows {
+        if rows as u64 / LEAST_ROWS[usize::from(block.checksum[0]) % LEAST_ROWS.len()] <= windows {
             return None;
         }
         let key = Key { block, reduction: Arc::clone(reduction), grid: grid.signature(times) };

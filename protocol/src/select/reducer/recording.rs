@@ -139,3 +139,40 @@ impl Reducer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        batch::{Column, Presence, Values},
+        id::FieldId,
+        select::{Evaluator, Grid, Grouping, Selection},
+    };
+
+    #[test]
+    fn tables_end_after_the_same_series_when_their_rows_are_replayed() {
+        let times = Vec::from_iter(0..50_000);
+        let (present, values) = (Presence::all(times.len()), Values::Integer(times.clone()));
+        let columns = [Column { field: FieldId(1), name: "v".into(), present, values }];
+        let rows = RowsRef { times: &times, versions: &[], columns: &columns };
+        let selection =
+            Selection::default().grouped(Grouping::new(Grid::new(9_000, 0), Vec::new()));
+        let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(1));
+        let (mut reducers, mut tables) = ([(); 3].map(|()| Reducer::new(&evaluator).unwrap()), 0);
+        for host in 100..200 {
+            reducers.iter_mut().for_each(|it| _ = it.begin(format!("m,host={host}").into()));
+            let [plain, recording, replaying] = &mut reducers;
+            recording.begin_recording();
+            assert!(
+                plain.push_in_place(rows, 0..times.len())
+                    && recording.push_in_place(rows, 0..times.len())
+            );
+            replaying.replay(&recording.end_recording().unwrap());
+            let mut ended = [Vec::new(), Vec::new(), Vec::new()];
+            reducers.iter_mut().zip(&mut ended).for_each(|(it, out)| it.end(out));
+            assert!(ended[0] == ended[1] && ended[0] == ended[2], "host {host}");
+            tables += usize::from(!ended[0].is_empty());
+        }
+        assert!(tables > 0);
+    }
+}

@@ -33,6 +33,18 @@ fn days_have_23_and_25_hours_when_the_clock_changes() {
 }
 
 #[test]
+fn a_signature_follows_the_windows_and_not_the_range_of_the_query() {
+    let ahead = |time| if time < SPRING + HOUR { 3_600 } else { 7_200 };
+    let since =
+        |days: i64| Grid::new(DAY.cast_unsigned(), 0).in_zone(SPRING - days * DAY..AUTUMN, ahead);
+    let (before, across) = ((SPRING - 3 * DAY, SPRING - DAY), (SPRING - 3 * DAY, SPRING + 3 * DAY));
+    let winter = Grid::new(DAY.cast_unsigned(), -HOUR);
+    assert_eq!(since(5).signature(across), since(9).signature(across));
+    assert_eq!(since(5).signature(before), winter.signature(before));
+    assert_ne!(since(5).signature(across), winter.signature(across));
+}
+
+#[test]
 fn a_skipped_boundary_moves_to_the_change_and_a_repeated_one_counts_once() {
     assert_eq!(lengths(&berlin(2 * HOUR, 0), SPRING - HOUR), [120, 60, 120]);
     assert_eq!(lengths(&berlin(2 * HOUR, 0), AUTUMN - 2 * HOUR), [120, 180, 120]);
