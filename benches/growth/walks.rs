@@ -297,9 +297,16 @@ fn windows(sizes: &[u64]) -> Writes {
     Box::new((0..end).step_by(500).map(move |at| lines("m", 0..20, at..end.min(at + 500))))
 }
 
+/// The first seconds, in so many windows.
+fn divided(seconds: u64, windows: u64) -> String {
+    let every = (seconds * 1_000_000).div_ceil(windows);
+    format!("{} GROUP BY time({every}u, {}u)", first(seconds), START * 1_000_000 % every)
+}
+
 const WINDOWS: &[Case] = &[
     query!("mean", n => n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(1s)", first(n)),
     query!("mean by *", n => 20 * n, "SELECT mean(value) FROM m WHERE {} GROUP BY time(1s), *", first(n)),
+    query!("mean of all rows", n => n, "SELECT mean(value) FROM m WHERE {}", divided(12_000, n)),
     query!("median", n => n, "SELECT median(value) FROM m WHERE {} GROUP BY time(1s)", first(n)),
     query!(
         "sum of a subquery", n => n,
