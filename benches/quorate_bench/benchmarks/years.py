@@ -225,5 +225,5 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
         return Case("recording", sorted(recorded, key=time_of), arrivals, [1])
 
     print("The ratios to InfluxDB are in brackets. The disk is that of one node.\n")
-    head = ["data", "system", "groups", "bytes for a line, open", "finished", "in lengths of files", "panel, processor ms", "InfluxDB beside it"]
+    head = ["data", "system", "groups", "bytes for a line, open", "finished", "file lengths", "panel, processor ms", "InfluxDB beside it"]
     print_table(head, (row for part in parts for row in rows(setup, case(part))))
