@@ -87,7 +87,7 @@ proptest! {
         }
         questions.push(sums(40, 0));
         let without = Vec::from_iter(questions.iter().map(|question| {
-            store.inner.reads().windows.limit(0);
+            store.inner.reads().windows.age(Duration::from_secs(7_200));
             ask(&store, question).0
         }));
         for (question, expected) in questions.iter().zip(&without).cycle().take(3 * without.len()) {
