@@ -50,6 +50,7 @@ mod deletions {
     mod faults;
     mod index;
     mod jobs;
+    mod mending;
     mod model;
     mod purging;
     mod safeguards;

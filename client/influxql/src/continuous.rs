@@ -26,7 +26,7 @@ use quorate_protocol::{
     hash::series_hash,
     hlc::MAX_CLOCK_SKEW_NS,
     id::Version,
-    map::{ClusterMap, Database, Policy},
+    map::{ClusterMap, Database, DeleteReason, Policy},
 };
 
 use self::lineage::{Lineage, Origin};
@@ -138,6 +138,32 @@ impl Query {
         };
         other.lineage.origins.iter().any(|read| read.place == self.target && is_written(read))
             && self.lineage.may_write_what(&other.lineage)
+    }
+
+    /// Whether it may read a measurement in a database and policy, or one field of it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads(&self, place: (&str, &str), measurement: &str, field: Option<&str>) -> bool {
+        self.lineage.origins.iter().any(|it| {
+            (&*it.place.0, &*it.place.1) == place
+                && it.name.matches(measurement)
+                && field.is_none_or(|field| it.may_use(field))
+        })
+    }
+
+    /// The start of the first window of which no point has expired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_unexpired(&self, map: &ClusterMap, now: i64) -> i64 {
+        let edges = self.sources().filter_map(|place| find(map, place)).flat_map(|(_, policy)| {
+            // The retention may have been shorter.
+            let gone = policy.deleted.iter().filter(|it| it.reason == DeleteReason::Expired);
+            gone.map(|it| it.end)
+                .chain((policy.duration > 0).then(|| now.saturating_sub_unsigned(policy.duration)))
+        });
+        edges
+            .max()
+            .map_or(i64::MIN, |edge| self.schedule.affected(moment(edge.saturating_sub(1))).end)
     }
 
     /// Warns if the source keeps its points for less time than they have to wait for their run, or if a column can get no results.

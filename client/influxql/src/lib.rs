@@ -96,6 +96,8 @@ pub use {
 
 #[doc(hidden)]
 pub use self::memory::Memory;
+#[doc(hidden)]
+pub use self::plan::field_condition::field_condition;
 #[cfg(feature = "blocking")]
 pub use self::query::blocking;
 pub use self::{

@@ -18,6 +18,7 @@ mod call;
 mod columns;
 mod condition;
 mod expand;
+pub(crate) mod field_condition;
 mod grouping;
 mod input;
 mod kinds;

@@ -41,6 +41,8 @@ mod event;
 mod history;
 mod input;
 mod loader;
+#[doc(hidden)]
+pub mod mend;
 mod options;
 mod parse;
 mod read;

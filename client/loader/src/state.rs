@@ -5,7 +5,7 @@
 //! or other options.
 
 mod file;
-mod lock;
+pub(crate) mod lock;
 
 use std::{path::Path, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! `quorate delete`, and the commands that drop fields and measurements and that list deletions.
+//! `quorate delete`, and the commands that rewrite values, drop fields and measurements, and list deletions.
 //!
 //! Invariants: a name that the database lacks is an error, so that a typing mistake does not look like a success. A
 //! terminal is shown what would go, and is asked, unless `--yes` is given. A script is not asked, but it needs `--yes` to
@@ -7,6 +7,8 @@
 pub(crate) mod describe;
 mod drop;
 mod list;
+mod mend;
+mod rewrite;
 
 use std::io::IsTerminal;
 
@@ -14,14 +16,17 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use quorate_client::{
     Client, Env, Level,
     admin::{DeleteQuery, Deleted},
-    read::Affected,
+    read::{Affected, Condition},
 };
+use quorate_influxql::field_condition;
+use quorate_loader::mend::Choices;
 use quorate_protocol::{map::ClusterMap, name::shell_word};
 use serde_json::{Value, json};
 
 pub(crate) use self::{
     drop::{DropField, DropMeasurement, drop_field, drop_measurement},
     list::{Deletions, list},
+    rewrite::{Rewrite, rewrite},
 };
 use crate::{
     confirm::confirm,
@@ -39,9 +44,12 @@ Examples:
   quorate delete metrics --tag host=test1 --dry-run
   quorate delete metrics --measurement cpu --tag 'host=~^tmp-' --yes
   quorate delete metrics --measurement air --field co2 --from 2024-05-01 --to 2024-05-02
+  quorate delete home --measurement kWh --field value --where 'value > 6000'
 
-Deleting cannot be undone, and needs the role admin. Points that are written afterwards are kept. Fields
-keep their types; see 'quorate drop-field' and 'quorate drop-measurement'.
+Deleting needs the role admin. Points that are written afterwards are kept. Fields keep their types; see
+'quorate drop-field' and 'quorate drop-measurement'.
+
+Only a deletion with --where can be undone. It saves, continues and reports as 'quorate rewrite' does.
 
 A field in --tag or --not-tag is refused. So is a tag that no series has if its condition selects series,
 and a --from such as 2024 that means 1970. If nothing matches, the command says so and succeeds.
@@ -49,13 +57,24 @@ and a --from such as 2024 that means 1970. If nothing matches, the command says 
 --json: database, deletion (its id), version and matched. With --dry-run, one object for each policy
 and measurement: policy, measurement, series, values.";
 
-/// Delete points by measurement, tags and time
+/// Delete points by measurement, tags, time and value
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Delete {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
+    #[command(flatten)]
+    selectors: Selectors,
+    #[command(flatten)]
+    procedure: Procedure,
+    #[command(flatten, next_help_heading = "With --where")]
+    saving: mend::Saving,
+}
+
+// The options that select the values to delete or rewrite.
+#[derive(Args, Debug)]
+struct Selectors {
     /// Only this measurement [default: all]
     #[arg(long, value_name = "M", value_parser = NonEmptyStringValueParser::new())]
     measurement: Option<String>,
@@ -67,14 +86,15 @@ pub(crate) struct Delete {
     /// Only this retention policy [default: all]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
-    #[command(flatten)]
-    procedure: Procedure,
+    /// Only the points whose fields meet this condition of InfluxQL, such as 'value > 6000'
+    #[arg(long = "where", value_name = "CONDITION", requires = "measurement", value_parser = field_condition)]
+    filter: Option<Condition>,
 }
 
 // The options of every command that deletes.
 #[derive(Args, Debug)]
 struct Procedure {
-    /// Count what would be deleted, and change nothing
+    /// Show what would happen, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// Do not count and ask on a terminal
@@ -84,24 +104,23 @@ struct Procedure {
     connect: Connect,
 }
 
-impl Delete {
-    fn query(&self, now: u64) -> Result<DeleteQuery, Fail> {
+impl Selectors {
+    /// The first time, if that was given as a bare number other than zero.
+    fn numeric_start(&self) -> Option<i64> {
+        self.scope.numeric_start().filter(|number| *number != 0)
+    }
+
+    /// The query for everything but `--where`.
+    fn query(&self, database: &str, now: u64) -> Result<DeleteQuery, Fail> {
         if self.scope.has_negation() {
             return Err(Fail::usage(NO_NEGATION));
         }
-        let is_everything = self.measurement.is_none() && self.scope.is_everything();
-        let Procedure { dry_run, yes, .. } = self.procedure;
-        if is_everything && !dry_run && !yes && !std::io::stdin().is_terminal() {
-            return Err(Fail::usage(
-                "this would delete every point; select some with --measurement, --tag, --from or --to, or confirm with --yes",
-            ));
-        }
-        let read = self.scope.query(&self.database, now);
+        let read = self.scope.query(database, now);
         if read.from >= read.to {
             return Err(Fail::usage("--from must be before --to"));
         }
         let tags = read.selection(read.output()).condition;
-        let mut query = DeleteQuery::all(&self.database).condition(tags).range(read.from..read.to);
+        let mut query = DeleteQuery::all(database).condition(tags).range(read.from..read.to);
         query.policy.clone_from(&self.rp);
         query.measurement = self.measurement.clone().map(Into::into);
         query.field = self.field.clone().map(Into::into);
@@ -110,10 +129,21 @@ impl Delete {
 }
 
 pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
-    let query = args.query(env.clock.wall_ns())?;
-    let start = args.scope.numeric_start().filter(|number| *number != 0);
+    let Delete { database, selectors, procedure, saving } = &args;
+    if selectors.filter.is_some() {
+        let command = mend::Command::new(&env, procedure, saving, Choices::default());
+        return command.run(database, selectors, None).await;
+    }
+    if saving.is_given() {
+        return Err(Fail::usage(
+            "--save-in, --again and --keep-changed need --where; other deletions save nothing",
+        ));
+    }
+    let (query, start) =
+        (selectors.query(database, env.clock.wall_ns())?, selectors.numeric_start());
+    procedure.check_not_everything(selectors, "delete")?;
     let work = async |client: &Client| client.admin().delete(&query).await;
-    args.procedure.run(&env, &query, Removal::Values { start }, work).await
+    procedure.run(&env, &query, Removal::Values { start }, work).await
 }
 
 /// What a command does with the values that it selects.
@@ -126,6 +156,17 @@ enum Removal {
 }
 
 impl Procedure {
+    /// Refuses a script that selects a whole database without `--yes`.
+    fn check_not_everything(&self, selectors: &Selectors, verb: &str) -> Result<(), Fail> {
+        let is_everything = selectors.measurement.is_none() && selectors.scope.is_everything();
+        if is_everything && !self.dry_run && !self.yes && !std::io::stdin().is_terminal() {
+            return Err(Fail::usage(format!(
+                "this would {verb} every point; select some with --measurement, --tag, --from or --to, or confirm with --yes"
+            )));
+        }
+        Ok(())
+    }
+
     /// Removes the values of `query` with `work`, or only counts them.
     async fn run(
         &self,

@@ -124,6 +124,12 @@ impl Host {
         self.is_named.then(|| self.dir.join(format!("{IMPORT_STATE}{user}")))
     }
 
+    /// The directory in which this user's mends save the old values, if the directory is named.
+    pub(crate) fn mends(&self) -> Option<PathBuf> {
+        let user = rustix::process::geteuid().as_raw();
+        self.is_named.then(|| self.dir.join(format!("mends-{user}")))
+    }
+
     /// The directory of the CA.
     pub(crate) fn pki(&self) -> PathBuf {
         self.dir.join("pki")

@@ -149,6 +149,7 @@ enum Command {
     Restore(restore::RestoreArgs),
     #[command(subcommand)]
     Import(import::Import),
+    Rewrite(delete::Rewrite),
     Delete(delete::Delete),
     DropField(delete::DropField),
     DropMeasurement(delete::DropMeasurement),
@@ -245,6 +246,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Ql(command) => block_on(ql::run(command, env)),
         Command::Series(command) => block_on(series::run(command, env)),
         Command::Export(command) => block_on(export::run(command, env)),
+        Command::Rewrite(command) => block_on(delete::rewrite(command, env)),
         Command::Delete(command) => block_on(delete::run(command, env)),
         Command::DropField(command) => block_on(delete::drop_field(command, env)),
         Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),

@@ -165,6 +165,14 @@ impl Lineage {
 }
 
 impl Origin {
+    /// Whether a column or a condition may read this field.
+    pub(super) fn may_use(&self, field: &str) -> bool {
+        let names_it = |it: &Expr| matches!(it, Expr::Name { name, .. } if name == field);
+        let columns = self.columns.iter().map(|it| &it.expr);
+        columns.clone().any(has_wildcard)
+            || columns.chain(&self.conditions).any(|it| it.find(&names_it).is_some())
+    }
+
     /// Whether a series with these tags may meet the conditions.
     fn admits(&self, tags: Tags<'_>) -> bool {
         self.conditions.iter().all(|it| may_hold(it, tags))

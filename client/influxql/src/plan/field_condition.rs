@@ -1,0 +1,42 @@
+//! Reads the condition of `--where`, by which commands select the points that they change.
+//!
+//! Invariant: the condition holds for the same points as behind the `WHERE` of a `SELECT`, and each of its comparisons tests a
+//! field. So no slip makes it hold for all points.
+
+use quorate_protocol::{schema::FieldType, select::Condition};
+
+use super::{condition::pushed, is_time, scope::Role};
+use crate::{
+    Bound,
+    ast::{Cast, Delete, Statement},
+    parse,
+};
+
+const FORM: &str = "compare fields with constants, as in value > 6000 OR \"state\" = 'unknown'; text needs single quotes, and \
+                    tags and times have their own options";
+
+/// Reads a condition in which every name is a field.
+///
+/// # Errors
+/// The text is no such condition.
+pub fn field_condition(text: &str) -> Result<Condition, &'static str> {
+    let statements = parse(&format!("DELETE WHERE {text}"), &Bound::default()).map_err(|_| FORM)?;
+    let [Statement::Delete(Delete { condition: Some(condition), .. })] = &statements[..] else {
+        return Err(FORM);
+    };
+    // The type of a field plays no part in its test.
+    let role = |_: &str, cast: Option<Cast>| {
+        (cast != Some(Cast::Tag)).then_some(Role::Field(FieldType::Float))
+    };
+    let has_time = condition.find(&is_time).is_some();
+    pushed(condition, &role).filter(|it| !has_time && tests_fields(it)).ok_or(FORM)
+}
+
+fn tests_fields(condition: &Condition) -> bool {
+    match condition {
+        Condition::All(parts) | Condition::Any(parts) => {
+            !parts.is_empty() && parts.iter().all(tests_fields)
+        }
+        other => matches!(other, Condition::Field { .. } | Condition::FieldMatches { .. }),
+    }
+}

@@ -1,0 +1,208 @@
+//! Which values a mend selects, and where it puts them.
+//!
+//! Invariant: a change sets names to constants, so the target of a target is that target itself. No value can therefore move
+//! to a place from which another value moves away.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use quorate_client::{Bytes, Point, Query};
+use quorate_protocol::{
+    point::key::{SeriesName, series_key},
+    schema::FieldType,
+    select::Condition,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Error, Result, Scale, points::Track, stop};
+
+/// The values to mend, and what becomes of them. For a name, `None` selects all.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Job {
+    pub database: String,
+    pub policy: Option<String>,
+    pub measurement: Option<String>,
+    pub field: Option<String>,
+    /// The conditions on tags, which must all hold.
+    pub tags: Vec<Condition>,
+    /// The condition on the fields of a point.
+    pub filter: Option<Condition>,
+    pub times: Range<i64>,
+    /// The times as they would be at the epoch, by which a command with `now-1h` finds its earlier run.
+    pub typed_times: Range<i64>,
+    /// `None` deletes the values.
+    pub change: Option<Change>,
+}
+
+/// What a rewrite changes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Change {
+    pub policy: Option<String>,
+    pub measurement: Option<String>,
+    pub field: Option<String>,
+    /// The new values of tags. `None` removes a tag.
+    pub tags: BTreeMap<String, Option<String>>,
+    pub scale: Option<Scale>,
+    pub kind: Option<FieldType>,
+}
+
+/// The decisions that a mend does not take by itself. Each is the flag of the same name.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Choices {
+    pub dry_run: bool,
+    pub on_conflict: Option<OnConflict>,
+    pub round: bool,
+    pub skip_invalid: bool,
+    pub skip_expired: bool,
+    pub keep_changed: bool,
+    /// The number of a further run of a finished job, or zero for the next one.
+    pub again: Option<u32>,
+}
+
+/// What happens to a value whose target is taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnConflict {
+    /// It stays where it is.
+    Skip,
+    /// It replaces the other value.
+    Overwrite,
+}
+
+/// How the old values go away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    Delete,
+    Overwrite,
+    /// The field is dropped, to get this type.
+    Drop(FieldType),
+}
+
+impl Job {
+    /// Deletes every value of a database, until its fields say otherwise.
+    pub fn all(database: &str) -> Self {
+        Self {
+            database: database.to_owned(),
+            policy: None,
+            measurement: None,
+            field: None,
+            tags: Vec::new(),
+            filter: None,
+            times: i64::MIN..i64::MAX,
+            typed_times: i64::MIN..i64::MAX,
+            change: None,
+        }
+    }
+
+    /// Whether the job multiplies values where they are, so that a second run would multiply them again.
+    pub fn scales_in_place(&self) -> bool {
+        self.removal() == Removal::Overwrite
+    }
+
+    pub(super) fn removal(&self) -> Removal {
+        let Some(change) = &self.change else { return Removal::Delete };
+        let differs = |new: &Option<String>, old: &Option<String>| new.is_some() && new != old;
+        let leaves_field = differs(&change.policy, &self.policy)
+            || differs(&change.measurement, &self.measurement)
+            || differs(&change.field, &self.field);
+        match change.kind {
+            Some(kind) if !leaves_field => Removal::Drop(kind),
+            _ if !leaves_field && change.tags.is_empty() => Removal::Overwrite,
+            _ => Removal::Delete,
+        }
+    }
+
+    /// Refuses what no cluster could do.
+    pub(super) fn check(&self) -> Result<()> {
+        let Some(change) = &self.change else { return Ok(()) };
+        let changes_field =
+            change.field.is_some() || change.scale.is_some() || change.kind.is_some();
+        if changes_field && (self.field.is_none() || self.measurement.is_none()) {
+            stop!("--to-field, --scale and --as need --measurement and --field");
+        }
+        if change.measurement.is_some() && self.measurement.is_none() {
+            stop!("--to-measurement needs --measurement");
+        }
+        if change.policy.is_some() && self.policy.is_none() {
+            stop!("--to-rp needs --rp, which names the policy that the values come from");
+        }
+        let is_whole =
+            self.tags.is_empty() && self.filter.is_none() && self.times == (i64::MIN..i64::MAX);
+        match self.removal() {
+            Removal::Overwrite if change.scale.is_none() => stop!(
+                "this changes nothing; give --to-measurement, --to-field, --to-rp, --set-tag, --remove-tag, --scale or --as"
+            ),
+            Removal::Drop(_) if !is_whole || !change.tags.is_empty() => stop!(
+                "a type changes only for a whole field; leave out the options for tags, times and values, or add --to-field"
+            ),
+            _ => {}
+        }
+        let set = change.tags.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
+        if set.clone().map(|(key, _)| key).chain(&change.field).any(|name| name == "time") {
+            stop!("queries cannot read a tag or field that is named \"time\"; choose another name");
+        }
+        let point = Point::builder(change.measurement.as_deref().unwrap_or("m"));
+        let point = set.fold(point, |point, (key, value)| point.tag(key, value));
+        let point = point.field(change.field.as_deref().unwrap_or("f"), true).at(0);
+        point.map(drop).map_err(|why| Error(format!("a new name is not valid: {why}")))
+    }
+
+    /// Whether two commands mean the same, whenever they were typed and in whatever order they name their tags.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let within = |one: &Self, other: &Self| one.tags.iter().all(|it| other.tags.contains(it));
+        let rest = Self { tags: self.tags.clone(), times: self.times.clone(), ..other.clone() };
+        within(self, other) && within(other, self) && *self == rest
+    }
+
+    /// Reads the selected values of a policy.
+    pub(super) fn query(&self, policy: &str) -> Query {
+        Query {
+            policy: Some(policy.to_owned()),
+            measurement: self.measurement.clone().map(Bytes::from),
+            fields: Vec::from_iter(self.field.clone().map(Bytes::from)),
+            condition: self.tags.iter().chain(&self.filter).cloned().reduce(Condition::and),
+            from: self.times.start,
+            to: self.times.end,
+            ..Query::all(&self.database)
+        }
+    }
+
+    pub(super) fn target_policy<'a>(&'a self, source: &'a str) -> &'a str {
+        self.change.as_ref().and_then(|it| it.policy.as_deref()).unwrap_or(source)
+    }
+
+    pub(super) fn target_measurement<'a>(&'a self, source: &'a str) -> &'a str {
+        self.change.as_ref().and_then(|it| it.measurement.as_deref()).unwrap_or(source)
+    }
+
+    pub(super) fn target_field(&self) -> Option<&str> {
+        self.change.as_ref().and_then(|it| it.field.as_deref()).or(self.field.as_deref())
+    }
+
+    pub(super) fn target_series(&self, key: &Bytes) -> Result<Bytes> {
+        let renames = |it: &&Change| it.measurement.is_some() || !it.tags.is_empty();
+        let Some(change) = self.change.as_ref().filter(renames) else { return Ok(key.clone()) };
+        let SeriesName { measurement, mut tags } = SeriesName::parse(key);
+        for (name, value) in &change.tags {
+            tags.retain(|(old, _)| old != name.as_bytes());
+            tags.extend(value.clone().map(|value| (name.clone().into(), value.into())));
+        }
+        let name = change.measurement.as_ref().map_or(&measurement[..], String::as_bytes);
+        series_key(name, &tags).map(Bytes::from).map_err(|why| {
+            let key = String::from_utf8_lossy(key);
+            Error(format!("series {key:?} cannot be renamed: {why}; leave it out with --not-tag"))
+        })
+    }
+
+    pub(super) fn target(&self, track: &Track) -> Result<Track> {
+        let field =
+            self.target_field().map_or_else(|| track.field.clone(), |it| it.to_owned().into());
+        Ok(Track { series: self.target_series(&track.series)?, field })
+    }
+
+    /// Whether a series that is its own target has nothing to move.
+    pub(super) fn moves_only_series(&self, policy: &str) -> bool {
+        self.change.is_some()
+            && self.removal() == Removal::Delete
+            && self.target_policy(policy) == policy
+            && self.target_field() == self.field.as_deref()
+    }
+}

@@ -1,0 +1,319 @@
+//! What makes a mend stop, and how it goes on.
+
+use std::{fs, time::Duration};
+
+use quorate_client::{admin::DeleteQuery, read::FieldType};
+use quorate_influxql::field_condition;
+use quorate_loader::mend::{Choices, Job, Mend, OnConflict, Scale};
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::Plan,
+    limit::simulated,
+    observe::wait_drained,
+    ql::{put, ql},
+};
+use tokio::time::sleep;
+
+use super::{SECOND, Scene, delete_where, rewrite, stops};
+
+fn on_one_node(test: impl AsyncFnOnce(&Scene, Choices)) {
+    simulated(async {
+        let (cluster, scene) = Scene::start(Plan::of(1), 1).await;
+        test(&scene, Choices::default()).await;
+        cluster.finish().await;
+    });
+}
+
+fn to_n() -> Job {
+    rewrite(None, |it| it.measurement = Some("n".into()))
+}
+
+async fn undoes_to(scene: &Scene, lines: &str) {
+    scene.undo(&|_, _, _| {}).await.unwrap();
+    assert_eq!(scene.lines("a").await, lines);
+}
+
+#[test]
+fn neighbours_share_a_record_that_spares_other_policies_and_further_tags() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=9 1\nm w=1 2\nm v=9,w=1 3\nm v=1 4\nm v=9 5\nm,k=1 v=1 2").await;
+        put(&scene.client, "b", "m v=1 2").await.unwrap();
+        scene.mend(&delete_where(Some("v"), "v > 5"), none).await.unwrap();
+        assert_eq!(scene.lines("a").await, "m w=1 2\nm w=1 3\nm v=1 4\nm,k=1 v=1 2\n");
+        assert_eq!(scene.lines("b").await, "m v=1 2\n");
+        assert_eq!(scene.client.admin().deletions("metrics").await.unwrap().len(), 2);
+
+        // One record for both matching series would cover the third. Without a field, whole points go.
+        scene.put("m,i=1,j=1 v=1,w=7 9\nm,i=2,j=2 v=1,w=7 9\nm,i=1,j=2 v=1 9").await;
+        scene.mend(&delete_where(None, "w > 0"), none).await.unwrap();
+        assert_eq!(scene.lines("a").await, "m v=1 4\nm,i=1,j=2 v=1 9\nm,k=1 v=1 2\n");
+    });
+    for slip in [
+        "1 = 1",
+        "'v' != 'x'",
+        "v > 1 OR true",
+        "time > 5",
+        "v = \"x\"",
+        "v",
+        "v > 1; DROP DATABASE d",
+    ] {
+        assert!(field_condition(slip).is_err(), "{slip}");
+    }
+}
+
+#[test]
+fn a_flag_decides_each_conflict_and_an_undo_keeps_what_the_target_had() {
+    on_one_node(async |scene, none| {
+        let lines = "m v=1 1\nm v=2 2\nm,k=1 v=1 1\nm,k=1 v=3 2\nm,k=1 v=4 3\nm,k=2 v=5 3\n";
+        scene.put(lines).await;
+        let job = rewrite(None, |it| it.tags = [("k".into(), None)].into());
+        stops(scene.mend(&job, none).await, "would become one");
+        stops(scene.mend(&job, none).await, "m,k=1 v=3 2000000000; --on-conflict");
+        for (way, left, wanted) in [
+            (OnConflict::Skip, 2, "m v=1 1\nm v=2 2\nm v=4 3\nm,k=1 v=3 2\nm,k=2 v=5 3\n"),
+            (OnConflict::Overwrite, 0, "m v=1 1\nm v=3 2\nm v=5 3\n"),
+        ] {
+            let outcome =
+                scene.mend(&job, Choices { on_conflict: Some(way), ..none }).await.unwrap();
+            assert_eq!((outcome.left, &*scene.lines("a").await), (left, wanted));
+            undoes_to(scene, lines).await;
+        }
+        let scaling = rewrite(Some("v"), |it| {
+            (it.tags, it.scale) = ([("k".into(), None)].into(), "2".parse().ok())
+        });
+        stops(scene.mend(&scaling, none).await, "both a source and the target");
+        scene.put("n v=1i 9").await;
+        stops(scene.mend(&to_n(), none).await, "--as integer");
+    });
+}
+
+#[test]
+fn numbers_neither_overflow_nor_round_by_surprise() {
+    use FieldType::{Boolean, Float, Integer, Unsigned};
+    on_one_node(async |scene, none| {
+        for (old, scale, kind, round, wanted) in [
+            ("9", "0.001", None, false, Ok("0.009")),
+            ("9007199254740993000i", "1e-3", None, false, Ok("9007199254740993i")),
+            ("-5400i", "1/3600", None, false, Err("--round")),
+            ("-5400i", "1/3600", None, true, Ok("-2i")),
+            ("-9223372036854775808i", "-1", None, true, Err("cannot be converted")),
+            ("1e308", "10", None, true, Err("cannot be converted")),
+            ("1e19", "", Some(Integer), true, Err("cannot be converted")),
+            ("-1i", "", Some(Unsigned), true, Err("cannot be converted")),
+            ("9223372036854775807i", "", Some(Float), false, Err("--round")),
+            ("\" 21.5\"", "", Some(Float), false, Ok("21.5")),
+            ("\"1.1\"", "100", Some(Integer), false, Ok("110i")),
+            ("\"NaN\"", "", Some(Float), true, Err("--skip-invalid")),
+            ("\"True\"", "", Some(Boolean), false, Ok("true")),
+        ] {
+            scene.put(&format!("m v={old} 1")).await;
+            let job = rewrite(Some("v"), |it| (it.scale, it.kind) = (scale.parse().ok(), kind));
+            let (before, ended) =
+                (scene.lines("a").await, scene.mend(&job, Choices { round, ..none }).await);
+            assert_eq!(
+                scene.lines("a").await,
+                wanted.map_or(before.clone(), |it| format!("m v={it} 1\n")),
+                "{ended:?}"
+            );
+            match wanted {
+                Ok(_) => undoes_to(scene, &before).await,
+                Err(words) => stops(ended, words),
+            }
+            ql(&scene.client, "DROP MEASUREMENT m").await;
+        }
+    });
+    for wrong in ["0", "1/0", "nan", "1e99", ".-5", "1,5"] {
+        assert!(wrong.parse::<Scale>().is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn a_change_of_the_source_stops_its_deletion() {
+    for (line, words) in [("m v=7 2\n", "have arrived"), ("m v=7 3\n", "has changed")] {
+        on_one_node(async |scene, none| {
+            scene.put("m v=1 1\nm v=3 3").await;
+            stops(scene.disturbed(&to_n(), "verifying", line).await, words);
+            stops(scene.mend(&to_n(), none).await, "--keep-changed");
+            assert!(scene.lines("a").await.starts_with("m v=1 1\n"));
+            assert_eq!(
+                scene.mend(&to_n(), Choices { keep_changed: true, ..none }).await.unwrap().left,
+                1
+            );
+            assert_eq!(scene.lines("a").await, format!("{line}n v=1 1\nn v=3 3\n"));
+        });
+    }
+    on_one_node(async |scene, _| {
+        scene.put("m v=9 1\nm v=9 3\nm v=1 4\nm v=9 5").await;
+        stops(
+            scene.disturbed(&delete_where(None, "v = 9"), "deleting", "m v=2 2").await,
+            "just written m v=2",
+        );
+        undoes_to(scene, "m v=9 1\nm v=2 2\nm v=9 3\nm v=1 4\nm v=9 5\n").await;
+    });
+}
+
+#[test]
+fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=1 1\nm v=1 2").await;
+        let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
+        put(&scene.client, "b", "m v=1 1").await.unwrap();
+        let mut mend =
+            Mend::open(&scene.client, job.clone(), scene.root.path(), none, &|_, _, _| {})
+                .await
+                .unwrap();
+        let preview = mend.survey().await.unwrap();
+        stops(scene.mend(&job, none).await, "another command");
+        put(&scene.client, "b", "m v=5 1").await.unwrap();
+        stops(mend.apply(&preview).await, "at least 2 of 3 values are done");
+        drop(mend);
+        stops(scene.mend(&Job { policy: Some("a".into()), ..job.clone() }, none).await, "half-way");
+        assert_eq!(
+            scene.mend(&job, Choices { keep_changed: true, ..none }).await.unwrap().unwritten,
+            1
+        );
+        stops(scene.mend(&job, Choices { again: Some(0), ..none }).await, "--again=2");
+        scene.mend(&job, Choices { again: Some(2), ..none }).await.unwrap();
+        stops(scene.mend(&job, Choices { again: Some(2), ..none }).await, "--again=3");
+        assert_eq!(
+            scene.lines("a").await + &scene.lines("b").await,
+            "m v=4 1\nm v=4 2\nm v=10 1\n"
+        );
+        assert_eq!(scene.client.admin().deletions("metrics").await.unwrap(), []);
+
+        fs::write(scene.latest.lock().unwrap().join("before.lp.zst"), [0; 999]).unwrap();
+        stops(scene.undo(&|_, _, _| {}).await, "damaged");
+    });
+}
+
+#[test]
+fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sender() {
+    on_one_node(async |scene, none| {
+        let (job, now) = (rewrite(Some("v"), |it| it.kind = Some(FieldType::Float)), scene.now());
+        scene.put(&format!("m v=1i 1\nm v=9i {now}")).await;
+        stops(scene.mend(&Job { times: 0..5, ..job.clone() }, none).await, "whole field");
+        stops(scene.mend(&job, none).await, "is being written");
+        sleep(Duration::from_secs(61)).await;
+        stops(scene.disturbed(&job, "saving", "m v=2i 2").await, "is being written");
+        stops(scene.disturbed(&job, "comparing", "m v=3i 3").await, "has changed");
+        stops(
+            scene.disturbed(&job, "writing", "m v=3i 3\nm v=4i 4").await,
+            "registered the dropped type again",
+        );
+        scene.mend(&job, none).await.unwrap();
+        assert_eq!(
+            scene.lines("a").await,
+            format!("m v=1 1\nm v=2 2\nm v=3 3\nm v=4 4\nm v=9 {now}\n")
+        );
+
+        scene.put("m v=0.5 5").await;
+        stops(scene.undo(&|_, _, _| {}).await, "1 newer values");
+        ql(&scene.client, "DELETE WHERE time > '1970-01-01T00:00:04Z'").await;
+        undoes_to(scene, &format!("m v=1i 1\nm v=2i 2\nm v=3i 3\nm v=4i 4\nm v=9i {now}\n")).await;
+    });
+}
+
+#[test]
+fn retention_drops_no_moved_value_and_limits_the_backfill() {
+    on_one_node(async |scene, none| {
+        let (now, client) = (scene.now(), &scene.client);
+        ql(client, "CREATE RETENTION POLICY short ON metrics DURATION 3d REPLICATION 1").await;
+        for (name, field) in [("daily", "v"), ("other", "w")] {
+            ql(client, &format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN SELECT max({field}) INTO b.{name} FROM short.m GROUP BY time(1d, {}s) END", (now - 600) % 86_400)).await;
+        }
+        ql(
+            client,
+            "CREATE SUBSCRIPTION copy ON metrics.short DESTINATIONS ALL 'http://127.0.0.1:1'",
+        )
+        .await;
+        scene.put(&format!("m v=1 1\nm v=2 {}\nm v=3 {}", now - 70 * 3_600, now - 3_600)).await;
+        let job = Job {
+            policy: Some("a".into()),
+            ..rewrite(Some("v"), |it| it.policy = Some("short".into()))
+        };
+        stops(scene.mend(&job, none).await, "--skip-expired");
+        scene.mend(&job, Choices { skip_expired: true, ..none }).await.unwrap();
+        assert_eq!(
+            (&*scene.lines("a").await, scene.lines("short").await.lines().count()),
+            ("m v=1 1\n", 2)
+        );
+
+        let directory = scene.latest.lock().unwrap().clone();
+        let mend = Mend::reopen(client, &directory, none, &|_, _, _| {}).await.unwrap();
+        let followers = mend.followers().await.unwrap();
+        let ([daily], yesterday) =
+            (&followers.queries[..], (now - 87_000) * SECOND..(now - 600) * SECOND)
+        else {
+            panic!("{followers:?}")
+        };
+        assert_eq!((&*daily.name, &daily.windows[..]), ("daily", &[yesterday][..]));
+        assert_eq!(followers.subscriptions, ["copy"]);
+        drop(mend);
+
+        // An old value that its policy no longer accepts keeps its copy.
+        ql(client, "ALTER RETENTION POLICY a ON metrics DURATION 1d SHARD DURATION 1h").await;
+        assert_eq!(scene.undo(&|_, _, _| {}).await.unwrap().unwritten, 1);
+        assert_eq!(scene.lines("short").await, format!("m v=2 {}\n", now - 70 * 3_600));
+    });
+}
+
+#[test]
+fn many_series_share_records_and_their_recent_values_stay() {
+    on_one_node(async |scene, none| {
+        let now = scene.now();
+        scene
+            .put(&String::from_iter(
+                (1..=1_001).map(|id| format!("m,id={id} v=1 {id}\nm,id={id} v=2 {now}\n")),
+            ))
+            .await;
+        assert_eq!(scene.mend(&to_n(), none).await.unwrap().left, 1_001);
+        let lines = scene.lines("a").await;
+        assert!(
+            lines.lines().count() == 2_002
+                && lines.lines().all(|it| it.starts_with('n') == it.contains("v=1"))
+        );
+        assert_eq!(scene.client.admin().deletions("metrics").await.unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_mend_needs_room_for_its_records() {
+    on_one_node(async |scene, none| {
+        let tag = "x".repeat(20_000);
+        scene
+            .put(&String::from_iter(
+                (1..1_800).map(|time| format!("m,k={tag} v={} {time}\n", time % 2)),
+            ))
+            .await;
+        stops(scene.mend(&delete_where(None, "v = 1"), none).await, "KiB are free");
+        assert_eq!(
+            scene.client.preview_delete(&DeleteQuery::all("metrics")).await.unwrap()[0].values,
+            1_799
+        );
+    });
+}
+
+#[test]
+fn a_mend_waits_for_all_owners_and_their_hints() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| {
+            config.drain.rate_limit = 100;
+            config.drain.message_records = 1;
+        });
+        let (mut cluster, scene) = Scene::start(plan, 1).await;
+        scene.put("m v=1 1").await;
+        cluster.stop(NodeId(3)).await;
+        stops(scene.mend(&to_n(), Choices::default()).await, "is down");
+        for time in 2..=60 {
+            scene.put(&format!("m v=1 {time}")).await;
+        }
+        sleep(Duration::from_secs(30)).await;
+        cluster.restart(NodeId(3)).await;
+        cluster.wait_up(&scene.client, &cluster.ids()).await;
+        stops(scene.mend(&to_n(), Choices::default()).await, "waits for hints");
+        wait_drained(&scene.client, &cluster.ids()).await;
+        scene.mend(&to_n(), Choices::default()).await.unwrap();
+        assert_eq!(scene.lines("a").await.matches("n v=1").count(), 60);
+        cluster.finish().await;
+    });
+}
