@@ -162,7 +162,7 @@ fn filter(
         "DROP SERIES doesn't support time in WHERE clause; DELETE does".to_owned()
     } else if let Some(field) = condition.find(&is_field) {
         format!(
-            "fields not supported in WHERE clause during deletion: {field}; select by tags and time"
+            "fields not supported in WHERE clause during deletion: {field}; select by tags and time, or delete by value with 'quorate delete --where'"
         )
     } else if condition.find(&is_measurement).is_some() {
         "_name is not supported in WHERE clause during deletion; name measurements behind FROM"

@@ -210,7 +210,7 @@ fn conflict(
         "the policies of this database share their types until an upgrade of all nodes has separated them".to_owned()
     } else {
         format!(
-            "'quorate drop-field --rp {words}' deletes its values in this policy, and frees its type"
+            "'quorate drop-field --rp {words}' deletes its values in this policy, and frees its type; 'quorate rewrite --as TYPE' converts them"
         )
     };
     format!("field {name:?} of {of:?} is {}, not {}; {advice}", field.kind.name(), given.name())

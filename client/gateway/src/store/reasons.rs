@@ -22,7 +22,7 @@ const MOST_NEW: usize = 16_384;
 
 const OLD: &str = "points beyond retention policy";
 const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precision=s?";
-const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type";
+const TYPE_HINT: &str = "; 'quorate drop-field --rp POLICY DB MEASUREMENT FIELD' deletes a field's values in that policy, and frees its type; 'quorate rewrite --as TYPE' converts them";
 
 /// A line of a request.
 #[derive(Clone, Copy, Debug)]
