@@ -94,24 +94,16 @@ impl Memory {
     fn evaluate(&self, query: &Query, output: Output) -> Result<Vec<(Bytes, Content)>, Error> {
         let store = self.store();
         let policy = store.policy(&query.database, query.policy.as_deref())?;
-        let evaluator = Evaluator::new(query.selection(output))
-            .map_err(|cause| Error::statement(cause.to_string()))?
-            .cut_after(usize::MAX);
         let stored = store.series.iter().filter(|((id, _), _)| *id == policy);
-        let answers = stored.filter_map(|((_, key), parts)| {
-            let mut series = evaluator.begin(key.clone())?;
-            series.push(Rows::merge(parts.clone()));
-            series.finish().map(|answer| (answer.key, answer.content))
-        });
-        Ok(answers.collect())
+        evaluate(
+            query,
+            output,
+            stored.map(|((_, key), parts)| (key, || Rows::merge(parts.clone()))),
+        )
     }
 
     fn read(&self, query: &Query, output: Output) -> Result<Vec<(Bytes, Rows)>, Error> {
-        let rows = |(key, content)| match content {
-            Content::Rows(rows) => Some((key, rows)),
-            Content::Windows(_) => None,
-        };
-        Ok(self.evaluate(query, output)?.into_iter().filter_map(rows).collect())
+        Ok(self.evaluate(query, output)?.into_iter().filter_map(rows_of).collect())
     }
 
     fn pieces(&self, query: &Query) -> Result<Vec<(Bytes, Rows)>, Error> {
@@ -132,12 +124,8 @@ impl Memory {
 
     fn partials(&self, query: &Query, grid: Grid) -> Result<Vec<SeriesWindows>, Error> {
         if self.pushes_down {
-            let windows = |(key, content)| match content {
-                Content::Windows(fields) => Some(SeriesWindows { key, fields }),
-                Content::Rows(_) => None,
-            };
             let answers = self.evaluate(query, Output::Windows(grid))?;
-            return Ok(answers.into_iter().filter_map(windows).collect());
+            return Ok(answers.into_iter().filter_map(windows_of).collect());
         }
         let windows = |(key, rows): (Bytes, Rows)| {
             let fields = rows.columns.iter().map(|column| fold(&key, &rows.times, column, &grid));
@@ -181,6 +169,31 @@ impl Memory {
 }
 
 const ALL_ROWS: Output = Output::Rows { newest_first: false, limit: 0 };
+
+/// The answer of each of these series that has one. Only the series that the query selects are asked for their rows.
+pub(crate) fn evaluate<'a>(
+    query: &Query,
+    output: Output,
+    all: impl Iterator<Item = (&'a Bytes, impl FnOnce() -> Rows)>,
+) -> Result<Vec<(Bytes, Content)>, Error> {
+    let evaluator = Evaluator::new(query.selection(output))
+        .map_err(|cause| Error::statement(cause.to_string()))?
+        .cut_after(usize::MAX);
+    let answers = all.filter_map(|(key, rows)| {
+        let mut series = evaluator.begin(key.clone())?;
+        series.push(rows());
+        series.finish().map(|answer| (answer.key, answer.content))
+    });
+    Ok(answers.collect())
+}
+
+pub(crate) fn rows_of((key, content): (Bytes, Content)) -> Option<(Bytes, Rows)> {
+    if let Content::Rows(rows) = content { Some((key, rows)) } else { None }
+}
+
+pub(crate) fn windows_of((key, content): (Bytes, Content)) -> Option<SeriesWindows> {
+    if let Content::Windows(fields) = content { Some(SeriesWindows { key, fields }) } else { None }
+}
 
 /// The windows of one field, made of a partial for each value.
 fn fold(key: &Bytes, times: &[i64], column: &Column, grid: &Grid) -> FieldWindows {

@@ -5,6 +5,8 @@
 //! turn, and after the reads that the version depends on. So a gateway that was paused cannot overwrite its successor. A query with an
 //! owner checks the owner's rights before it reads, and again by the map that its reads have confirmed before it writes.
 
+mod cache;
+mod gathered;
 mod probe;
 mod running;
 
@@ -20,19 +22,17 @@ use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, ClusterMap, admin::Definitions};
 use quorate_protocol::{
     boxed,
-    cold::ColdSort,
     definition::{self, History, Tally},
     deletion::Deletions,
     hash::series_hash,
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
-    point::key::SeriesName,
 };
 
-pub(super) use self::probe::Probe;
 use self::running::Running;
+pub(super) use self::{cache::Cache, probe::Probe};
 use super::{
-    MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
+    FORECASTS, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{FLOORS, Losses, Present, Recorded},
     signed,
     stored::{Cell, Cells},
@@ -211,6 +211,12 @@ impl Executor {
         lock(&self.relations).unrepeatable.is_none()
     }
 
+    /// Whether computing a window again gives results in the same places, whatever has been written meanwhile.
+    fn keeps_places(&self) -> bool {
+        let relations = lock(&self.relations);
+        relations.unrepeatable.is_none_or(|why| why == FORECASTS && !relations.reads_itself)
+    }
+
     /// Whether it reads the results of a query.
     pub fn is_fed(&self) -> bool {
         !lock(&self.relations).upstream.is_empty()
@@ -240,7 +246,7 @@ impl Executor {
         kept: Range<i64>,
     ) -> Result<Outcome, Error> {
         let newest = self.query.schedule.open_before(run.due)..kept.end.min(run.times.end);
-        let outcome = self.pass(Pass::new(self, purpose, kept), vec![run]).await?;
+        let outcome = self.pass(Pass::new(self, purpose, kept), &[run], &[]).await?;
         let now = self.computer.times()?.now;
         if outcome.tally.incomplete == 0 && !is_ahead(now, newest.end) {
             history::reach(&mut lock(&self.history), &newest, now);
@@ -273,6 +279,9 @@ impl Executor {
         let schedule = &self.query.schedule;
         loop {
             match stride.next(schedule, times.clone(), due.saturating_sub(1)) {
+                Next::Step(step) if self.keeps_places() => {
+                    return stride.gather(schedule, step, times.end, due.saturating_sub(1));
+                }
                 Next::Step(step) => return step,
                 // If the failure lasts, the steps get short, and then meet it themselves.
                 Next::Probe(times) => {
@@ -308,20 +317,33 @@ impl Executor {
         step: Step,
         only: Option<&str>,
     ) -> Result<Outcome, Error> {
-        let Step { windows, runs } = step;
-        self.pass(Pass { only: only.map(str::to_owned), ..Pass::new(self, purpose, windows) }, runs)
-            .await
+        let Step { windows, runs, parts } = step;
+        self.pass(
+            Pass { only: only.map(str::to_owned), ..Pass::new(self, purpose, windows) },
+            &runs,
+            &parts,
+        )
+        .await
     }
 
     /// Counts what [`Purpose::Overwrite`] would do, and writes nothing.
     #[boxed]
     pub(super) async fn preview(self: &Arc<Self>, step: Step) -> Result<Outcome, Error> {
-        let Step { windows, runs } = step;
-        self.pass(Pass { writes: false, ..Pass::new(self, Purpose::Overwrite, windows) }, runs)
-            .await
+        let Step { windows, runs, parts } = step;
+        self.pass(
+            Pass { writes: false, ..Pass::new(self, Purpose::Overwrite, windows) },
+            &runs,
+            &parts,
+        )
+        .await
     }
 
-    async fn pass(self: &Arc<Self>, mut pass: Pass, runs: Vec<Run>) -> Result<Outcome, Error> {
+    async fn pass(
+        self: &Arc<Self>,
+        mut pass: Pass,
+        runs: &[Run],
+        parts: &[Step],
+    ) -> Result<Outcome, Error> {
         let Computer { client, engine, .. } = &*self.computer;
         let duration = find(&client.map(), &self.query.target).map_or(0, |(_, it)| it.duration);
         if duration > 0 {
@@ -330,7 +352,7 @@ impl Executor {
                 .start
                 .max(self.computer.times()?.trusted.saturating_sub_unsigned(duration));
         }
-        if pass.kept.is_empty() || runs.is_empty() {
+        if pass.kept.is_empty() || runs.is_empty() && parts.is_empty() {
             return Ok(Outcome::default());
         }
         let (schedule, floors) =
@@ -338,30 +360,33 @@ impl Executor {
         if runs.windows(2).any(|two| schedule.written_by(&two[0]).end > two[1].times.start)
             || self.query.lineage.may_collide()
             || !floors.is_empty()
+            || !parts.is_empty()
         {
             pass.decided = Some(Mutex::new((HashSet::new(), engine.governor().budget().hold())));
         }
         let pass = Arc::new(pass);
-        // Of two runs with a result in one place, the later one decides. Within a run, the shortest look-back does.
-        for run in runs.into_iter().rev() {
-            for floor in floors.iter().copied().map(Some).chain([None]) {
-                let statement = match floor {
-                    Some(floor) => schedule.statement_from(&run.times, floor),
-                    None => Some(schedule.statement(&run.times)),
-                };
-                let Some(statement) = statement else { continue };
-                let map = client.map();
-                self.computer.check_owner(&self.query, &map).await?;
-                let recorded = self.computer.deletions(&self.query, &map).await?;
-                let deleted = recorded.get(&self.query.target.0).map(|set| set.version());
-                let (version, index) =
-                    (self.version_above(deleted.unwrap_or_default())?, map.index);
-                let source =
-                    Running { pass: Arc::clone(&pass), run: run.clone(), index, version, floor };
-                self.execute(Arc::new(source), &statement, schedule.now_of(&run)).await?;
-            }
+        for (run, floor, statement) in self.statements(runs, &floors) {
+            let source = Running::begin(&pass, run, floor).await?;
+            self.execute(Arc::new(source), &statement, schedule.now_of(run)).await?;
         }
+        Box::pin(gathered::run(&pass, parts, !floors.is_empty())).await?;
         Ok(lock(&pass.outcome).clone())
+    }
+
+    /// The statements of some runs, each with the floor of its look-back. Of two with a result in one place, the first one
+    /// decides: that of the later run, and within a run that with the shortest look-back.
+    fn statements<'a>(
+        &'a self,
+        runs: &'a [Run],
+        floors: &'a [i64],
+    ) -> Box<dyn Iterator<Item = (&'a Run, Option<i64>, Statement)> + Send + 'a> {
+        let schedule = &self.query.schedule;
+        Box::new(runs.iter().rev().flat_map(move |run| {
+            let cut = move |floor: &i64| {
+                Some((run, Some(*floor), schedule.statement_from(&run.times, *floor)?))
+            };
+            floors.iter().filter_map(cut).chain([(run, None, schedule.statement(&run.times))])
+        }))
     }
 
     /// The times at which the runs of some windows first cut the look-back of `fill(previous, 30d)`. So a result depends only on the
@@ -460,10 +485,10 @@ impl Pass {
         self.fail(self.executor.query.measurement.is_none().then_some(measurement), why);
     }
 
-    /// The results of a batch that are still to be judged, by series.
-    fn undecided(&self, batch: &Batch) -> Result<Vec<(Bytes, SeriesName, Cells)>, Error> {
+    /// The results of a batch that lie in `kept` and are still to be judged, by series.
+    fn undecided(&self, batch: &Batch, kept: &Range<i64>) -> Result<BTreeMap<Bytes, Cells>, Error> {
         let mut all = BTreeMap::<Bytes, Cells>::new();
-        for point in batch.points().filter(|point| self.kept.contains(&point.time())) {
+        for point in batch.points().filter(|point| kept.contains(&point.time())) {
             let cells = point
                 .fields()
                 .iter()
@@ -481,10 +506,6 @@ impl Pass {
                 !cells.is_empty()
             });
         }
-        let mut all = Vec::from_iter(
-            all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
-        );
-        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(all)
     }
 }

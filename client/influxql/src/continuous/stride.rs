@@ -3,6 +3,7 @@
 //! A *probe* lists the times of the points ahead, and gives up if they are more than a few. Runs that would read none of
 //! them are left out, and the others are joined where that changes no result. Each probe that finds little looks further than the
 //! one before. Where the points are dense, the steps are those of [`Schedule::step_from`].
+//! Short steps over few points are gathered into one, whose runs share their reads and writes.
 //!
 //! Invariants: the steps leave the same results as all runs would. A step is longer than that of the schedule only if it reads
 //! at most [`FEW_POINTS`]. The module is pure.
@@ -17,6 +18,8 @@ pub(super) const FEW_POINTS: usize = 10_000;
 const GROWTH: i64 = 4;
 /// The most steps between two probes, while those find too many points.
 const LONGEST_PAUSE: u32 = 32;
+/// A step gathers no further parts once it has so many runs, because the scheduled runs of its query wait for it.
+const GATHERED_RUNS: usize = 256;
 
 /// Some windows, and the runs that may write into them.
 #[doc(hidden)]
@@ -25,18 +28,24 @@ pub struct Step {
     /// The windows. The next step begins at their end.
     pub windows: Range<i64>,
     pub(super) runs: Vec<Run>,
+    /// The steps that it has gathered. It then has no runs of its own.
+    pub(super) parts: Vec<Self>,
 }
 
 impl Step {
+    pub(super) const fn new(windows: Range<i64>, runs: Vec<Run>) -> Self {
+        Self { windows, runs, parts: Vec::new() }
+    }
+
     /// These windows with all their runs up to `until`.
     pub(super) fn of(schedule: &Schedule, windows: Range<i64>, until: i64) -> Self {
-        Self { runs: schedule.runs_into(windows.clone(), until).collect(), windows }
+        Self::new(windows.clone(), schedule.runs_into(windows, until).collect())
     }
 
     /// Whether no run writes into the windows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.runs.is_empty() && self.parts.is_empty()
     }
 
     /// The same step for some of its windows.
@@ -46,7 +55,15 @@ impl Step {
             let written = schedule.written_by(run);
             written.start < windows.end && windows.start < written.end
         };
-        Self { runs: self.runs.iter().filter(writes).cloned().collect(), windows }
+        let parts = self
+            .parts
+            .iter()
+            .filter(|it| it.windows.start < windows.end && windows.start < it.windows.end);
+        Self {
+            runs: self.runs.iter().filter(writes).cloned().collect(),
+            parts: parts.cloned().collect(),
+            windows,
+        }
     }
 }
 
@@ -139,7 +156,7 @@ impl Stride {
     pub(super) fn next(&mut self, schedule: &Schedule, times: Range<i64>, until: i64) -> Next {
         let usual = schedule.step_from(times.clone());
         let (start, end) = (usual.start, schedule.window(times.end.saturating_sub(1)).end);
-        let step = |end, runs| Next::Step(Step { windows: start..end, runs });
+        let step = |end, runs| Next::Step(Step::new(start..end, runs));
         let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
         let Some(known) = self.known.take().filter(|it| it.end > start) else {
@@ -177,6 +194,39 @@ impl Stride {
             return step(last, Vec::from_iter(schedule.joined(first.times.start..last, until)));
         }
         Next::Step(Step::of(schedule, usual, until))
+    }
+
+    /// Adds the next steps before `end` to the one that [`Self::next`] has just given, while their points are known to be few,
+    /// and their results are few too.
+    pub(super) fn gather(
+        &mut self,
+        schedule: &Schedule,
+        first: Step,
+        end: i64,
+        until: i64,
+    ) -> Step {
+        let (mut windows, mut parts) = (first.windows.clone(), vec![first]);
+        let length = schedule.window(windows.start);
+        let length = length.end.abs_diff(length.start).max(1);
+        let (mut runs, mut rows) = (0, 0_u64);
+        while let Some((known, last)) = self.known.as_ref().zip(parts.last()) {
+            runs += last.runs.len();
+            let written = last.runs.iter().map(|run| schedule.written_by(run));
+            rows += written.map(|it| it.end.abs_diff(it.start).div_ceil(length)).sum::<u64>();
+            let is_full = runs >= GATHERED_RUNS
+                || rows.saturating_mul(2 * known.columns as u64) > FEW_POINTS as u64;
+            if is_full || windows.end >= end.min(known.end) {
+                break;
+            }
+            let Next::Step(step) = self.next(schedule, windows.end..end, until) else { break };
+            windows.end = step.windows.end;
+            parts.push(step);
+        }
+        if parts.len() == 1 {
+            return parts.swap_remove(0);
+        }
+        parts.retain(|part| !part.is_empty());
+        Step { windows, runs: Vec::new(), parts }
     }
 
     /// Takes in what a probe has found up to `end`, or `None` if it has given up.
@@ -259,7 +309,7 @@ mod tests {
     /// For each window, the points that the last run which may write it has read for it.
     fn traces(schedule: &Schedule, steps: &[Step], points: &[i64]) -> BTreeMap<i64, Vec<i64>> {
         let mut traces = BTreeMap::new();
-        for Step { windows, runs } in steps {
+        for Step { windows, runs, .. } in steps {
             for run in runs {
                 let starts = schedule.written_by(run).step_by(HOUR as usize);
                 for start in starts.filter(|it| windows.contains(it)) {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a batch is judged by a map that has every loss which the reads of its run have seen.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -12,8 +12,10 @@ use quorate_client::{
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
+    cold::ColdSort,
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
+    point::key::SeriesName,
     select::{Grid, Grouping, Listed},
 };
 
@@ -21,19 +23,27 @@ use super::{Executor, Pass, lock};
 use crate::{
     Run,
     continuous::{
-        FORECASTS, Purpose, Relations,
+        Purpose,
         losses::Losses,
         signed,
-        stored::{Comparison, Selected},
+        stored::{Cells, Comparison, Selected},
     },
     error::Error,
     source::{self, Items, Source, forward},
 };
 
 /// While results are compared, they take this many times the size of their batch.
-const COMPARED: usize = 12;
+pub(super) const COMPARED: usize = 12;
+
+/// Results on their way through the rule.
+pub(super) enum Results<'a> {
+    Batch(&'a Batch),
+    /// Those of several runs, by series. Each place has only the result that decides, and their memory is counted.
+    Gathered(BTreeMap<Bytes, Cells>),
+}
 
 /// The cluster as one run sees it: its writes go through the rule.
+#[derive(Clone)]
 pub(super) struct Running {
     pub(super) pass: Arc<Pass>,
     pub(super) run: Run,
@@ -45,11 +55,26 @@ pub(super) struct Running {
 }
 
 impl Running {
+    /// Checks the owner's rights, and takes the map and the version of a run that has read nothing yet.
+    pub(super) async fn begin(
+        pass: &Arc<Pass>,
+        run: &Run,
+        floor: Option<i64>,
+    ) -> Result<Self, Error> {
+        let Executor { query, computer, .. } = &*pass.executor;
+        let map = computer.client.map();
+        computer.check_owner(query, &map).await?;
+        let recorded = computer.deletions(query, &map).await?;
+        let deleted = recorded.get(&query.target.0).map(|set| set.version());
+        let version = pass.executor.version_above(deleted.unwrap_or_default())?;
+        Ok(Self { pass: Arc::clone(pass), run: run.clone(), index: map.index, version, floor })
+    }
+
     fn client(&self) -> &Client {
         &self.pass.executor.computer.client
     }
 
-    async fn store(&self, level: Level, batch: &Batch) -> Result<(), Error> {
+    pub(super) async fn store(&self, level: Level, results: Results<'_>) -> Result<(), Error> {
         let Pass { executor, purpose, kept, only, .. } = &*self.pass;
         let Executor { query, computer, .. } = &**executor;
         // A read at quorum has brought the map up to date, so the map has every loss that the read has seen.
@@ -71,7 +96,9 @@ impl Running {
         let may_lose = now < executor.wary_until || signed(present.0) > now;
         let is_wary = may_lose && query.schedule.overlaps_earlier_runs()
             || kept.start < executor.defined && history.restores().next().is_some();
-        if matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open)) {
+        if let Results::Batch(batch) = results
+            && matches!(*purpose, Purpose::Punctual(open) if !is_wary && !losses.concern_source(open))
+        {
             if batch.rows_iter().all(|(.., time)| kept.contains(&time)) {
                 return self.send(level, batch, self.version).await.map(drop);
             }
@@ -80,8 +107,14 @@ impl Running {
             return self.send(level, &inside, self.version).await.map(drop);
         }
         let budget = computer.engine.governor().budget();
-        let _held = budget.reserve(COMPARED * batch.approximate_bytes()).await?;
-        let Relations { unrepeatable, reads_itself, .. } = lock(&executor.relations).clone();
+        let (_held, all) = match results {
+            Results::Batch(batch) => (
+                budget.reserve(COMPARED * batch.approximate_bytes()).await?,
+                self.pass.undecided(batch, kept)?,
+            ),
+            Results::Gathered(all) => (budget.hold(), all),
+        };
+        let reads_itself = lock(&executor.relations).reads_itself;
         // Versions advance no faster than the clock.
         let lowest = Version(present.0.saturating_sub(now.abs_diff(self.run.due)));
         // The runs of one turn go in order, so a forecast of this turn is never that of a later run.
@@ -98,11 +131,15 @@ impl Running {
             pending: query.schedule.pending_after(self.run.due),
             begun: self.version,
             latest: Version(present.0.saturating_add(MAX_CLOCK_SKEW_NS)),
-            is_repeatable: unrepeatable.is_none_or(|why| why == FORECASTS && !reads_itself),
+            is_repeatable: executor.keeps_places(),
             reads_itself,
             import: computer.import,
         };
-        let (mut all, mut selected) = (self.pass.undecided(batch)?, Selected::default());
+        let mut all = Vec::from_iter(
+            all.into_iter().map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells)),
+        );
+        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        let mut selected = Selected::default();
         let is_read = comparison.read_together(&map, &mut all).await?;
         for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
             comparison.select(series, is_read, &mut selected).await?;
@@ -177,7 +214,7 @@ impl Source for Running {
         level: Level,
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.store(level, batch))
+        Box::pin(self.store(level, Results::Batch(batch)))
     }
 
     fn look_back_floor(&self) -> Option<i64> {

@@ -1,4 +1,4 @@
-//! Joined runs and cut look-backs give, in the real engine, what the scheduled runs give.
+//! Joined runs, cached reads and cut look-backs give, in the real engine, what the scheduled runs give.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,7 +17,10 @@ use super::*;
 use crate::{
     Context, Engine, Limits, Memory, Statement,
     ast::Fill,
-    continuous::{Query, pass::Probe},
+    continuous::{
+        Query,
+        pass::{Cache, Probe},
+    },
     source::{self, Items, Source, forward},
 };
 
@@ -127,11 +130,16 @@ async fn results(source: Arc<dyn Source>, statement: Statement) -> Results {
     all
 }
 
-async fn written(schedule: &Schedule, memory: &Memory, steps: &[Step]) -> Results {
+async fn written(schedule: &Schedule, source: Arc<dyn Source>, steps: &[Step]) -> Results {
     let mut all = Results::new();
-    for Step { windows, runs } in steps {
+    for Step { windows, runs, parts } in steps {
+        let budget = Engine::over(Arc::clone(&source), Limits::default()).governor().budget();
+        let cache = Cache::new(Arc::clone(&source), schedule, parts, &budget);
+        if !parts.is_empty() {
+            all.extend(Box::pin(written(schedule, Arc::new(cache), parts)).await);
+        }
         for run in runs {
-            let some = results(Arc::new(memory.clone()), schedule.statement(&run.times)).await;
+            let some = results(Arc::clone(&source), schedule.statement(&run.times)).await;
             let times = windows.start.max(run.times.start)..windows.end;
             all.extend(some.into_iter().filter(|(place, _)| times.contains(&place.0)));
         }
@@ -145,7 +153,7 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
     while let Some(done) = Some(steps.last().map_or(0, |it| it.windows.end)).filter(|it| *it < end)
     {
         match stride.next(schedule, done..end, end) {
-            Next::Step(step) => steps.push(step),
+            Next::Step(step) => steps.push(stride.gather(schedule, step, end, end)),
             Next::Probe(times) => {
                 let probe = Probe::new(Arc::new(memory.clone()));
                 results(Arc::new(probe.clone()), schedule.widest_statement(&times).unwrap()).await;
@@ -163,8 +171,11 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
 async fn a_backfill_leaves_what_the_scheduled_runs_leave() {
     for (seed, query) in cases() {
         let (schedule, memory) = (&query.schedule, random(seed).await);
-        let expected = written(schedule, &memory, &[Step::of(schedule, 0..END, END)]).await;
-        let found = written(schedule, &memory, &backfill(&query, &memory, END).await).await;
+        let expected =
+            written(schedule, Arc::new(memory.clone()), &[Step::of(schedule, 0..END, END)]).await;
+        let found =
+            written(schedule, Arc::new(memory.clone()), &backfill(&query, &memory, END).await)
+                .await;
         let differs =
             found.keys().chain(expected.keys()).find(|it| found.get(it) != expected.get(it));
         assert_eq!(differs, None, "{seed}: {}", schedule.statement(&(0..END)));
@@ -174,11 +185,13 @@ async fn a_backfill_leaves_what_the_scheduled_runs_leave() {
 #[tokio::test]
 async fn a_series_that_goes_on_writing_takes_few_runs() {
     let memory = stored((0..200).map(|day| (day * 24 * HOUR, 0, day, Some(day)))).await;
-    for (columns, from, ..) in FORMS.into_iter().filter(|form| form.3) {
+    for (columns, from, _, is_joined) in FORMS {
         let query = query("RESAMPLE FOR 3h", columns, from, "30d");
         let steps = backfill(&query, &memory, 4_800 * HOUR).await;
-        let runs: usize = steps.iter().map(|it| it.runs.len()).sum();
-        assert!(runs <= 40, "{columns} FROM {from}: {runs} runs");
+        let parts = steps.iter().flat_map(|it| &it.parts);
+        let runs: usize = steps.iter().chain(parts).map(|it| it.runs.len()).sum();
+        assert!(runs <= 40 || !is_joined, "{columns} FROM {from}: {runs} runs");
+        assert!(steps.len() <= 60, "{columns} FROM {from}: {} steps", steps.len());
     }
 }
 

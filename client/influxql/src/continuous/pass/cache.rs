@@ -1,0 +1,195 @@
+//! A source that reads the few points of many runs once, and answers each run from them.
+//!
+//! Invariant: this is only a shortcut. A read is answered from the rows of the same selection over longer times, through the
+//! evaluator that the nodes use. Any read that reaches beyond those times, or finds no room, goes to the source as it is.
+
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use quorate_client::{
+    Level, Query,
+    read::{Rows, SeriesWindows},
+};
+use quorate_protocol::{
+    id::Version,
+    select::{Content, Grid, Listed, Output},
+};
+
+use super::lock;
+use crate::{
+    Budget, Held, Schedule,
+    continuous::stride::Step,
+    error::Error,
+    memory::{evaluate, rows_of, windows_of},
+    source::{self, Items, Keys, Source, forward},
+};
+
+/// The cache takes at most so many bytes, and at most this fraction of a query's memory.
+const MOST_BYTES: usize = 4 << 20;
+const SHARE: usize = 16;
+/// The memory of a key or a name, beside its bytes.
+const OVERHEAD: usize = 128;
+
+/// Ascending series with their rows, or names without rows.
+type Answer = Arc<[(Bytes, Rows)]>;
+
+#[derive(Clone)]
+pub(in crate::continuous) struct Cache {
+    source: Arc<dyn Source>,
+    /// The keys to which the source was narrowed.
+    keys: Arc<str>,
+    times: Range<i64>,
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    /// By the debug form of their questions, which has every part of a query.
+    answers: HashMap<String, Answer>,
+    held: Held,
+    /// The bytes that are left. It is zero once an answer has not fitted.
+    room: usize,
+}
+
+impl Cache {
+    /// A cache for the runs of these steps. The caller has confirmed the map of the source.
+    pub(in crate::continuous) fn new(
+        source: Arc<dyn Source>,
+        schedule: &Schedule,
+        steps: &[Step],
+        budget: &Budget,
+    ) -> Self {
+        let (runs, (before, after)) = (steps.iter().flat_map(|it| &it.runs), schedule.margins());
+        let start = runs.clone().map(|it| it.times.start.saturating_sub(before)).min();
+        let end = runs.map(|it| it.times.end.saturating_add(after)).max();
+        let room = MOST_BYTES.min(budget.most_bytes() / SHARE);
+        let state =
+            Arc::new(Mutex::new(State { answers: HashMap::new(), held: budget.hold(), room }));
+        Self { source, keys: "".into(), times: start.unwrap_or(0)..end.unwrap_or(0), state }
+    }
+
+    fn take_room(&self, bytes: usize) -> bool {
+        let State { held, room, .. } = &mut *lock(&self.state);
+        let fits = bytes < *room && held.set(held.bytes() + bytes).is_ok();
+        *room = if fits { *room - bytes } else { 0 };
+        fits
+    }
+
+    /// The known answer to a question, or else all of `items` if they fit.
+    async fn answer(
+        &self,
+        question: String,
+        mut items: Items<(Bytes, Rows)>,
+    ) -> Result<Option<Answer>, Error> {
+        let question = question + &self.keys;
+        let known = lock(&self.state).answers.get(&question).cloned();
+        if known.is_some() || !self.take_room(OVERHEAD + question.capacity()) {
+            return Ok(known);
+        }
+        let mut series = Vec::<(Bytes, Vec<Rows>)>::new();
+        while let Some((key, mut rows)) = items.try_next().await? {
+            // Each time comes once, so the versions decide nothing, but merging needs them.
+            rows.versions = vec![Version(1); rows.len()];
+            if !self.take_room(OVERHEAD + key.len() + rows.approximate_bytes()) {
+                return Ok(None);
+            }
+            match series.last_mut().filter(|it| it.0 == key) {
+                Some((_, pieces)) => pieces.push(rows),
+                None => series.push((key, vec![rows])),
+            }
+        }
+        let answer: Answer =
+            series.into_iter().map(|(key, pieces)| (key, Rows::merge(pieces))).collect();
+        lock(&self.state).answers.insert(question, Arc::clone(&answer));
+        Ok(Some(answer))
+    }
+
+    /// Evaluates a query over the cached rows, or else gives `uncached`, which reads nothing until it is polled.
+    fn read<T: Send + 'static>(
+        &self,
+        (query, output): (Query, Output),
+        open: fn((Bytes, Content)) -> Option<T>,
+        uncached: Items<T>,
+    ) -> Items<T> {
+        let Range { start: from, end: to } = self.times;
+        if query.from < from || query.to > to {
+            return uncached;
+        }
+        let wide = Query {
+            from,
+            to,
+            limit: None,
+            limit_per_series: None,
+            newest_first: false,
+            pick: None,
+            ..query.clone()
+        };
+        let cache = self.clone();
+        let started = async move {
+            let question = format!("{wide:?}");
+            let Some(all) = cache.answer(question, cache.source.rows(wide)).await? else {
+                return Ok(uncached);
+            };
+            // The source has applied the conditions, whose fields the rows may lack.
+            let query = Query { condition: None, tags: Vec::new(), ..query };
+            let series = all.iter().map(|(key, rows)| (key, || rows.slice(query.from, query.to)));
+            let answers = evaluate(&query, output, series)?;
+            Ok::<_, Error>(stream::iter(answers.into_iter().filter_map(open).map(Ok)).boxed())
+        };
+        started.try_flatten_stream().boxed()
+    }
+}
+
+impl Source for Cache {
+    forward!(|it| &*it.source => map, write);
+
+    fn confirm(&self, _: Level) -> source::Done<'_> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        self.read((query.clone(), query.output()), rows_of, self.source.rows(query))
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        self.read(
+            (query.clone(), Output::Windows(grid.clone())),
+            windows_of,
+            self.source.windows(query, grid),
+        )
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        // The index knows no times, so the same shard groups give the same names.
+        let (cache, map) = (self.clone(), self.map());
+        let groups = Vec::from_iter(source::shard_groups(&map, &query).iter().map(|it| it.id));
+        let question =
+            format!("{listed:?}{groups:?}{:?}", Query { from: 0, to: 0, ..query.clone() });
+        let started = async move {
+            let names = cache.source.list(query.clone(), listed.clone());
+            let names = names.map_ok(|name| (name, Rows::default())).boxed();
+            Ok::<_, Error>(match cache.answer(question, names).await? {
+                Some(all) => {
+                    stream::iter((0..all.len()).map(move |at| Ok(all[at].0.clone()))).boxed()
+                }
+                None => cache.source.list(query, listed),
+            })
+        };
+        started.try_flatten_stream().boxed()
+    }
+
+    fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        let (from, to) = (query.from.min(self.times.start), query.to.max(self.times.end));
+        let (source, bytes) = self.source.within(&Query { from, to, ..query.clone() }, bytes)?;
+        Some((Arc::new(Self { source, ..self.clone() }), bytes))
+    }
+
+    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
+        let all = format!("{}{keys:?}", self.keys).into();
+        Some(Arc::new(Self { source: self.source.narrowed(keys)?, keys: all, ..self.clone() }))
+    }
+}

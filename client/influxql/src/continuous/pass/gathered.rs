@@ -1,0 +1,123 @@
+//! Executes the parts of a gathered step: each run has its own statement, but they share their reads and their writes.
+//!
+//! Invariant: towards deletions and other writers, the step is one run. It takes its map and its version before its first read.
+
+use std::{
+    collections::BTreeMap,
+    mem::take,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use quorate_client::{
+    Batch, Level,
+    read::{Rows, SeriesWindows},
+};
+use quorate_protocol::select::{Grid, Listed};
+
+use super::{
+    Cache, Executor, Pass, lock,
+    running::{COMPARED, Results, Running},
+};
+use crate::{
+    Budget, Held,
+    continuous::{stored::Cells, stride::Step},
+    error::Error,
+    into::BATCH_BYTES,
+    source::{self, Items, Source, forward},
+};
+
+/// Results that are yet to be compared with the target.
+#[derive(Default)]
+struct Waiting {
+    /// By the time at which their look-back was cut, and by series.
+    results: BTreeMap<Option<i64>, BTreeMap<Bytes, Cells>>,
+    /// The size of the batches in which they came.
+    bytes: usize,
+    held: Vec<Held>,
+}
+
+/// The source of one run of a part.
+#[derive(Clone)]
+struct Gathering {
+    running: Running,
+    /// The windows of the part.
+    kept: Range<i64>,
+    cache: Cache,
+    budget: Budget,
+    waiting: Arc<Mutex<Waiting>>,
+}
+
+/// Computes the parts. `has_floors` says whether any of them may have to cut its look-back.
+pub(super) async fn run(pass: &Arc<Pass>, parts: &[Step], has_floors: bool) -> Result<(), Error> {
+    let Some(first) = parts.iter().flat_map(|it| &it.runs).next() else { return Ok(()) };
+    let executor @ Executor { query, computer, .. } = &*pass.executor;
+    let running = Running::begin(pass, first, None).await?;
+    Source::confirm(&computer.client, Level::Quorum).await?;
+    let budget = computer.engine.governor().budget();
+    let cache = Cache::new(Arc::new(computer.client.clone()), &query.schedule, parts, &budget);
+    let mut source = Gathering { running, kept: 0..0, cache, budget, waiting: Arc::default() };
+    for Step { windows, runs, .. } in parts {
+        source.kept = windows.start.max(pass.kept.start)..windows.end.min(pass.kept.end);
+        if source.kept.is_empty() {
+            continue;
+        }
+        let floors = if has_floors {
+            executor.floors(pass.purpose, &source.kept).await?
+        } else {
+            Vec::new()
+        };
+        for (run, floor, statement) in executor.statements(runs, &floors) {
+            source.running.floor = floor;
+            executor
+                .execute(Arc::new(source.clone()), &statement, query.schedule.now_of(run))
+                .await?;
+            // A statement that finds all its points in the cache never waits.
+            tokio::task::yield_now().await;
+        }
+    }
+    source.flush().await
+}
+
+impl Gathering {
+    async fn add(&self, batch: &Batch) -> Result<(), Error> {
+        let bytes = batch.approximate_bytes();
+        if lock(&self.waiting).bytes + bytes > BATCH_BYTES.min(self.budget.most_bytes() / 64) {
+            self.flush().await?;
+        }
+        let held = self.budget.reserve(COMPARED * bytes).await?;
+        let undecided = self.running.pass.undecided(batch, &self.kept)?;
+        let waiting = &mut *lock(&self.waiting);
+        for (key, cells) in undecided {
+            waiting
+                .results
+                .entry(self.running.floor)
+                .or_default()
+                .entry(key)
+                .or_default()
+                .extend(cells);
+        }
+        waiting.bytes += bytes;
+        waiting.held.push(held);
+        Ok(())
+    }
+
+    async fn flush(&self) -> Result<(), Error> {
+        let Waiting { results, held: _held, .. } = take(&mut *lock(&self.waiting));
+        for (floor, results) in results {
+            let running = Running { floor, ..self.running.clone() };
+            Box::pin(running.store(Level::Quorum, Results::Gathered(results))).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Source for Gathering {
+    forward!(|it| &it.cache => map, confirm, rows, windows, list, within, narrowed);
+    forward!(|it| &it.running => look_back_floor, copies, skip_failed);
+
+    fn write<'a>(&'a self, _: &'a str, _: &'a str, _: Level, batch: &'a Batch) -> source::Done<'a> {
+        Box::pin(self.add(batch))
+    }
+}
