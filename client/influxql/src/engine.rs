@@ -7,7 +7,7 @@ mod explain;
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
-use futures_util::{StreamExt, TryFutureExt, stream};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use quorate_client::{Client, ClusterMap, Level, admin::Definitions};
 use quorate_protocol::{boxed, point::time::unix_ns};
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -28,6 +28,7 @@ use crate::{
     show::{self, catalog},
     source::Source,
     syntax::{MOST_WORK, Size, parse_counted, shorten, statements_of},
+    written::WriteCounter,
 };
 
 /// The work of a parse that may run on a thread of the runtime. It takes about a millisecond.
@@ -293,6 +294,32 @@ impl Engine {
     /// the last item of the answer.
     #[must_use = "a statement runs only while its answer is polled"]
     pub fn run(&self, statement: &Statement, context: &Context) -> Chunks {
+        self.run_counted(statement, context).0
+    }
+
+    fn run_counted(&self, statement: &Statement, context: &Context) -> (Chunks, WriteCounter) {
+        let counter = WriteCounter::default();
+        let (chunks, own) =
+            (self.run_plainly(statement, context, counter.clone()), counter.clone());
+        (chunks.map_err(move |error| own.explain(error)).boxed(), counter)
+    }
+
+    /// Like [`Self::execute`], for a caller that may end the statement itself, and must then say what it has written.
+    #[doc(hidden)]
+    pub fn execute_counted(&self, command: &Command, context: &Context) -> (Chunks, WriteCounter) {
+        match command {
+            Command::Statement(statement) => self.run_counted(statement, context),
+            _ => (self.execute(command, context), WriteCounter::default()),
+        }
+    }
+
+    /// Like [`Self::run`], but no error is [`Error::Unfinished`].
+    pub(crate) fn run_plainly(
+        &self,
+        statement: &Statement,
+        context: &Context,
+        counter: WriteCounter,
+    ) -> Chunks {
         let mut held = self.governor.budget().hold();
         // The caller, the governor and the running statement each have a copy of the context.
         let names = [&context.database, &context.policy].into_iter().flatten().map(String::len);
@@ -302,7 +329,7 @@ impl Engine {
         let (engine, mut copy) = (self.clone(), statement.clone());
         copy.gather_chains();
         // The copy stays on the account until the answer is dropped.
-        let chunks = engine.start(copy, context.clone()).try_flatten_stream();
+        let chunks = engine.start(copy, context.clone(), counter).try_flatten_stream();
         let chunks = chunks.inspect(move |_| _ = held.bytes()).boxed();
         self.running.track(
             shorten(format_args!("{statement}")),
@@ -364,7 +391,12 @@ impl Engine {
         context.policy.as_deref().filter(|_| self.deletes_in_policy)
     }
 
-    async fn start(self, statement: Statement, context: Context) -> Result<Chunks, Error> {
+    async fn start(
+        self,
+        statement: Statement,
+        context: Context,
+        counter: WriteCounter,
+    ) -> Result<Chunks, Error> {
         check_visible(statement.needs(context.database.as_deref()), &context)?;
         let source = Arc::clone(&self.source);
         Ok(match statement {
@@ -376,6 +408,7 @@ impl Engine {
                         Arc::clone(&select),
                         context.clone(),
                         budget,
+                        counter.clone(),
                     )
                 })
             }

@@ -5,7 +5,7 @@
 
 use quorate_client::error::{Blocked, Code, RowError, WriteError};
 
-use crate::syntax::ParseError;
+use crate::{syntax::ParseError, written::Written};
 
 /// Why a statement has failed. Rows that came before the error are right, but they are not all. `?` converts this into the
 /// client's [`Error`](quorate_client::Error).
@@ -49,6 +49,15 @@ pub enum Error {
     /// A row of the answer does not fit the type that it is read as.
     #[error(transparent)]
     Row(#[from] RowError),
+    /// A `SELECT INTO` has failed after it has written rows, or may have. After any other error, it has written none.
+    #[error("{cause}; {written}")]
+    #[non_exhaustive]
+    Unfinished {
+        /// Why it has failed.
+        cause: Box<Self>,
+        /// What it has written.
+        written: Written,
+    },
 }
 
 impl From<ParseError> for Error {
@@ -84,6 +93,12 @@ impl Error {
         Self::Statement(text.into())
     }
 
+    /// The cause of [`Self::Unfinished`], and otherwise the error itself.
+    #[must_use]
+    pub fn reason(&self) -> &Self {
+        if let Self::Unfinished { cause, .. } = self { cause } else { self }
+    }
+
     /// The code of the client's error into which this one converts.
     pub(crate) fn code(&self) -> Code {
         match self {
@@ -94,6 +109,8 @@ impl Error {
             Self::Limit { .. } if self.retryable() => Code::Busy,
             Self::Limit { .. } => Code::LimitExceeded,
             Self::Interrupted => Code::Cancelled,
+            Self::Unfinished { written, .. } if written.reads_target => Code::Invalid,
+            Self::Unfinished { cause, .. } => cause.code(),
             Self::Statement(_) | Self::NoDatabase | Self::BeyondRetention(_) | Self::Row(_) => {
                 Code::Invalid
             }
@@ -105,7 +122,7 @@ impl Error {
         matches!(self, Self::Limit { limit: Limit::TotalMemory, .. })
     }
 
-    /// Whether the same statement may succeed later.
+    /// Whether the same statement may succeed later, and is safe to repeat.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
@@ -117,13 +134,14 @@ impl Error {
             Self::Cluster(error) => error.retryable() && error.code() != Code::DatabaseNotFound,
             Self::Write(error) => error.retryable(),
             Self::Interrupted => true,
+            Self::Unfinished { cause, written } => !written.reads_target && cause.retryable(),
         }
     }
 
     /// Why the client can make no call at all, if that is the cause.
     #[must_use]
     pub fn blocked(&self) -> Option<Blocked> {
-        match self {
+        match self.reason() {
             Self::Cluster(error) => error.blocked(),
             Self::Write(error) => error.blocked(),
             _ => None,

@@ -48,7 +48,7 @@ use self::{
     together::Together,
 };
 use crate::{
-    Context,
+    Context, WriteCounter,
     ast::{Order, Select},
     error::Error,
     limits::{Budget, Held},
@@ -63,12 +63,16 @@ pub(crate) fn select(
     select: impl Into<Arc<Select>>,
     context: Context,
     budget: Budget,
+    counter: WriteCounter,
 ) -> Chunks {
     let select: Arc<Select> = select.into();
     let run = begin(source, &select, budget);
     let started = async move {
         if let Some(target) = &select.into {
-            return Ok(stream::iter([into::write(&run, &select, target, &context).await]).boxed());
+            return Ok(stream::iter(
+                [into::write(&run, &select, target, &context, &counter).await],
+            )
+            .boxed());
         }
         let answer = Answer::start(&run, &select, &context).await?;
         Ok::<Chunks, Error>(stream::try_unfold(Box::new(answer), Answer::counted).boxed())

@@ -83,6 +83,7 @@ mod series_filter;
 mod show;
 pub mod source;
 mod syntax;
+mod written;
 
 // The items of other crates that appear in signatures, so that an application needs no dependency of its own for them.
 #[doc(no_inline)]
@@ -94,8 +95,6 @@ pub use {
     regex::Regex,
 };
 
-#[doc(hidden)]
-pub use self::memory::Memory;
 #[doc(hidden)]
 pub use self::plan::field_condition::field_condition;
 #[cfg(feature = "blocking")]
@@ -120,7 +119,10 @@ pub use self::{
         ast::{self, Statement},
         keywords, parse, parse_commands, parse_measured,
     },
+    written::Written,
 };
+#[doc(hidden)]
+pub use self::{memory::Memory, written::WriteCounter};
 
 #[cfg(test)]
 mod tests;

@@ -110,7 +110,8 @@ impl Query {
     /// client allows, but the [`Limits`] of your own [`Engine`] still apply.
     ///
     /// A query that is late fails with [`Error::Cluster`], which has the code `DeadlineExceeded` and says what the query
-    /// was waiting for. A statement that changes something may still take effect, in whole or in part.
+    /// was waiting for. A statement that changes something may still take effect, in whole or in part. An
+    /// `INTO` that has begun to write wraps that error in [`Error::Unfinished`].
     ///
     /// Rows that are ready are delivered before the error, and a query that has finished in time never fails afterwards.
     /// The last statement works one chunk ahead of its reader, so an answer of several chunks has to be taken in time.
@@ -187,12 +188,18 @@ impl Query {
         };
         match parse_commands(&text, &bound) {
             Ok(commands) => {
-                let statements = commands.into_iter().map(move |it| engine.execute(&it, &context));
+                let statements =
+                    commands.into_iter().map(move |it| engine.execute_counted(&it, &context));
                 watch::watched(statements, wanted, span, deadline)
             }
             Err(error) => {
                 let refusal: Chunks = stream::iter([Err(error.into())]).boxed();
-                watch::watched(std::iter::once(refusal), wanted, span, deadline)
+                watch::watched(
+                    std::iter::once((refusal, crate::WriteCounter::default())),
+                    wanted,
+                    span,
+                    deadline,
+                )
             }
         }
     }

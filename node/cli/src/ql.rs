@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use quorate_cli_base::query::printer::{Format, Look, Printer};
 use quorate_client::{Client, Env};
 use quorate_influxql::{
-    Bound, Command, Context, Engine, Error, Limits, admin::Admin, format::Epoch,
+    Bound, Command, Context, Engine, Error, Limits, WriteCounter, admin::Admin, format::Epoch,
 };
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
@@ -140,9 +140,10 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
             look,
             asks,
             env: env.clone(),
+            counter: WriteCounter::default(),
         };
         match statements {
-            Some(statements) => session.run(&statements, || confirm("yes")).await,
+            Some(statements) => session.run_script(&statements).await,
             None => prompt::run(&mut session).await,
         }
     };
@@ -192,9 +193,32 @@ struct Session {
     /// Whether the user must agree before a statement destroys data.
     asks: bool,
     env: Env,
+    /// What the running statement has written.
+    counter: WriteCounter,
 }
 
 impl Session {
+    /// Runs statements without a prompt. A signal must not end an `INTO` without a word.
+    async fn run_script(&mut self, steps: &[Step]) -> Result<(), Fail> {
+        let has = |test: fn(&Command) -> bool| {
+            steps.iter().any(|step| matches!(step, Step::Command(it) if test(it)))
+        };
+        // A question blocks this thread, so only the default action of a signal ends it.
+        if !has(Command::has_into) || self.asks && has(|it| it.changes() && !it.has_into()) {
+            return self.run(steps, || confirm("yes")).await;
+        }
+        let stop = crate::signals::stop_signal(false)?;
+        tokio::select! {
+            done = self.run(steps, || confirm("yes")) => done,
+            () = stop => Err(self.interruption()),
+        }
+    }
+
+    /// The failure after [`Self::run`] was cancelled.
+    fn interruption(&mut self) -> Fail {
+        Fail::failed(std::mem::take(&mut self.counter).explain(Error::statement("interrupted")))
+    }
+
     /// Runs statements in order, and prints their answers. `confirm` asks the user to agree to a loss.
     async fn run(
         &mut self,
@@ -226,7 +250,8 @@ impl Session {
                 printer.finish()?;
                 return Err(fail);
             }
-            let mut chunks = self.engine.execute(statement, &self.context);
+            let mut chunks;
+            (chunks, self.counter) = self.engine.execute_counted(statement, &self.context);
             let error = loop {
                 match chunks.next().await {
                     Some(Ok(chunk)) => printer.show(chunk)?,
@@ -234,10 +259,15 @@ impl Session {
                     None => break None,
                 }
             };
+            self.counter = WriteCounter::default();
             let had_rows = printer.end_statement(error.as_ref())?;
             if let Some(error) = error {
                 printer.finish()?;
-                return Err(explain(error, had_rows));
+                let note = statement.note_after(&error);
+                return Err(match explain(error, had_rows) {
+                    Fail::Failed(text) => Fail::Failed(text + note),
+                    other => other,
+                });
             }
             if let Command::Admin(Admin::CreateQuery(query)) = statement
                 && let Some(warning) = query.warning(&self.client.map())
@@ -269,7 +299,8 @@ impl Session {
 
 /// Adds the next step to an error, and says so if the printed rows are not all.
 fn explain(error: Error, had_rows: bool) -> Fail {
-    let advice = match &error {
+    let advice = match error.reason() {
+        _ if matches!(&error, Error::Unfinished { written, .. } if written.reads_target) => None,
         Error::DatabaseNotFound(_) => Some("SHOW DATABASES lists them"),
         Error::NoDatabase => Some(script::NAME_A_DATABASE),
         Error::PolicyNotFound(_) => Some("SHOW RETENTION POLICIES lists them"),

@@ -38,7 +38,10 @@ use super::{
     stored::{Cell, Cells},
     stride::{Found, Next, Step, Stride},
 };
-use crate::{Context, Engine, Held, Run, Statement, error::Error, schedule::Cut, source::Source};
+use crate::{
+    Context, Engine, Held, Run, Statement, WriteCounter, error::Error, schedule::Cut,
+    source::Source,
+};
 
 /// The most measurements that are named when they fail.
 const NAMED: usize = 16;
@@ -420,7 +423,12 @@ impl Executor {
     ) -> Result<(), Error> {
         let database = Some(self.query.target.0.clone());
         let context = Context { database, now, ..Context::default() };
-        let answer = self.computer.engine.through(source).run(statement, &context);
+        // The rule decides which rows are written, and makes it safe to repeat a run.
+        let answer = self.computer.engine.through(source).run_plainly(
+            statement,
+            &context,
+            WriteCounter::default(),
+        );
         answer.try_for_each(|_| std::future::ready(Ok(()))).await
     }
 

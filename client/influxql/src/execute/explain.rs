@@ -95,7 +95,7 @@ async fn measured(
 ) -> Result<Vec<String>, Error> {
     let (source, tally) = Tallied::over(source);
     let (began, mut series, mut rows) = (Instant::now(), 0, 0);
-    let mut chunks = super::select(source, select, context, budget);
+    let mut chunks = super::select(source, select, context, budget, crate::WriteCounter::default());
     while let Some(chunk) = chunks.try_next().await? {
         series += usize::from(!chunk.continues) + chunk.later.len();
         rows += chunk.len();

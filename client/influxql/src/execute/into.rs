@@ -7,12 +7,17 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{map::Measurement, point::Value, schema::FieldType};
+use quorate_protocol::{
+    id::PolicyId,
+    map::{ClusterMap, Measurement},
+    point::Value,
+    schema::FieldType,
+};
 
 use super::{Answer, piece::Run, plan, setting, text};
 use crate::{
-    Context,
-    ast::{Expr, Select, Target},
+    Context, WriteCounter,
+    ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
     into::{BATCH_BYTES, Origin, Writer},
@@ -33,6 +38,7 @@ pub(super) async fn write(
     select: &Select,
     target: &Target,
     context: &Context,
+    counter: &WriteCounter,
 ) -> Result<Chunk, Error> {
     // An older map could lack fields, which the copy would then lack too.
     run.source.confirm(context.level).await?;
@@ -42,6 +48,7 @@ pub(super) async fn write(
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
+    counter.lock().reads_target = reads(select, (policy.id, target), &map, context);
     let parts = match target.measurement {
         Some(_) => [(Kinds::new(), shared.measurements().clone())].into(),
         None => shared.by_stored_kinds(),
@@ -89,7 +96,7 @@ pub(super) async fn write(
                 if let Some(batch) = full {
                     let written =
                         run.source.write(&database.name, &policy.name, context.level, &batch);
-                    if let Err(error) = written.await {
+                    if let Err(error) = counter.count(batch.rows(), written).await {
                         return Ok(Err(error));
                     }
                 }
@@ -117,9 +124,31 @@ pub(super) async fn write(
     }
     let (batch, reply) = writer.finish();
     if !batch.is_empty() {
-        run.source.write(&database.name, &policy.name, context.level, &batch).await?;
+        let written = run.source.write(&database.name, &policy.name, context.level, &batch);
+        counter.count(batch.rows(), written).await?;
     }
     Ok(reply)
+}
+
+/// Whether a statement or one of its subqueries reads a measurement of the target, which lies in this policy.
+fn reads(
+    select: &Select,
+    (policy, target): (PolicyId, &Target),
+    map: &ClusterMap,
+    context: &Context,
+) -> bool {
+    select.from.iter().any(|input| match input {
+        Input::Subquery(inner) => reads(inner, (policy, target), map, context),
+        Input::Measurement(read) => {
+            let found =
+                source::database(map, read.database.as_deref().or(context.database.as_deref()))
+                    .and_then(|it| {
+                        source::policy(it, read.policy.as_deref().or(context.policy.as_deref()))
+                    });
+            found.is_ok_and(|it| it.id == policy)
+                && target.measurement.as_ref().is_none_or(|name| read.name.matches(name))
+        }
+    })
 }
 
 impl Answer {

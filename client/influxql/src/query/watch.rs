@@ -10,7 +10,7 @@ use quorate_client::read::Deadline;
 use tokio::time::Instant;
 use tracing::{Span, field::Empty};
 
-use crate::{Chunk, Chunks, Context, Error};
+use crate::{Chunk, Chunks, Context, Error, WriteCounter};
 
 /// The span of a query that begins now.
 pub(super) fn span(context: &Context) -> Span {
@@ -46,22 +46,23 @@ pub(super) enum Wanted {
 
 /// The answers of the statements, one after the other. They end at the first error or at the deadline.
 pub(super) fn watched(
-    mut statements: impl ExactSizeIterator<Item = Chunks> + Send + 'static,
+    mut statements: impl ExactSizeIterator<Item = (Chunks, WriteCounter)> + Send + 'static,
     wanted: Wanted,
     span: Span,
     deadline: Option<Deadline>,
 ) -> Chunks {
     if span.is_disabled() && deadline.is_none() {
-        return stream::iter(statements).flatten().boxed();
+        return stream::iter(statements).flat_map(|(chunks, _)| chunks).boxed();
     }
     let report = Report { span, began: Instant::now(), outcome: "dropped" };
     let first: Chunks = stream::empty().boxed();
     let mut running = Some((first, deadline.map(Deadline::passed), report));
     let (mut held, mut failure): (Option<Chunk>, Option<Error>) = (None, None);
+    let mut counter = WriteCounter::default();
     let watched = stream::poll_fn(move |context| {
         while let Some((chunks, late, report)) = &mut running {
             let next = match late.as_mut().map(|late| late.poll_unpin(context)) {
-                Some(Poll::Ready(error)) => Some(Err(Error::Cluster(error))),
+                Some(Poll::Ready(error)) => Some(Err(counter.explain(Error::Cluster(error)))),
                 _ => ready!(report.span.in_scope(|| chunks.poll_next_unpin(context))),
             };
             match next {
@@ -79,12 +80,12 @@ pub(super) fn watched(
                 Some(Err(error)) => failure = Some(error),
                 None => {
                     if let Some(statement) = report.span.in_scope(|| statements.next()) {
-                        *chunks = statement;
+                        (*chunks, counter) = statement;
                         continue;
                     }
                 }
             }
-            report.outcome = failure.as_ref().map_or("ok", |error| error.code().name());
+            report.outcome = failure.as_ref().map_or("ok", |error| error.reason().code().name());
             running = None;
         }
         Poll::Ready(held.take().map(Ok).or_else(|| failure.take().map(Err)))

@@ -100,7 +100,7 @@ async fn run_until_interrupted(
     };
     tokio::select! {
         done = session.run(&statements, confirm) => done,
-        Ok(()) = tokio::signal::ctrl_c() => Err(Fail::failed("interrupted")),
+        Ok(()) = tokio::signal::ctrl_c() => Err(session.interruption()),
     }
 }
 

@@ -243,7 +243,11 @@ impl Reply {
                 self.encoder.end_statement(warning.as_deref(), None);
                 State::Ready
             }
-            Ok(Some(Err(error))) => self.fail(Refusal::of_query(&error), has_rows),
+            Ok(Some(Err(error))) => {
+                let mut refusal = Refusal::of_query(&error);
+                refusal.text += statement.note_after(&error);
+                self.fail(refusal, has_rows)
+            }
             Err(_) => self.fail(Refusal::passing(LATE), has_rows),
         }
     }
