@@ -61,6 +61,14 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         let csv = ql(text, &["--params", r#"{"h":"a"}"#, "--spreadsheet"], 0).await;
         assert_eq!(csv.stdout, "name,tags,time,s\ncpu,,0,'=1+1\n");
 
+        let csv = ql("SELECT max(v) FROM cpu tz('Asia/Tokyo')", &["--dates"], 0).await;
+        assert_eq!(csv.stdout, "name,tags,time,max\ncpu,,1970-01-01T09:01:00+09:00,10\n");
+        let query = "query db cpu --field v --tag host=b --dates --tz Asia/Tokyo";
+        let csv = cluster.quorate(&Vec::from_iter(query.split(' '))).await.stdout;
+        assert_eq!(csv, "time,measurement,tags,v\n1970-01-01T09:00:00+09:00,cpu,host=b,3.0\n");
+        let load = ["write", "db", "--format", "csv", "--dry-run"];
+        assert_eq!(fed(&cluster, &load, csv.as_bytes()).await, "cpu,host=b v=3 0\n");
+
         // A file from Windows, in UTF-16.
         let file =
             "\u{feff}SELECT max(v)\r\nFROM cpu;\r\n".encode_utf16().flat_map(u16::to_le_bytes);

@@ -23,6 +23,10 @@ fn csv_for_a_spreadsheet_has_no_formulas() {
         assert_eq!(ask(gateway.addr(), &write).await.unwrap().status, 204);
         for (more, expected) in [
             ("&read_only=true", "name,tags,time,-n,s\n@m,+k=v,1,-1,\"=SUM(1,1)\"\n"),
+            (
+                "&dates=true",
+                "name,tags,time,-n,s\n@m,+k=v,1970-01-01T00:00:00.000000001Z,-1,\"=SUM(1,1)\"\n",
+            ),
             ("&spreadsheet=true", "name,tags,time,'-n,s\n'@m,'+k=v,1,-1,\"'=SUM(1,1)\"\n"),
         ] {
             let request = query("POST", "SELECT * FROM /m/ GROUP BY *", more);

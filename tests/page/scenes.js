@@ -175,7 +175,7 @@ module.exports = {
     const [download] = await Promise.all([page.waitForEvent("download"), page.click("#csv")]);
     assert.match(
       await text(await download.createReadStream()),
-      /^name,tags,time,bytes\ntotal,.*,9223372036854775807\n/,
+      /^name,tags,time,bytes\ntotal,.*,2023-11-14T22:00:00Z,9223372036854775807\n/,
     );
   },
 

@@ -127,11 +127,11 @@ export async function query(question, signal) {
 }
 
 /**
- * The whole answer as CSV. People open it in a spreadsheet, so the gateway guards text that looks like a formula.
+ * The whole answer as CSV, with dates. People open it in a spreadsheet, so the gateway guards text that looks like a formula.
  * @param {Question} question
  */
 export async function csv(question) {
-  return (await request("query", form(question, { spreadsheet: "true" }), "text/csv")).blob();
+  return (await request("query", form(question, { spreadsheet: "true", dates: "true" }), "text/csv")).blob();
 }
 
 /**

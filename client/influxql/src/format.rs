@@ -102,13 +102,21 @@ impl Encoder {
     /// An encoder at the beginning of the first statement.
     #[must_use]
     pub fn new(style: Style) -> Self {
+        Self::with_dates(style, false)
+    }
+
+    /// Like [`Self::new`]. With `dates`, CSV has its times as in RFC 3339, in the zone of `tz()`, whatever the epoch is.
+    #[must_use]
+    pub fn with_dates(style: Style, dates: bool) -> Self {
         let writer: Box<dyn Writer> = match style.format {
             // The writer of MessagePack can be made only when the answer is complete.
             Format::Json | Format::MessagePack => Box::new(Json::new(style, None)),
             Format::Chunked(rows) => Box::new(Json::new(style, Some(rows))),
             Format::PackedChunks(rows) => Box::new(PackedChunks::new(style.epoch, rows)),
-            Format::Csv => Box::new(Csv::new(style.epoch.unwrap_or_default(), false)),
-            Format::Spreadsheet => Box::new(Csv::new(style.epoch.unwrap_or_default(), true)),
+            Format::Csv | Format::Spreadsheet => {
+                let epoch = (!dates).then(|| style.epoch.unwrap_or_default());
+                Box::new(Csv::new(epoch, style.format == Format::Spreadsheet))
+            }
         };
         let is_json = matches!(style.format, Format::Json | Format::Chunked(_));
         let indenter = (style.pretty && is_json).then(Indenter::default);

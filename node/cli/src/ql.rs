@@ -75,6 +75,9 @@ pub(crate) struct Ql {
     /// Write CSV with an apostrophe before text that a spreadsheet would run as a formula
     #[arg(long)]
     spreadsheet: bool,
+    /// Write CSV with dates in the zone of tz(), instead of nanoseconds
+    #[arg(long, conflicts_with = "epoch")]
+    dates: bool,
     /// Change a limit of queries; may repeat
     #[arg(long, value_name = "query.NAME=N")]
     set: Vec<String>,
@@ -93,14 +96,17 @@ impl Ql {
         let format = match self.format {
             Some(format) => format,
             None if self.connect.json => Format::Json,
-            None if self.spreadsheet => Format::Csv,
+            None if self.spreadsheet || self.dates => Format::Csv,
             None => Format::Table,
         };
         if self.spreadsheet && format != Format::Csv {
             return Err(Fail::usage("--spreadsheet is for --format csv"));
         }
+        if self.dates && format != Format::Csv {
+            return Err(Fail::usage("--dates is for --format csv"));
+        }
         let epoch = self.epoch.as_deref().map(Epoch::named);
-        Ok(Look { format, epoch, guards: self.spreadsheet })
+        Ok(Look { format, epoch, guards: self.spreadsheet, dates: self.dates })
     }
 }
 

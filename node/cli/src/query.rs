@@ -87,6 +87,9 @@ pub(crate) struct QueryArgs {
     /// Write CSV with an apostrophe before text that a spreadsheet would run as a formula
     #[arg(long)]
     spreadsheet: bool,
+    /// Write CSV with dates in the zone of --tz, instead of nanoseconds
+    #[arg(long)]
+    dates: bool,
     #[command(flatten)]
     connect: Connect,
 }
@@ -96,7 +99,7 @@ impl QueryArgs {
         match self.format {
             Some(format) => format,
             None if self.connect.json => Format::Json,
-            None if self.spreadsheet => Format::Csv,
+            None if self.spreadsheet || self.dates => Format::Csv,
             None => Format::Table,
         }
     }
@@ -105,6 +108,9 @@ impl QueryArgs {
 pub(crate) async fn run(args: QueryArgs, env: Env) -> Result<(), Fail> {
     if args.spreadsheet && args.format() != Format::Csv {
         return Err(Fail::usage("--spreadsheet is for --format csv"));
+    }
+    if args.dates && args.format() != Format::Csv {
+        return Err(Fail::usage("--dates is for --format csv"));
     }
     let now = env.clock.wall_ns();
     args.connect.with(&env, async |client| query(client, &args, now).await).await
@@ -120,7 +126,8 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
     if fields != known {
         answer = start(client, query.clone(), args).await.map_err(incomplete)?;
     }
-    let formatter = Formatter::new(args.format(), fields, args.spreadsheet, args.filter.scope.tz)?;
+    let formatter = Formatter::new(args.format(), fields, args.spreadsheet, args.filter.scope.tz)?
+        .with_dates(args.dates);
     let names = FieldNames::new(client, &args.database);
     let shown = show(answer, names, formatter, args.limit, args.newest_first);
     if shown.await.map_err(incomplete)? == 0 {

@@ -92,6 +92,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
     let (kind, style) = style::choose(parameters, &request.headers);
     let options = reply::Options {
         style,
+        dates: parameters.get("dates") == Some("true"),
         takes_json: style::is_python(&request.headers),
         warns: request.method != Method::POST,
         deadline: request.deadline,

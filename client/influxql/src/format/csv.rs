@@ -5,17 +5,20 @@
 
 use std::{mem::replace, sync::Arc};
 
+use chrono_tz::Tz;
 use quorate_protocol::{point::ValueRef, text::guard};
 
 use super::{
     Writer,
-    scalar::{Epoch, write_decimal, write_integer, write_unsigned},
+    scalar::{Epoch, write_decimal, write_integer, write_time, write_unsigned},
 };
 use crate::result::{Chunk, Series};
 
 #[derive(Debug)]
 pub(super) struct Csv {
-    epoch: Epoch,
+    /// The unit of times, or `None` for dates in the zone of the present series.
+    epoch: Option<Epoch>,
+    zone: Option<Tz>,
     /// Whether formulas are guarded.
     guards: bool,
     /// The columns of the present table, if the present statement has one.
@@ -26,8 +29,8 @@ pub(super) struct Csv {
 }
 
 impl Csv {
-    pub(super) const fn new(epoch: Epoch, guards: bool) -> Self {
-        Self { epoch, guards, columns: None, prefix: Vec::new(), has_table: false }
+    pub(super) const fn new(epoch: Option<Epoch>, guards: bool) -> Self {
+        Self { epoch, zone: None, guards, columns: None, prefix: Vec::new(), has_table: false }
     }
 
     fn begin_table(&mut self, out: &mut Vec<u8>) {
@@ -49,6 +52,7 @@ impl Writer for Csv {
             }
             out.push(b'\n');
         }
+        self.zone = series.zone;
         self.prefix.clear();
         write_text(&mut self.prefix, series.name.as_deref().unwrap_or_default(), self.guards);
         self.prefix.push(b',');
@@ -59,7 +63,10 @@ impl Writer for Csv {
         out.extend_from_slice(&self.prefix);
         if let Some(time) = chunk.times.as_ref().and_then(|times| times.get(row)) {
             out.push(b',');
-            write_integer(out, self.epoch.count(*time));
+            match self.epoch {
+                Some(epoch) => write_integer(out, epoch.count(*time)),
+                None => write_time(out, *time, self.zone),
+            }
         }
         for column in &chunk.columns {
             out.push(b',');

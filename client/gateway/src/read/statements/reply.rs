@@ -43,6 +43,8 @@ const LATE: &str = "the cluster took longer than timeout_ms; send the query agai
 /// How the statements of a request are answered.
 pub(super) struct Options {
     pub(super) style: Style,
+    /// Whether CSV has dates as its times.
+    pub(super) dates: bool,
     /// Whether the client reads JSON although it has asked for MessagePack.
     pub(super) takes_json: bool,
     /// Whether a statement that changes something gets a warning, because it did not come by POST.
@@ -104,7 +106,8 @@ impl Reply {
         options: Options,
         memory: impl Send + 'static,
     ) -> Self {
-        let (encoder, waiting) = (Encoder::new(options.style), statements.into_iter());
+        let (encoder, waiting) =
+            (Encoder::with_dates(options.style, options.dates), statements.into_iter());
         let budget = encoder.is_holding().then(|| engine.governor().budget());
         Self {
             engine,

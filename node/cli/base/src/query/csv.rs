@@ -1,7 +1,7 @@
 //! Writes rows as CSV, in the form that `quorate write` loads back.
 //!
-//! Invariant: text is changed only with `--spreadsheet`. Without it, text that a spreadsheet would run as a formula
-//! is noticed, so that the command can warn of it.
+//! Invariants: a float has a decimal point, because other programs guess a column's type from its first rows. Text is changed
+//! only with `--spreadsheet`. Without it, text that a spreadsheet would run as a formula is noticed, so that the command can warn of it.
 
 use std::borrow::Cow;
 
@@ -12,7 +12,7 @@ use quorate_protocol::point::{
     key::{measurement_of, unescape_measurement},
 };
 
-use super::format::plain;
+use super::{format::plain, zone::Zone};
 use crate::piece::Series;
 
 /// The writer of one table.
@@ -21,13 +21,15 @@ pub struct Csv {
     fields: Vec<Bytes>,
     /// Whether formulas are guarded.
     guards: bool,
+    /// The zone in which times are written as dates. Without one, they are nanoseconds.
+    pub dates: Option<Zone>,
     /// The first text that was written as it is, although it looks like a formula.
     pub formula: Option<String>,
 }
 
 impl Csv {
     pub const fn new(fields: Vec<Bytes>, guards: bool) -> Self {
-        Self { fields, guards, formula: None }
+        Self { fields, guards, dates: None, formula: None }
     }
 
     /// The header, with its newline.
@@ -48,12 +50,16 @@ impl Csv {
         let columns: Vec<_> = self.fields.iter().map(column).collect();
         let mut out = String::new();
         for (row, time) in series.times.iter().enumerate() {
+            let time = self.dates.map_or_else(|| time.to_string(), |zone| zone.date(*time));
             out.push_str(&format!("{time},{measurement},{tags}"));
             for column in &columns {
                 out.push(',');
                 match column.and_then(|column| column.get(row)) {
                     Some(ValueRef::String(text)) => {
                         out.push_str(&self.cell(text, query_output::text_cell))
+                    }
+                    Some(ValueRef::Float(value)) if value.fract() == 0.0 => {
+                        out.push_str(&format!("{value}.0"))
                     }
                     Some(value) => out.push_str(&plain(value)),
                     None => {}

@@ -60,6 +60,13 @@ impl Formatter {
         })
     }
 
+    /// With `dates`, CSV has its times as dates in the zone.
+    #[must_use]
+    pub fn with_dates(mut self, dates: bool) -> Self {
+        self.csv.dates = dates.then_some(self.zone);
+        self
+    }
+
     /// Prints one part of a series.
     pub fn show(&mut self, series: &Series) -> Result<(), Fail> {
         match self.format {

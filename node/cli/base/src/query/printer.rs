@@ -42,6 +42,8 @@ pub struct Look {
     pub epoch: Option<Epoch>,
     /// Whether CSV guards formulas.
     pub guards: bool,
+    /// Whether CSV has dates as its times.
+    pub dates: bool,
 }
 
 /// Prints the answers to the statements of one text.
@@ -66,8 +68,9 @@ impl Printer {
             Format::Csv => Some(format::Format::Csv),
             Format::Json => Some(format::Format::Json),
         };
-        let encoder = format
-            .map(|format| Encoder::new(Style { format, epoch: look.epoch, ..Style::default() }));
+        let encoder = format.map(|format| {
+            Encoder::with_dates(Style { format, epoch: look.epoch, ..Style::default() }, look.dates)
+        });
         Self {
             look,
             out: Output::new(),

@@ -62,6 +62,13 @@ impl Zone {
         self.at(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
     }
 
+    /// Like [`Self::format`], as the CSV of InfluxQL has it. It is exact also where a historical offset has seconds.
+    pub fn date(self, time: i64) -> String {
+        let mut text = Vec::new();
+        quorate_influxql::format::write_time(&mut text, time, Some(self.0));
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
     fn at(self, time: i64) -> DateTime<Tz> {
         self.0.timestamp_nanos(time)
     }
