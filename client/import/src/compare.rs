@@ -96,7 +96,7 @@ async fn find_once(client: &Client, portion: &Portion, wanted: &Tally) -> Result
     }
     let mut sources = HashMap::new();
     for field in &table.fields {
-        sources.extend(field.targets.iter().map(|target| (target.1.as_bytes(), &field.source)));
+        sources.extend(field.targets.all.iter().map(|target| (target.1.as_bytes(), &field.source)));
     }
     let query = Query::builder(&target.database)
         .policy(&target.policy)

@@ -219,7 +219,7 @@ impl Filling {
             return Err(Error::malformed());
         }
         if self.columns.is_empty() {
-            self.columns = table.fields.iter().map(|it| vec![None; it.targets.len()]).collect();
+            self.columns = table.fields.iter().map(|it| vec![None; it.targets.all.len()]).collect();
         }
         if row.begins_series || self.series.is_none() {
             let series = self.begin_series(table, row, fix_names);
@@ -237,7 +237,7 @@ impl Filling {
             let changed = || Error::TypeChanged(format!("{:?} of {}", field.source, table.source));
             let (target, value) = field.place(cell).ok_or_else(changed)?;
             let ((kind, name), known) =
-                field.targets.get(target).zip(columns.get_mut(target)).ok_or_else(changed)?;
+                field.targets.all.get(target).zip(columns.get_mut(target)).ok_or_else(changed)?;
             if let Value::String(text) = &value {
                 self.text += text.len();
             }

@@ -18,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use humantime::format_duration;
+use quorate_influxql::mixed_types::{REMEDY as MIXED_TYPES, conflict};
 use quorate_protocol::{
     change::{NewField, PolicySpec},
     map::{self, ClusterMap},
@@ -38,9 +39,6 @@ use crate::{
 
 const FIX_NAMES: &str = "--fix-names gives them the names shown; --database DB --as NAME chooses \
                          the name of a database";
-const MIXED_TYPES: &str = "--mixed-types split keeps the values of each other type in a field of \
-                           their own, such as usage_string; --mixed-types float does the same, \
-                           but turns integers into floats where a field has both";
 const UNREADABLE: &str = "--exclude MEASUREMENT leaves a measurement out; 'influx_inspect export' \
                           and 'quorate write --encoding bytes' can copy it";
 const RETENTION: &str = "'quorate rp alter DB POLICY --retention D' keeps points longer; \
@@ -218,10 +216,12 @@ impl Planner<'_> {
             let known = known.and_then(|known| known.field(target.as_bytes())).map(|it| it.kind);
             let way = self.options.mixed_types;
             let field = Field::new(name, kinds, (target, known), way, &mut names);
-            if let Some(conflict) = field.conflict(known) {
+            if let Some(conflict) = conflict(kinds, "InfluxDB", known) {
                 let text = format!("{what} {name:?} {conflict}");
                 match way {
-                    Some(_) => self.plan.warnings.push(format!("{text}; {}", field.solution())),
+                    Some(_) => {
+                        self.plan.warnings.push(format!("{text}; {}", field.targets.solution()))
+                    }
                     None => self.plan.problems.push(Problem { text, remedy: MIXED_TYPES }),
                 }
             }
@@ -323,7 +323,7 @@ impl Planner<'_> {
 
 impl Table {
     fn new_fields(&self) -> impl Iterator<Item = NewField> {
-        self.fields.iter().flat_map(Field::certain_targets).map(|(kind, name)| NewField {
+        self.fields.iter().flat_map(|it| it.targets.certain()).map(|(kind, name)| NewField {
             measurement: self.target.measurement.clone().into(),
             field: name.clone().into(),
             kind: *kind,

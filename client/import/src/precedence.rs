@@ -74,7 +74,7 @@ impl Precedence {
         let age = if is_current || supersedes { 0 } else { MAX_CLOCK_SKEW_NS };
         let mut lowest = sides.version().0.saturating_sub(age);
         let mut guarded = HashMap::<u64, Span>::new();
-        let targets = table.fields.iter().flat_map(|field| &field.targets);
+        let targets = table.fields.iter().flat_map(|field| &field.targets.all);
         let fields = BTreeSet::from_iter(targets.map(|(_, name)| name.as_bytes()));
         let mut answer = sides.client.query_versions(scan(table, *span)).await?;
         while let Some((key, rows)) = answer.try_next().await? {

@@ -70,6 +70,8 @@ mod manage;
 #[doc(hidden)]
 pub mod marks;
 mod memory;
+#[doc(hidden)]
+pub mod mixed_types;
 mod operator;
 mod owner;
 mod plan;

@@ -19,12 +19,14 @@ use crate::{
     read::{self, BatchSize, parse},
     rejects::Rejects,
     report::{Report, Tally},
+    types::{Moves, Survey},
 };
 
 /// Writes the points of `source` to `out` as canonical line protocol, in the order of the input.
 ///
 /// Warnings and rejected lines are reported as in a load, and the rejects file is written. No cluster is asked, so all
-/// fields of CSV are treated as new fields. The options for sending and the state file do not apply.
+/// fields of CSV are treated as new fields, and [`Report::type_conflicts`] has only those within the input.
+/// The options for sending and the state file do not apply.
 ///
 /// ```
 /// use quorate_loader::{CsvOptions, Format, LoadOptions, Source, dry_run};
@@ -53,30 +55,49 @@ pub async fn dry_run(
     let guesses_times = input.reading.guesses_times();
     let mut rejects = Rejects::open(options)?;
     let (mut tally, mut next_line, mut canonical) = (Tally::default(), 1, Vec::new());
+    let (moves, mut survey) = match input.for_survey()? {
+        Some(whole) => (Moves::find(whole, (options, parsing), None).await?, None),
+        None => (Moves::default(), Some(Survey::default())),
+    };
     let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
     while let Some(parsed) = batches.recv().await {
         let parsed = parsed?;
+        if let Some(survey) = &mut survey {
+            survey.add(&parsed);
+        }
         rejects.unreadable(&parsed)?;
         tally.count_parsed(&parsed);
         tally.count_unsent(parsed.points);
         next_line = parsed.end.map_or(next_line, |(checkpoint, _)| checkpoint.line);
         canonical.clear();
-        write_chunks(parsed.chunks, parsing, &mut canonical);
+        write_chunks(parsed.chunks, parsing, &moves, &mut canonical)?;
         out.write_all(&canonical).map_err(Error::Output)?;
     }
     out.flush().map_err(Error::Output)?;
     rejects.finish()?;
     let seconds = started.elapsed().as_secs_f64();
-    Ok(Report::new(tally, seconds, next_line, options.precision, guesses_times))
+    let type_conflicts = survey.map(|it| it.plan(options, None).1).unwrap_or_default();
+    Ok(Report {
+        type_conflicts,
+        ..Report::new(tally, seconds, next_line, options.precision, guesses_times)
+    })
 }
 
 /// Parses the chunks again line by line, because a batch does not keep the order of rows across measurements.
-fn write_chunks(chunks: Vec<Chunk>, parsing: Options, out: &mut Vec<u8>) {
+fn write_chunks(
+    chunks: Vec<Chunk>,
+    parsing: Options,
+    moves: &Moves,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
     for line in chunks.into_iter().flat_map(Chunk::into_lines) {
-        for measurement in parse(line, parsing).batch.measurements() {
+        let mut parsed = parse(line, parsing);
+        moves.apply(&mut parsed)?;
+        for measurement in parsed.batch.measurements() {
             write_lines(measurement, out);
         }
     }
+    Ok(())
 }
 
 fn write_lines(measurement: &MeasurementBuilder, out: &mut Vec<u8>) {

@@ -102,6 +102,11 @@ impl Input {
                 (Box::new(file) as Box<dyn Read + Send>, path.display().to_string(), size, again)
             }
         };
+        if reading.mixed_types.is_some() && path.is_none() {
+            return Err(Error::Options(format!(
+                "--mixed-types reads its input twice, so save {name} in a file, and load that"
+            )));
+        }
         let (source, raw_bytes) = Decompressor::new(source);
         let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
         let (checkpoint, hash) = (Checkpoint::start(), Xxh3::new());
@@ -112,6 +117,12 @@ impl Input {
     pub(crate) fn reopen(&self) -> Option<Self> {
         let path = self.path.as_ref().filter(|_| self.checkpoint.offset == 0)?;
         Self::open(Source::file(path), &self.reading).ok()
+    }
+
+    /// The same input from its start, if the types of its fields must be found before the load.
+    pub(crate) fn for_survey(&self) -> Result<Option<Self>, Error> {
+        let path = self.path.as_ref().filter(|_| self.reading.mixed_types.is_some());
+        path.map(|path| Self::open(Source::file(path), &self.reading)).transpose()
     }
 
     /// Reads and verifies the text before a checkpoint, and finds out whether more text follows.

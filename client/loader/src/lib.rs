@@ -32,7 +32,8 @@
 
 // Reading order: `loader` runs a load. `input` decompresses and decodes, `parse` turns text into points, and `read` runs
 // both on threads. `send` writes the batches and counts the results, `rejects` keeps the lines that were not written,
-// and `state` saves checkpoints. `create` creates the database and policies of an export.
+// and `state` saves checkpoints. `create` creates the database and policies of an export. `types` moves the values of
+// fields with several types, and `foreign` recognises the files that no load reads.
 mod blocks;
 mod create;
 mod dry_run;
@@ -50,6 +51,7 @@ mod rejects;
 mod report;
 mod send;
 mod state;
+mod types;
 
 #[doc(no_inline)]
 pub use quorate_protocol::{line::Precision, text::Encoding};
@@ -64,4 +66,5 @@ pub use crate::{
     options::LoadOptions,
     parse::csv::{CsvOptions, RepeatedHour, query_output},
     report::{Report, SavedState, Tally},
+    types::MixedTypes,
 };

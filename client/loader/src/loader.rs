@@ -21,6 +21,7 @@ use crate::{
     report::Report,
     send::{InFlight, Sender},
     state::{Checkpointer, Opened},
+    types::Moves,
 };
 
 /// A load whose files are open. [`Self::load`] runs it.
@@ -145,19 +146,29 @@ impl Loader {
             };
             aim(&mut input);
             sender.start(Some(client));
-            let again = input.reopen();
-            if let Some(mut again) = again {
-                aim(&mut again);
-                let groups =
-                    history::create_groups(client, (&*database, policy), again, sender.parsing);
-                tokio::select! {
-                    () = groups => {}
-                    () = interrupter.0.notified() => {
-                        return Err(Error::Interrupted { line: sender.next_line() });
-                    }
+            let (whole, again, parsing) = (input.for_survey()?, input.reopen(), sender.parsing);
+            let prepared = async {
+                let mut moves = Moves::default();
+                if let Some(mut whole) = whole {
+                    aim(&mut whole);
+                    // An older map could lack the type that a sender has given a field.
+                    let map = client.current_map(options.write.timeout).await;
+                    let map = map.map_err(|error| Error::Client(Box::new(error)))?;
+                    moves = Moves::find(whole, (&options, parsing), Some(&map)).await?;
                 }
-            }
-            run(&mut sender, input, &interrupter.0).await
+                if let Some(mut again) = again {
+                    aim(&mut again);
+                    history::create_groups(client, (&*database, policy), again, parsing).await;
+                }
+                Ok::<_, Error>(moves)
+            };
+            let moves = tokio::select! {
+                moves = prepared => moves?,
+                () = interrupter.0.notified() => {
+                    return Err(Error::Interrupted { line: sender.next_line() });
+                }
+            };
+            run(&mut sender, input, &moves, &interrupter.0).await
         };
         let ended = ended.await.and(sender.rejects.finish());
         let report = sender.report(guesses_times);
@@ -201,7 +212,12 @@ fn destination(options: &LoadOptions, database: &Database) -> Destination {
 }
 
 /// Sends the input until it ends or the load is interrupted, and waits for the answers.
-async fn run(sender: &mut Sender, input: Input, interrupts: &Notify) -> Result<(), Error> {
+async fn run(
+    sender: &mut Sender,
+    input: Input,
+    moves: &Moves,
+    interrupts: &Notify,
+) -> Result<(), Error> {
     let mut batches = read::start(input, sender.batch_size.clone(), sender.parsing)?;
     let (mut read_error, mut interrupted) = (None, false);
     while !interrupted {
@@ -212,7 +228,8 @@ async fn run(sender: &mut Sender, input: Input, interrupts: &Notify) -> Result<(
                 None
             }
         };
-        let parsed = match next {
+        let moved = |mut parsed| moves.apply(&mut parsed).map(|()| parsed);
+        let parsed = match next.map(|it| it.and_then(moved)) {
             Some(Ok(parsed)) => parsed,
             Some(Err(error)) => {
                 read_error = Some(error);

@@ -14,6 +14,7 @@ use crate::{
     event::{Event, Observer},
     input::{Format, ReadOptions},
     parse::csv::CsvOptions,
+    types::MixedTypes,
 };
 
 /// How long a load with a state file sends a failed batch again, unless the user chooses.
@@ -110,6 +111,13 @@ impl LoadOptions {
     /// ends before the second one, unless [`Self::create`] keeps them apart.
     pub fn context(mut self, context: impl Into<String>) -> Self {
         self.reading.context = Some(context.into());
+        self
+    }
+
+    /// Loads fields that have several types. By default, a field keeps its first type, and the other lines are rejected. The
+    /// input must be a regular file, because the load first reads all of it, and reports that as progress without points.
+    pub fn mixed_types(mut self, way: MixedTypes) -> Self {
+        self.reading.mixed_types = Some(way);
         self
     }
 

@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_client::Code;
 use quorate_client::error::{FailedRows, RowId};
 use quorate_protocol::{batch::Batch, line::Options};
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
@@ -134,18 +135,20 @@ impl Rejects {
         file.write_all(&entry).map_err(|error| Error::write(path, error))
     }
 
+    fn warn(&mut self, note: &str) {
+        if self.noted.len() > MAX_WARNINGS || self.noted.iter().any(|it| it == note) {
+            return;
+        }
+        self.noted.push(note.to_owned());
+        let is_last = self.noted.len() > MAX_WARNINGS;
+        let note = if is_last { "more notes about the input are not shown" } else { note };
+        self.observer.emit(Event::Warning(note));
+    }
+
     /// Reports the warnings of a batch, and records its lines that could not be parsed.
     pub(crate) fn unreadable(&mut self, parsed: &ParsedBatch) -> Result<(), Error> {
         self.policy.clone_from(&parsed.policy);
-        for note in &parsed.notes {
-            if self.noted.len() > MAX_WARNINGS || self.noted.contains(note) {
-                continue;
-            }
-            self.noted.push(note.clone());
-            let is_last = self.noted.len() > MAX_WARNINGS;
-            let note = if is_last { "more notes about the input are not shown" } else { note };
-            self.observer.emit(Event::Warning(note));
-        }
+        parsed.notes.iter().for_each(|note| self.warn(note));
         for (at, error) in &parsed.errors {
             let Some(chunk) = parsed.chunks.get(*at) else { continue };
             let raw = chunk.text.get(error.range.clone()).unwrap_or_default();
@@ -163,6 +166,15 @@ impl Rejects {
         options: Options,
         failed: &[FailedRows],
     ) -> Result<(), Error> {
+        // Blocks have no such option.
+        if failed.iter().any(|it| it.code == Code::TypeConflict)
+            && chunks.iter().all(|it| it.source.is_none())
+        {
+            self.warn(
+                "--mixed-types loads the lines in which a field has another type; a field keeps the type that it has now, \
+                 so load into a new database if that type is the wrong one",
+            );
+        }
         let mut reasons: BTreeMap<RowId, String> = BTreeMap::new();
         for group in failed {
             let detail = if group.detail.is_empty() { "" } else { ": " };

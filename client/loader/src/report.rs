@@ -29,6 +29,8 @@ pub struct Report {
     pub times_near_epoch: bool,
     /// What the state file says, if the load has one.
     pub state: Option<SavedState>,
+    /// From a dry run: a sentence for each field that has several types, so that a load would reject some of its lines.
+    pub type_conflicts: Vec<String>,
 }
 
 /// The content of a state file.
@@ -91,6 +93,7 @@ impl Report {
             seconds,
             next_line,
             state: None,
+            type_conflicts: Vec::new(),
         }
     }
 }

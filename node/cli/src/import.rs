@@ -7,7 +7,7 @@ mod report;
 
 use std::{env, path::PathBuf};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use quorate_client::{Client, Env};
 use quorate_import::{Import as Plan, ImportOptions, Influx, MixedTypes};
 use rustix::fs::{Access, access};
@@ -20,7 +20,7 @@ use crate::{
     host::Host,
     signals::stop_signal,
     time::{Time, parse_time},
-    write::WithFlag,
+    write::{MixedTypesFlag, WithFlag},
 };
 
 const PASSWORD_VARIABLE: &str = "INFLUX_PASSWORD";
@@ -51,13 +51,6 @@ a value, if a continuous query fails in that window, or if the user is no admin 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Import {
     Influx(Box<FromInflux>),
-}
-
-/// The values of `--mixed-types`.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum MixedTypesFlag {
-    Split,
-    Float,
 }
 
 /// Copy the databases of a running InfluxDB 1.x

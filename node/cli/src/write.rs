@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use self::flags::ReadFlags;
 pub(crate) use self::{
-    flags::{WithFlag, parse_rate},
+    flags::{MixedTypesFlag, WithFlag, parse_rate},
     progress::Console,
     report::{describe, sentence, verdict},
 };
@@ -185,6 +185,7 @@ impl Write {
     /// Prints the report of a load that read all of its input, and fails unless every line was written.
     fn conclude(&self, report: &Report) -> Result<(), Fail> {
         self.print(report)?;
+        report::check_types(report)?;
         verdict(&report.tally, self.rejects.as_deref())
     }
 }

@@ -60,7 +60,7 @@ fn remedies(plan: &Plan) -> Vec<&'static str> {
 /// The field and the value that a cell of the first field becomes.
 fn place(plan: &Plan, cell: Token) -> Option<(&str, Value)> {
     let field = &plan.tables[0].fields[0];
-    field.place(&cell).map(|(target, value)| (field.targets[target].1.as_str(), value))
+    field.place(&cell).map(|(target, value)| (field.targets.all[target].1.as_str(), value))
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_field_of_several_types_loses_no_value() {
     assert_eq!(place(&split, Token::Text("new".into())), None);
     assert_eq!(split.tables[0].fields[1].place(&Token::Integer(2)), Some((0, Value::Unsigned(2))));
 
-    assert_eq!(split.tables[1].fields[0].targets, [(Float, "f".to_owned())]);
+    assert_eq!(split.tables[1].fields[0].targets.all, [(Float, "f".to_owned())]);
 
     let float = with(ImportOptions::default().mixed_types(MixedTypes::Float));
     assert_eq!(place(&float, Token::Integer(2)), Some(("f", Value::Float(2.0))));

@@ -16,6 +16,7 @@ use crate::{
         contexts::Contexts,
         csv::{CsvOptions, Settings, Tables},
     },
+    types::MixedTypes,
 };
 
 /// The format of an input.
@@ -40,6 +41,8 @@ pub(crate) struct ReadOptions {
     /// Whether the head of an export is run. It decides which lines are loaded, and into which policies.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) create: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) mixed_types: Option<MixedTypes>,
     pub(crate) csv: CsvOptions,
 }
 

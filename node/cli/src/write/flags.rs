@@ -3,7 +3,7 @@
 //! Invariant: each flag is passed to the loader's option of the same name, which checks its value.
 
 use clap::{Args, ValueEnum};
-use quorate_loader::{CsvOptions, Encoding, Format, LoadOptions, RepeatedHour};
+use quorate_loader::{CsvOptions, Encoding, Format, LoadOptions, MixedTypes, RepeatedHour};
 
 /// Applies a flag to a builder if the flag was given.
 pub(crate) trait WithFlag: Sized {
@@ -20,6 +20,13 @@ impl WithFlag for CsvOptions {}
 enum FormatFlag {
     Lp,
     Csv,
+}
+
+/// The values of `--mixed-types`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum MixedTypesFlag {
+    Split,
+    Float,
 }
 
 /// The values of `--repeated-hour`.
@@ -42,6 +49,10 @@ pub(super) struct ReadFlags {
     /// Load only this part of an export of several databases
     #[arg(long, value_name = "DB[:POLICY]")]
     context: Option<String>,
+    /// Load fields that have several types: split puts each older type into a field of its own, and float also
+    /// turns integers into floats
+    #[arg(long, value_name = "WAY", value_enum)]
+    mixed_types: Option<MixedTypesFlag>,
     #[command(flatten)]
     csv: CsvFlags,
 }
@@ -91,7 +102,12 @@ impl ReadFlags {
             FormatFlag::Lp => Format::LineProtocol,
             FormatFlag::Csv => Format::Csv,
         });
+        let mixed_types = self.mixed_types.map(|way| match way {
+            MixedTypesFlag::Split => MixedTypes::Split,
+            MixedTypesFlag::Float => MixedTypes::Float,
+        });
         options
+            .with(mixed_types, LoadOptions::mixed_types)
             .with(format, LoadOptions::format)
             .encoding(self.encoding)
             .with(self.context.as_ref(), LoadOptions::context)

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use quorate_influxql::mixed_types::REMEDY;
 use quorate_loader::{Precision, Report, Tally};
 use serde_json::{Value, json};
 
@@ -68,6 +69,9 @@ pub(super) fn describe_load(report: &Report) -> Value {
     let mut object = describe(&report.tally, report.seconds);
     object["suggested_precision"] = report.suggested_precision.map(unit_name).into();
     object["repeated"] = report.tally.repeated.into();
+    if !report.type_conflicts.is_empty() {
+        object["type_conflicts"] = json!(report.type_conflicts);
+    }
     if let Some(state) = report.state {
         object["state"] = json!({
             "finished": state.finished,
@@ -111,7 +115,17 @@ pub(super) fn warnings(report: &Report) -> Vec<String> {
              --tags names the columns that tell them apart"
         ));
     }
+    warnings.extend(report.type_conflicts.iter().map(|it| format!("warning: {it}")));
     warnings
+}
+
+/// Fails if a dry run has found fields with several types.
+pub(super) fn check_types(report: &Report) -> Result<(), Fail> {
+    if report.type_conflicts.is_empty() {
+        return Ok(());
+    }
+    let fields = count(report.type_conflicts.len(), "field has", "fields have");
+    Err(Fail::failed(format!("{fields} several types, so a load would reject lines; {REMEDY}")))
 }
 
 fn wrong_unit(unit: Precision, (first, last): (i64, i64)) -> String {

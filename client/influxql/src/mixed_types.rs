@@ -1,0 +1,86 @@
+//! Decides where the values of a field with several types go, for the import and the loader. InfluxDB allows a field another
+//! type in each shard, and Quorate has one for the whole policy.
+//!
+//! Invariant: every type of the field has a target, and a value is converted only if that is exact.
+
+use quorate_protocol::{point::Value, schema::FieldType};
+
+/// The way out for a field with several types.
+pub const REMEDY: &str = "--mixed-types split keeps the values of each other type in a field of \
+                          their own, such as usage_string; --mixed-types float does the same, \
+                          but turns integers into floats where a field has both";
+
+/// The fields that receive the values of one field.
+#[derive(Clone, Debug)]
+pub struct Targets {
+    /// One for each type. The first one has the field's own name.
+    pub all: Vec<(FieldType, String)>,
+    /// Whether integers go into the first target, which then has the type float.
+    converts: bool,
+}
+
+impl Targets {
+    /// `kinds` has the newest type first. `known` is the type that the field `name` has in Quorate already. `unused` makes a
+    /// name differ from those of all other fields.
+    pub fn new(
+        kinds: &[FieldType],
+        (name, known): (&str, Option<FieldType>),
+        prefers_floats: bool,
+        unused: &mut dyn FnMut(String) -> String,
+    ) -> Self {
+        let wants_float = prefers_floats && kinds.iter().any(is_whole);
+        let float = (wants_float && kinds.contains(&FieldType::Float)).then_some(FieldType::Float);
+        let main = known.or(float).or(kinds.first().copied()).unwrap_or(FieldType::Float);
+        let mut all = vec![(main, name.to_owned())];
+        for kind in kinds.iter().filter(|kind| **kind != main) {
+            all.push((*kind, unused(format!("{name}_{}", kind.name()))));
+        }
+        Self { all, converts: wants_float && main == FieldType::Float }
+    }
+
+    /// The targets without those that receive only the integers that no float can hold.
+    pub fn certain(&self) -> impl Iterator<Item = &(FieldType, String)> {
+        self.all.iter().filter(|(kind, _)| !(self.converts && is_whole(kind)))
+    }
+
+    /// Describes where the values go.
+    #[must_use]
+    pub fn solution(&self) -> String {
+        let targets = self.all.iter().map(|(kind, name)| match kind.name() {
+            word if self.converts && is_whole(kind) => {
+                format!("{word} values become floats, or go into {name:?} if they are too large")
+            }
+            word => format!("{word} values go into {name:?}"),
+        });
+        targets.collect::<Vec<_>>().join(", ")
+    }
+
+    /// The position of the target for a value, and what it receives. None if the field does not have the value's type.
+    #[must_use]
+    #[inline]
+    pub fn place(&self, value: Value) -> Option<(usize, Value)> {
+        let whole = match value {
+            Value::Integer(number) => Some(i128::from(number)),
+            Value::Unsigned(number) => Some(i128::from(number)),
+            _ => None,
+        };
+        let exact = whole.filter(|it| self.converts && *it as f64 as i128 == *it);
+        let value = exact.map_or(value, |it| Value::Float(it as f64));
+        Some((self.all.iter().position(|target| target.0 == value.field_type())?, value))
+    }
+}
+
+/// Describes the types that a field has in `source` and in Quorate, if they are not all the same.
+#[must_use]
+pub fn conflict(kinds: &[FieldType], source: &str, known: Option<FieldType>) -> Option<String> {
+    let main = known.or(kinds.first().copied())?;
+    kinds.iter().any(|kind| *kind != main).then(|| {
+        let kinds = Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(" and ");
+        let here = known.map(|kind| format!(", and {} in Quorate", kind.name()));
+        format!("is {kinds} in {source}{}", here.unwrap_or_default())
+    })
+}
+
+const fn is_whole(kind: &FieldType) -> bool {
+    matches!(kind, FieldType::Integer | FieldType::Unsigned)
+}

@@ -1,0 +1,187 @@
+//! Finds the fields that have several types in an input, and moves their values as `--mixed-types` says.
+//!
+//! Invariants: a moved batch has the same measurements and rows in the same order, so a refused row still leads to its line. Only
+//! values of a field's chosen type keep its name, so a resumed load chooses the same. Memory grows with the number of fields.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use quorate_influxql::{
+    Bytes,
+    mixed_types::{Targets, conflict},
+};
+use quorate_protocol::{
+    batch::{Batch, MeasurementBuilder},
+    cold::ColdSort,
+    line::Options,
+    map::ClusterMap,
+    point::{PointError, key::SeriesName},
+    schema::FieldType,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    error::Error,
+    event::{Event, Progress},
+    input::Input,
+    options::LoadOptions,
+    read::{self, BatchSize, ParsedBatch},
+};
+
+/// What happens to a field that has several types in the input, or another type in Quorate. No value is lost either way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MixedTypes {
+    /// The field keeps the type that it has in Quorate, or else gets that of its newest point. Values of another type go into
+    /// a field that is named after their type, such as `usage_string`.
+    Split,
+    /// Like [`Self::Split`], but a new field with floats and integers gets the type float. Integers are converted if the
+    /// field has the type float and a float holds them exactly.
+    Float,
+}
+
+/// By the policy if the input names it, the measurement, and the field.
+type ByField<T> = BTreeMap<(Option<String>, Bytes), BTreeMap<Bytes, T>>;
+
+/// The types of the fields of an input, each with its latest time.
+#[derive(Default)]
+pub(crate) struct Survey(ByField<Vec<(FieldType, i64)>>);
+
+impl Survey {
+    pub(crate) fn add(&mut self, parsed: &ParsedBatch) {
+        for measurement in parsed.batch.measurements() {
+            let times = Vec::from_iter(measurement.rows().map(|(.., time)| time));
+            let fields =
+                self.0.entry((parsed.policy.clone(), measurement.name().clone())).or_default();
+            for column in measurement.columns() {
+                let Some(&time) = column.rows().filter_map(|row| times.get(row)).max() else {
+                    continue;
+                };
+                let kinds = fields.entry(column.name().clone()).or_default();
+                match kinds.iter_mut().find(|it| it.0 == column.kind()) {
+                    Some((_, latest)) => *latest = time.max(*latest),
+                    None => kinds.push((column.kind(), time)),
+                }
+            }
+        }
+    }
+
+    /// Chooses the targets of each field with several types, and describes those fields.
+    pub(crate) fn plan(
+        self,
+        options: &LoadOptions,
+        map: Option<&ClusterMap>,
+    ) -> (Moves, Vec<String>) {
+        let (mut moves, mut described, way) =
+            (Moves::default(), Vec::new(), options.reading.mixed_types);
+        for (place, fields) in self.0 {
+            let policy = place.0.as_deref().or(options.write.retention_policy.as_deref());
+            let schema = map.and_then(|map| map.schema_named(&options.database, policy));
+            let stored = schema.and_then(|it| it.measurement(&place.1));
+            let mut names = BTreeSet::from_iter(fields.keys().cloned());
+            let mut unused = |mut name: String| {
+                while !names.insert(name.clone().into()) {
+                    name.push('_');
+                }
+                name
+            };
+            for (field, mut kinds) in fields {
+                kinds.cold_sort_by_key(|it| Reverse(it.1));
+                let kinds = Vec::from_iter(kinds.iter().map(|it| it.0));
+                let known = stored.and_then(|it| it.field(&field)).map(|it| it.kind);
+                let Some(conflict) = conflict(&kinds, "the input", known) else { continue };
+                let (name, of) =
+                    (String::from_utf8_lossy(&field), String::from_utf8_lossy(&place.1));
+                let targets = Targets::new(
+                    &kinds,
+                    (&name, known),
+                    way == Some(MixedTypes::Float),
+                    &mut unused,
+                );
+                let within = policy.map(|it| format!(" in policy {it:?}")).unwrap_or_default();
+                let solution = way.map(|_| format!("; {}", targets.solution())).unwrap_or_default();
+                described
+                    .push(format!("the field {name:?} of {of:?}{within} {conflict}{solution}"));
+                moves.0.entry(place.clone()).or_default().insert(field, targets);
+            }
+        }
+        (moves, described)
+    }
+}
+
+/// The targets of the fields that have several types.
+#[derive(Default)]
+pub(crate) struct Moves(ByField<Targets>);
+
+impl Moves {
+    /// Reads all of an input, and warns of each field whose values will move. It leaves faults of the input for the load to report.
+    pub(crate) async fn find(
+        input: Input,
+        (options, parsing): (&LoadOptions, Options),
+        map: Option<&ClusterMap>,
+    ) -> Result<Self, Error> {
+        let (mut survey, started) = (Survey::default(), Instant::now());
+        let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
+        while let Some(Ok(parsed)) = batches.recv().await {
+            survey.add(&parsed);
+            let (bytes, elapsed) = (parsed.end.map(|it| it.1), started.elapsed());
+            options.observer.emit(Event::Progress(Progress { bytes, points: 0, elapsed }));
+        }
+        let (moves, described) = survey.plan(options, map);
+        described.iter().for_each(|it| options.observer.emit(Event::Warning(it)));
+        Ok(moves)
+    }
+
+    /// Puts the values of a batch into their targets.
+    pub(crate) fn apply(&self, parsed: &mut ParsedBatch) -> Result<(), Error> {
+        let targets =
+            |it: &MeasurementBuilder| self.0.get(&(parsed.policy.clone(), it.name().clone()));
+        let all = parsed.batch.measurements();
+        if self.0.is_empty() || all.iter().all(|it| targets(it).is_none()) {
+            return Ok(());
+        }
+        let mut moved = Batch::new();
+        for measurement in all {
+            copy(measurement, targets(measurement), &mut moved).map_err(|cause| {
+                Error::Content {
+                    name: format!("measurement {:?}", String::from_utf8_lossy(measurement.name())),
+                    reason: format!("--mixed-types cannot move its values: {cause}"),
+                }
+            })?;
+        }
+        parsed.batch = moved;
+        Ok(())
+    }
+}
+
+fn copy(
+    from: &MeasurementBuilder,
+    moves: Option<&BTreeMap<Bytes, Targets>>,
+    batch: &mut Batch,
+) -> Result<(), PointError> {
+    let to = batch.measurement(from.name())?;
+    let targets = Vec::from_iter(from.columns().iter().map(|it| moves?.get(it.name())));
+    let mut copies = vec![None; from.series_count()];
+    for (old, series, time) in from.rows() {
+        let copy = match &mut copies[series.index() as usize] {
+            Some(copy) => *copy,
+            empty => *empty.insert(to.series(&SeriesName::parse(from.series_key(series)).tags)?),
+        };
+        let new = to.row(copy, time)?;
+        for (column, targets) in from.columns().iter().zip(&targets) {
+            let Some(value) = column.get(old) else { continue };
+            let placed = targets.and_then(|it| it.place(value.to_value()));
+            let (at, value) = placed.unwrap_or_else(|| (0, value.to_value()));
+            // The field's own name need not be UTF-8.
+            let other = targets.and_then(|it| it.all.get(at)).filter(|_| at > 0);
+            let name = other.map_or(&column.name()[..], |it| it.1.as_bytes());
+            let field = to.column(name, value.field_type())?;
+            to.set(new, field, value)?;
+        }
+    }
+    Ok(())
+}
