@@ -146,24 +146,31 @@ async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<
     Ok(known)
 }
 
-/// The shard groups; none if the user may not list them.
+/// The shard groups; none if the user may not list them, or if the server cannot.
 async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option<Groups>, Error> {
-    let mut answer = match influx.query("", "SHOW SHARD GROUPS").await {
+    let warning = match listed_groups(influx).await {
         Err(Error::Denied(_)) => {
-            options.emit(Event::Warning(
-                "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
-                 show, the import needs more queries to find the shards, and it sees no users or listeners",
-            ));
-            return Ok(None);
+            "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
+             show, the import needs more queries to find the shards, and it sees no users or listeners"
         }
-        answer => answer?,
+        Err(error) if error.is_not_implemented() => {
+            "this server answers as InfluxDB 2 does, so the import sees only the buckets that are mapped to a \
+             database and that the token may read, and copies no users or tasks; check the retentions afterwards"
+        }
+        groups => return groups.map(Some),
     };
+    options.emit(Event::Warning(warning));
+    Ok(None)
+}
+
+async fn listed_groups(influx: &Influx) -> Result<Groups, Error> {
+    let mut answer = influx.query("", "SHOW SHARD GROUPS").await?;
     let mut groups = Groups::new();
     while let Some(row) = answer.next().await? {
         let span = group_span(&row.text(3)?, &row.text(4)?).ok_or_else(Error::malformed)?;
         groups.entry((row.text(1)?, row.text(2)?)).or_default().push(span);
     }
-    Ok(Some(groups))
+    Ok(groups)
 }
 
 /// The times of a shard group, whose bounds InfluxDB shows in whole seconds.

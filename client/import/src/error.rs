@@ -100,6 +100,11 @@ impl Error {
         }
     }
 
+    /// Whether InfluxDB 2 lacks the statement.
+    pub(crate) fn is_not_implemented(&self) -> bool {
+        matches!(self, Self::Statement(said) if said.contains("not implemented"))
+    }
+
     /// Whether a deletion has a later version than a write.
     pub(crate) fn is_deleted(&self) -> bool {
         matches!(self, Self::Write(it) if it.failed.iter().any(|rows| rows.code == Code::Deleted))

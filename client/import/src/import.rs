@@ -96,7 +96,11 @@ impl Import {
                 sides.options.emit(Event::Note(&note));
             }
         }
-        let (queries, mut users) = (queries::read(&sides, &plan).await?, Vec::new());
+        let queries = match queries::read(&sides, &plan).await {
+            Err(error) if error.is_not_implemented() => Vec::new(),
+            queries => queries?,
+        };
+        let mut users = Vec::new();
         // InfluxDB shows these only to an admin.
         if sees_all {
             queries::list_subscriptions(&sides, &plan).await?;

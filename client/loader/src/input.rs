@@ -17,14 +17,14 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
+use self::decode::Decoded;
 pub use self::options::Format;
 pub(crate) use self::{
     checkpoint::Checkpoint,
-    decompress::{BLOCK, ByteCounter},
+    decompress::{BLOCK, ByteCounter, Decompressor},
     options::ReadOptions,
 };
-use self::{decode::Decoded, decompress::Decompressor};
-use crate::{error::Error, parse::content::Content};
+use crate::{error::Error, foreign, parse::content::Content};
 
 /// Where a load reads from. The first bytes show whether the data is compressed with gzip or zstd.
 pub struct Source(Origin);
@@ -85,12 +85,15 @@ pub(crate) enum Remainder {
 }
 
 impl Input {
-    /// Checks the options and opens the source, without reading from it.
+    /// Checks the options and opens the source. It takes nothing from a stream.
     pub(crate) fn open(source: Source, reading: &ReadOptions) -> Result<Self, Error> {
         let path = match &source.0 {
             Origin::File(path) => Some(path.as_path()),
             Origin::Reader(..) => None,
         };
+        if let Some((path, reason)) = path.zip(path.and_then(foreign::recognise)) {
+            return Err(Error::Content { name: path.display().to_string(), reason });
+        }
         let reading = reading.for_file(path);
         let content = reading.content()?;
         let (source, name, size, path) = match source.0 {

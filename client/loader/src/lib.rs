@@ -39,6 +39,8 @@ mod create;
 mod dry_run;
 mod error;
 mod event;
+#[doc(hidden)]
+pub mod foreign;
 mod history;
 mod input;
 mod loader;

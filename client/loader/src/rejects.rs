@@ -11,8 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_client::Code;
-use quorate_client::error::{FailedRows, RowId};
+use quorate_client::error::{Code, FailedRows, RowId};
 use quorate_protocol::{batch::Batch, line::Options};
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 

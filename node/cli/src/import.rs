@@ -174,7 +174,8 @@ fn default_state() -> Option<PathBuf> {
 }
 
 pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fail> {
-    let influx = Influx::new(&args.url, args.ca.as_deref()).map_err(Fail::usage)?;
+    let influx = Influx::new(&args.url, args.ca.as_deref())
+        .map_err(|error| Fail::foreign(args.url.as_ref()).unwrap_or_else(|| Fail::usage(error)))?;
     let influx =
         influx.credentials(args.username.clone(), crate::secret::from_env(PASSWORD_VARIABLE)?);
     let import = async |client: &Client| {

@@ -12,6 +12,7 @@ use quorate_protocol::{
 };
 
 use super::{BLOCK, read};
+use crate::foreign::Kind;
 
 /// The meaning of a carriage return that no newline follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,12 +52,21 @@ pub(crate) struct Decoded<R> {
     text: Vec<u8>,
     /// Number of bytes of `text` that the caller has read.
     delivered: usize,
+    has_begun: bool,
 }
 
 impl<R: Read> Decoded<R> {
     pub(crate) fn new(source: R, decoder: Decoder, returns: CarriageReturns) -> Self {
         let block = vec![0; BLOCK];
-        Self { source, decoder: Some(decoder), returns, block, text: Vec::new(), delivered: 0 }
+        Self {
+            source,
+            decoder: Some(decoder),
+            returns,
+            block,
+            text: Vec::new(),
+            delivered: 0,
+            has_begun: false,
+        }
     }
 
     /// Reads until some text is available or the source has ended.
@@ -65,6 +75,11 @@ impl<R: Read> Decoded<R> {
             && let Some(decoder) = &mut self.decoder
         {
             let length = read(&mut self.source, &mut self.block)?;
+            if !std::mem::replace(&mut self.has_begun, true)
+                && let Some(kind) = self.block.get(..length).and_then(Kind::of_head)
+            {
+                return Err(io::Error::new(io::ErrorKind::Unsupported, kind.advice()));
+            }
             self.text.clear();
             self.delivered = 0;
             if length == 0 {

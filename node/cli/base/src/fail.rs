@@ -34,6 +34,12 @@ impl Fail {
         Self::Usage(text.to_string())
     }
 
+    /// The failure for a path with InfluxDB's own files or Parquet, if it has those.
+    pub fn foreign(path: &std::path::Path) -> Option<Self> {
+        let advice = quorate_loader::foreign::recognise(path)?;
+        Some(Self::Failed(format!("{}: {advice}", path.display())))
+    }
+
     /// Standard output could not be written.
     pub fn output(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
@@ -76,6 +82,9 @@ impl From<BackupError> for Fail {
             )),
             BackupError::Cluster(error @ Error::ReadLevel { .. }) => Self::failed(error),
             BackupError::Cluster(error) => error.into(),
+            BackupError::NoBackup(ref path) => {
+                Self::foreign(path).unwrap_or_else(|| Self::failed(&error))
+            }
             other => Self::failed(other),
         }
     }
@@ -97,6 +106,9 @@ impl From<LoadError> for Fail {
     fn from(LoadError { cause, report, .. }: LoadError) -> Self {
         let advice = match cause {
             LoaderError::Content { .. } if report.tally.points == 0 => return cause.into(),
+            LoaderError::Read { ref source, .. } if source.kind() == io::ErrorKind::Unsupported => {
+                return cause.into();
+            }
             LoaderError::Content { .. } | LoaderError::Read { .. } => {
                 &format!("what is before line {} was read and sent", report.next_line)
             }

@@ -1,0 +1,153 @@
+"""Arrives from the files of a real InfluxDB 1.x, from an export with mixed types, and from a stand-in for InfluxDB 2.
+
+Invariant: the commands for the temporary InfluxDB are those of the manual, with other paths and free ports.
+"""
+
+import contextlib
+import http.server
+import json
+import os
+import re
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from influx_import import WEEK, assert_has, quorate
+from influxd import PATIENCE_S, Influxd, is_listening
+
+PAGE = Path(__file__).resolve().parents[2] / "docs/using/influxdb-files.md"
+COPY, START, RESTORE, IMPORT, _ = re.findall(r"```sh\n(.*?)\n```", PAGE.read_text(), re.DOTALL)
+LINES = b"".join(b"room,floor=%d t=%d.5 %d\n" % (n % 2, n, n * WEEK // 10) for n in range(20))
+LACKING = re.compile("SHOW (DIAGNOSTICS|SHARD GROUPS|SHARDS|CONTINUOUS QUERIES|USERS|GRANTS|SUBSCRIPTIONS)")
+
+
+@contextlib.contextmanager
+def temporary(directory: Path) -> Iterator[tuple[Influxd, Callable[[str], None]]]:
+    """Starts InfluxDB as the manual does. Yields it, and a function that runs a further command of the manual."""
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
+        port, rpc = one.getsockname()[1], other.getsockname()[1]
+
+    def shell(text: str) -> list[str]:
+        text = text.replace("18086", str(port)).replace("18088", str(rpc))
+        return ["sh", "-ec", text.replace("quorate ", '"$QUORATE" ').replace("influxd ", "exec influxd ")]
+
+    def run(text: str) -> None:
+        subprocess.run(shell(text), cwd=directory, stdout=subprocess.DEVNULL, timeout=PATIENCE_S, check=True)
+
+    directory.mkdir(exist_ok=True)
+    log = directory / "log"
+    with log.open("w") as out, subprocess.Popen(shell(START), cwd=directory, stdout=out, stderr=out) as child:
+        try:
+            deadline = time.monotonic() + PATIENCE_S
+            while not is_listening(port):
+                assert child.poll() is None and time.monotonic() < deadline, log.read_text()
+                time.sleep(0.05)
+            yield Influxd(port, directory), run
+        finally:
+            child.kill()
+
+
+def the_second_version_is_imported(server: Influxd) -> None:
+    """The stand-in refuses the statements that InfluxDB 2 lacks, and passes the others on."""
+
+    class Second(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body, form = self.rfile.read(int(self.headers["Content-Length"])), self.headers["Accept"]
+            if lacking := LACKING.match(urllib.parse.parse_qs(body.decode())["q"][0]):
+                error = f"not implemented: {lacking[0]}"
+                packed = b"\x81\xa7results\x91\x81\xa5error\xd9%c%s" % (len(error), error.encode())
+                answer = packed if "msgpack" in form else json.dumps({"results": [{"error": error}]}).encode()
+            else:
+                request = urllib.request.Request(f"{server.url}/query", body, {"Accept": form})
+                with urllib.request.urlopen(request, timeout=PATIENCE_S) as passed:
+                    answer = passed.read()
+            self.send_response_only(200)
+            self.send_header("Content-Type", form)
+            self.end_headers()
+            self.wfile.write(answer)
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Second) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        done = quorate("import", "influx", f"http://127.0.0.1:{proxy.server_port}", "--database", "dead", "--as", "second")
+        proxy.shutdown()
+    assert b"InfluxDB 2" in done.stderr, done
+    assert_has("second", LINES)
+
+
+def each_command_gives_the_way(old: Path) -> None:
+    """Also shows that neither a name nor the first letters make line protocol a foreign file."""
+    (old / "table").write_bytes(b"PAR1\x15\x04\x15\xa0PAR1")
+    for way, patterns in {
+        b"influxd restore -portable": ["saved", "saved/*.manifest", "saved/*.meta", "saved/*.tar.gz"],
+        b"influxd restore -online": ["legacy", "legacy/meta.00", "legacy/dead.*"],
+        b"on a copy": ["temporary", "temporary/data", "**/*.tsm", "**/meta.db"],
+        b"Parquet": ["table"],
+    }.items():
+        for pattern in patterns:
+            for command in (["write", "second"], ["restore"], ["import", "influx"]):
+                said = quorate(*command, str(next(old.glob(pattern))), code=1).stderr
+                assert way in said and b"--encoding" not in said, said
+    assert b"influxd restore" in quorate("write", "second", lines=next(old.glob("saved/*.gz")).read_bytes(), code=1).stderr
+    (old / "lines.parquet").write_text("PAR1 v=1 1\n")
+    quorate("write", "second", str(old / "lines.parquet"))
+
+
+def an_export_with_mixed_types_loses_nothing(file: Path) -> None:
+    """The newest type is not the last one in the file, one integer fits no float, and the name `v_string` is taken."""
+    lines = b'm v=1i 1\nm,a\\ b=c v=2.5,v_string=true 4\nn v=1i 1\nm v=9007199254740993i 2\nm v="off" 3\n'
+    same = b'm,a\\ b=c v=2.5,v_string=true 4\nn v=1i 1\nm v_integer=9007199254740993i 2\nm v_string_="off" 3\n'
+    head = b"CREATE DATABASE d WITH NAME autogen\nCREATE DATABASE d WITH NAME year\n# DML\n"
+    context = b"# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:%s\n"
+    file.write_bytes(b"# DDL\n" + head + context % b"autogen" + lines + context % b"year" + b"m v=7i 1\n")
+    said = quorate("write", "d", "--dry-run", "--batch", "1", lines=lines, code=1).stderr
+    assert b'"v" of "m" is float and string and integer' in said and b"--mixed-types" in said, said
+    assert b"in a file" in quorate("write", "d", "--mixed-types", "float", code=2).stderr
+    assert b"--mixed-types" in quorate("write", "types_first", str(file), "--create", code=1).stderr
+    for way, first in (("float", b"m v=1 1\n"), ("split", b"m v_integer=1i 1\n")):
+        command = ["write", f"types_{way}", str(file), "--mixed-types", way]
+        assert quorate(*command, "--dry-run", "--context", "d:autogen").stdout == first + same
+        for batch in ("100", "1"):
+            quorate(*command, "--create", "--batch", batch)
+            assert_has(f"types_{way}", first + same)
+        assert_has(f"types_{way}", b"m v=7i 1", "year")
+    file.write_text("m v=0.5 2\n")
+    quorate("write", "types_float", str(file), "--rp", "year", "--mixed-types", "float")
+    assert_has("types_float", b"m v=7i 1\nm v_float=0.5 2", "year")
+
+
+def main(root: Path) -> None:
+    """Kills an InfluxDB whose last point is only in its log, and brings each kind of its remains into Quorate."""
+    os.environ.update(XDG_STATE_HOME=str(root), QUORATE=os.path.abspath(os.environ["QUORATE"]))
+    with temporary(root / "old") as (server, run):
+        server.run("CREATE DATABASE dead")
+        server.write("dead", LINES)
+        run("influxd backup -host 127.0.0.1:18088 -portable saved")
+        run("influxd backup -host 127.0.0.1:18088 -database dead legacy")
+        the_second_version_is_imported(server)
+        server.write("dead", b"late v=1 1")
+    each_command_gives_the_way(root / "old")
+    (root / "copied").mkdir()
+    subprocess.run(COPY.replace("/var/lib/influxdb", "../old/temporary").split(), cwd=root / "copied", check=True)
+    for name, restore, more in (
+        ("copied", "true", b"late v=1 1"),
+        ("portable", RESTORE.replace("saved", "../old/saved"), b""),
+        ("legacy", RESTORE.replace("-portable saved", "-online -db dead ../old/legacy"), b""),
+    ):
+        with temporary(root / name) as (_, run):
+            run(restore)
+            run(IMPORT)
+        assert_has("dead", LINES + more)
+        quorate("ql", "DROP DATABASE dead")
+    an_export_with_mixed_types_loses_nothing(root / "export")
+    print("backups, a data directory, mixed types and a stand-in for version 2 arrive whole")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as work:
+        main(Path(work))
