@@ -22,6 +22,7 @@ mod downsampling;
 mod downsampling_model;
 pub(crate) mod encoded;
 mod evidence;
+mod failed_into;
 mod finished_windows;
 mod hangups;
 pub(crate) mod http;

@@ -136,6 +136,44 @@ fn the_runs_of_a_backfill_follow_its_points() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn runs_that_cannot_be_joined_share_their_steps_and_keep_their_results() {
+    simulated(async {
+        let (gauges, scene) = (Gauges::install(), Scene::start(9915).await);
+        let start = (scene.now() / DAY - 8) * DAY;
+        let line =
+            |at| format!("m,h={} v={}i,w={at}i {}\n", at % 2, at * 7 % 10, start + at * at * 1_500);
+        scene.put("default", &String::from_iter((0..14).map(line))).await;
+        for (name, hours, columns, condition) in [
+            ("resets", 1, "non_negative_difference(last(*))", "h != ''"),
+            ("sums", 3, "cumulative_sum(mean(v))", "w != 8"),
+            ("gaps", 2, "stddev(v), percentile(w, 60), integral(w)", "h = '1'"),
+        ] {
+            let select = |target: &str, times: &str| {
+                format!(
+                    "SELECT {columns} INTO long.{name}{target} FROM m WHERE {condition} {times} GROUP BY time(1h), * fill(previous, 15h)"
+                )
+            };
+            let query = format!("RESAMPLE FOR {hours}h BEGIN {} END", select("", ""));
+            scene.ql(&format!("CREATE CONTINUOUS QUERY {name} ON metrics {query}")).await;
+            let steps = || gauges.count("quorate_gateway_continuous_runs_total");
+            let before = steps();
+            scene.backfill(name, start).await;
+            assert!(steps() - before < 12, "{name}: {} steps", steps() - before);
+            for due in (1..96).map(|hour| start + hour * HOUR) {
+                let times = format!("AND time >= {}s AND time < {due}s", due - hours * HOUR);
+                scene.ql(&select("_by_hand", &times)).await;
+            }
+            let rows = |target| format!("SELECT * FROM long.{name}{target} WHERE time >= {start}s");
+            let expected = scene.ql(&rows("_by_hand")).await;
+            assert!(expected.lines().count() > 50, "{expected}");
+            assert_eq!(scene.ql(&rows("")).await, expected, "{name}");
+        }
+        scene.finish().await;
+    });
+}
+
+#[test]
 fn quiet_measurements_share_the_reads_of_their_look_back() {
     simulated(async {
         let scene = Scene::start(9914).await;

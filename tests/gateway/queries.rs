@@ -148,6 +148,7 @@ fn a_failure_in_the_middle_never_looks_like_a_complete_answer() {
             answer.status == 200 && answer.json()["results"][0]["error"].is_string(),
             "{answer:?}"
         );
+        assert!(answer.text().contains("; INTO has written 0 rows"), "{answer:?}");
         cluster.rejoin(NodeId(1));
         cluster.wait_up(&client, &[NodeId(1)]).await;
         cluster.finish().await;
