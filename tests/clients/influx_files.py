@@ -123,7 +123,7 @@ def an_export_with_mixed_types_loses_nothing(file: Path) -> None:
 
 def main(root: Path) -> None:
     """Kills an InfluxDB whose last point is only in its log, and brings each kind of its remains into Quorate."""
-    os.environ.update(XDG_STATE_HOME=str(root), QUORATE=os.path.abspath(os.environ["QUORATE"]))
+    os.environ.update(XDG_STATE_HOME=str(root), QUORATE=str(Path(os.environ["QUORATE"]).resolve()))
     with temporary(root / "old") as (server, run):
         server.run("CREATE DATABASE dead")
         server.write("dead", LINES)
@@ -136,10 +136,11 @@ def main(root: Path) -> None:
     subprocess.run(COPY.replace("/var/lib/influxdb", "../old/temporary").split(), cwd=root / "copied", check=True)
     for name, restore, more in (
         ("copied", "true", b"late v=1 1"),
-        ("portable", RESTORE.replace("saved", "../old/saved"), b""),
-        ("legacy", RESTORE.replace("-portable saved", "-online -db dead ../old/legacy"), b""),
+        ("portable", RESTORE.replace("saved", "old/saved"), b""),
+        ("legacy", RESTORE.replace("-portable saved", "-online -db dead old/legacy"), b""),
     ):
         with temporary(root / name) as (_, run):
+            (root / name / "old").symlink_to(root / "old")
             run(restore)
             run(IMPORT)
         assert_has("dead", LINES + more)
