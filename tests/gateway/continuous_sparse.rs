@@ -141,8 +141,9 @@ fn runs_that_cannot_be_joined_share_their_steps_and_keep_their_results() {
     simulated(async {
         let (gauges, scene) = (Gauges::install(), Scene::start(9915).await);
         let start = (scene.now() / DAY - 8) * DAY;
-        let line =
-            |at| format!("m,h={} v={}i,w={at}i {}\n", at % 2, at * 7 % 10, start + at * at * 1_500);
+        let line = |at: u64| {
+            format!("m,h={} v={}i,w={at}i {}\n", at % 2, at * 7 % 10, start + at * at * 1_500)
+        };
         scene.put("default", &String::from_iter((0..14).map(line))).await;
         for (name, hours, columns, condition) in [
             ("resets", 1, "non_negative_difference(last(*))", "h != ''"),
