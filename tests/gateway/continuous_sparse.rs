@@ -191,6 +191,12 @@ fn quiet_measurements_share_the_reads_of_their_look_back() {
         let requests =
             plan.split_once("REQUESTS").unwrap().1.split(|it: char| !it.is_ascii_digit());
         assert!(requests.flat_map(str::parse::<u32>).next().unwrap() < 50, "{plan}");
+
+        // Where none of them has points, the wildcard has no columns. A new continuous query is tried at such a time.
+        let filled =
+            "FROM /^m/ WHERE time >= 0 AND time < 1h GROUP BY time(1h) fill(previous, 30d)";
+        assert_eq!(scene.ql(&format!("SELECT last(*) {filled}")).await, "");
+        scene.create("all", &format!("SELECT last(*) INTO long.:MEASUREMENT {filled}")).await;
         scene.finish().await;
     });
 }

@@ -34,7 +34,10 @@ pub(super) fn check(
              remove ORDER BY, or the duration in fill()"
         );
     }
-    if windows.is_none() || outputs.calls.iter().all(|call| call.aggregate.is_none()) {
+    // A wildcard that finds no field in these times leaves no columns, and the answer is then empty.
+    let is_raw = !outputs.expressions.is_empty()
+        && outputs.calls.iter().all(|call| call.aggregate.is_none());
+    if windows.is_none() || is_raw {
         refuse!(
             "fill(previous) looks before the range only for windows, as in SELECT last(field) ... GROUP BY time(1m) fill(previous, 30d)"
         );
