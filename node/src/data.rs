@@ -7,6 +7,7 @@
 
 mod background;
 pub(crate) mod checksummed_json;
+mod overwrite;
 mod succession;
 
 use std::{
@@ -224,6 +225,7 @@ pub struct DataDir {
     /// Held while the identity is read and replaced.
     identity_guard: Mutex<()>,
     background: background::Background,
+    settled: overwrite::Settled,
     _lock: Lock,
 }
 
@@ -243,6 +245,7 @@ impl DataDir {
             disk,
             identity_guard: Mutex::default(),
             background: Default::default(),
+            settled: Mutex::default(),
             watch,
             _lock: lock,
         })
@@ -407,7 +410,7 @@ impl DataDir {
     }
 
     pub(crate) fn save_versions(&self, record: &VersionRecord) -> Result<(), DataError> {
-        self.write_json("version", record)
+        self.update_json("version", record)
     }
 
     /// Removes a small file, durably. The file stays if the disk's syncs hang or fail already.

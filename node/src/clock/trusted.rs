@@ -83,7 +83,7 @@ impl Clocks {
         let Some((trust, _)) = self.trust().clone() else { return Ok(()) };
         if is_forced || saved.as_ref().is_none_or(|saved| trust.needs_saving(saved)) {
             *saved =
-                Some(data.run(move |data| data.write_json(FILE, &trust).map(|()| trust)).await?);
+                Some(data.run(move |data| data.update_json(FILE, &trust).map(|()| trust)).await?);
         }
         Ok(())
     }

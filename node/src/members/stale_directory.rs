@@ -357,7 +357,7 @@ impl Membership {
             return;
         }
         let saved = locked(&self.freshness.saved).clone();
-        if let Err(error) = self.data.run(move |data| data.write_json(FILE, &saved)).await {
+        if let Err(error) = self.data.run(move |data| data.update_json(FILE, &saved)).await {
             tracing::warn!(%error, "what is known of other members could not be written down");
             locked(&self.freshness.unwritten).get_or_insert_with(Instant::now);
         }
