@@ -17,6 +17,7 @@ mod error;
 mod exit_history;
 mod join;
 mod open;
+mod pending_hints;
 mod salvage;
 mod simulated;
 mod spawn;

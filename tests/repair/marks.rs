@@ -7,6 +7,7 @@ use std::{
 };
 
 use quorate_client::{Client, WriteOptions};
+use quorate_node::disk::Disk;
 use quorate_protocol::{consistency::Level, id::NodeId, message::MarkInfo};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
@@ -168,10 +169,15 @@ fn hints_that_are_lost_are_marked_for_their_target() {
         let hints = queue.iter().find(|path| !path.to_string_lossy().contains("accounts")).unwrap();
         let accounts: Vec<&PathBuf> =
             queue.iter().filter(|path| path.to_string_lossy().contains("accounts")).collect();
-        for what in ["a segment", "the accounts"] {
+        for what in ["a segment", "the accounts", "the whole queue"] {
             cluster.restore(TWO, &image);
             match what {
                 "a segment" => damage(cluster.memory(TWO), hints, 0, 128),
+                "the whole queue" => {
+                    let files = image.memory.paths().into_iter();
+                    let files = files.filter(|path| path.parent() == hints.parent());
+                    files.for_each(|path| cluster.memory(TWO).remove(&path).unwrap());
+                }
                 _ => accounts.iter().for_each(|path| damage(cluster.memory(TWO), path, 0, 128)),
             }
             cluster.restart(TWO).await;

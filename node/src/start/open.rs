@@ -10,7 +10,7 @@ use quorate_protocol::id::{Sequence, Version};
 use quorate_transport::pool::Pool;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{NodeEnv, StartError, exit_history, succession};
+use super::{NodeEnv, StartError, exit_history, pending_hints, succession};
 use crate::{
     anti_entropy::AntiEntropy,
     arrivals::Ledger,
@@ -136,6 +136,7 @@ pub(super) async fn open(
         executor,
         losses.clone(),
     )?;
+    pending_hints::check(&data, identity.cluster(), &handoff, &losses);
     for (target, reason) in &report.failed {
         tracing::error!(%target, reason, "a hint queue cannot be used; it refuses hints");
     }

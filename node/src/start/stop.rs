@@ -3,13 +3,13 @@
 //! Invariants: the stop is recorded last, so a process that ends at any earlier moment has crashed as far as the next start can
 //! tell. That loses no synced write. The log names each part that holds the stop up.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use quorate_protocol::boxed;
 use quorate_transport::env::BoxFuture;
 use tokio::time::timeout;
 
-use super::{Node, exit_history};
+use super::{Node, exit_history, pending_hints};
 use crate::members::contact;
 
 /// How long a part may take before the log names it.
@@ -49,6 +49,11 @@ impl Node {
             core.data.settle().await;
             core.membership.save_extents().await;
             core.save_handover().await;
+            let (cluster, handoff) = (cx.cluster, Arc::clone(&core.handoff));
+            let saved = core.data.run(move |data| pending_hints::save(data, cluster, &handoff));
+            if let Err(error) = saved.await {
+                tracing::warn!(%error, "the record of pending hints could not be saved");
+            }
             if let Err(error) = core.replicas.save_versions().await {
                 tracing::warn!(%error, "the highest version could not be saved");
             }

@@ -107,7 +107,7 @@ impl Inventory {
 fn owner(path: &Path) -> Owner {
     match final_name(path) {
         LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
-        | "members.json" | "time" | "bounds" => Owner::Quorate,
+        | "members.json" | "time" | "bounds" | "queues.json" | "handover" => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|it| match final_name(it).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {

@@ -1,0 +1,56 @@
+//! Records at a stop which hint queues are not empty. A queue whose whole directory is gone cannot report that itself.
+//!
+//! Invariant: a start that finds all of these queues removes the record before it delivers a hint, so delivered hints never count
+//! as missing. A record that is damaged, or of another cluster, proves nothing.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::id::{ClusterId, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    data::{DataDir, DataError},
+    handoff::Handoff,
+    losses::{Losses, Owner},
+};
+
+const FILE: &str = "queues.json";
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// The cluster of the targets; hexadecimal.
+    cluster: String,
+    /// How many hints each of the queues has ever accepted. That number never falls, also under a release that ignores this file.
+    accepted: BTreeMap<NodeId, u64>,
+}
+
+/// Writes the record after the queues were closed. This call blocks.
+pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Result<(), DataError> {
+    let waiting = handoff.stats().into_iter().filter(|(_, queue)| queue.pending > 0);
+    let accepted = BTreeMap::from_iter(waiting.map(|(target, queue)| (target, queue.accepted)));
+    if !accepted.is_empty() {
+        data.write_json(FILE, &Record { cluster: format!("{:032x}", cluster.0), accepted })
+    } else if data.read(&data.join(FILE))?.is_some() {
+        data.remove(FILE)
+    } else {
+        Ok(())
+    }
+}
+
+/// Notes a loss for each recorded queue that is gone, or has gone back. This call blocks.
+pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losses: &Losses) {
+    let Ok(Some(record)) = data.read_json::<Record>(FILE) else { return };
+    let (is_own, mut lost) = (record.cluster == format!("{:032x}", cluster.0), record.accepted);
+    let found = handoff.stats();
+    lost.retain(|target, had| is_own && found.get(target).is_none_or(|it| it.accepted < *had));
+    for target in lost.keys() {
+        tracing::error!(target_node = %target, "a hint queue is gone; repair marks say what its target may lack");
+        losses.note(Owner::At(*target), None, None);
+    }
+    // The node may crash before it has marked a loss, so the next start must find it too.
+    if lost.is_empty()
+        && let Err(error) = data.remove(FILE)
+    {
+        tracing::warn!(%error, "the record of pending hints could not be removed");
+    }
+}
