@@ -139,6 +139,32 @@ fn an_only_owner_recovers_the_floor_that_no_node_has_saved_yet() {
 }
 
 #[test]
+fn a_start_recovers_no_floor_from_a_version_that_one_fast_clock_has_allowed() {
+    simulated(async {
+        let (mut cluster, client) = start(3, 3, 7331).await;
+        sleep(A_WHILE).await;
+        for node in cluster.ids() {
+            cluster.stop(node).await;
+        }
+        cluster.set_all_clocks(480_000);
+        cluster.restart(THREE).await;
+        sleep(A_WHILE).await;
+        try_put(&client, 99, &WriteOptions::at(Level::One)).await.unwrap();
+        sleep(A_WHILE).await;
+        cluster.crash(THREE, Keep::Synced);
+        cluster.set_all_clocks(0);
+        for node in cluster.ids() {
+            cluster.restart(node).await;
+        }
+        sleep(A_WHILE).await;
+        let client = cluster.client().await;
+        assert_eq!(notices(&client, "versions_ahead").await, "");
+        assert_ne!(notices(&client, "versions_disputed").await, "");
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn the_floor_outlives_power_cuts_and_a_lost_disk() {
     for nodes in [1, 3] {
         simulated(async {

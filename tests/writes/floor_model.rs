@@ -1,8 +1,9 @@
 //! How three nodes come to one floor of versions, in every order of writes, corrections, crashes and readings.
 //!
 //! Invariants that are searched for violations: once the nodes have heard each other, each of them allows every version that
-//! a quorum has accepted, or that one node has accepted and saved under a known median. No floor exceeds the latest time that
-//! the median has shown, whatever a client or one node does. Time stands still, because it only makes more versions allowed.
+//! a quorum has accepted, or that one node has accepted and saved under a known median. It need not have saved a version that is
+//! less than the interval of saves ahead. No floor exceeds the latest time that the median has shown, whatever a client or one
+//! node does. Time stands still, because it only makes more versions allowed.
 //!
 //! Pure, and without other crates: `rustc --edition 2024 --test -O tests/writes/floor_model.rs`.
 
@@ -25,6 +26,12 @@ enum Rule {
     MajorityDecides,
     /// A start does not report a version that was disputed before.
     DisputeIsSaved,
+    /// A start raises the saved floor as far as the stored version needs.
+    StartRecovers,
+    /// It does so only within the interval of saves.
+    WithinTheInterval,
+    /// It does not if the floor had stayed behind the versions, which a node saves at once.
+    LagIsSaved,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +43,9 @@ enum Violation {
 const RIGHT: u8 = 1;
 const FAST: u8 = 5;
 const SKEW: u8 = 1;
+/// Intervals of saves that are shorter and longer than the error of the fast clock.
+const OFTEN: u8 = 1;
+const SELDOM: u8 = 6;
 
 /// What a node saves now and then.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -43,6 +53,8 @@ struct Record {
     floor: u8,
     reached: u8,
     disputed: u8,
+    /// Whether the floor did not allow the highest version that was not disputed.
+    lags: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -65,6 +77,8 @@ struct State {
 struct Scope {
     /// The median at first. If it is right, node 0 may be cut off with a fast clock instead.
     median: u8,
+    /// The most by which the floor rises before a save is due.
+    interval: u8,
     without: Option<Rule>,
 }
 
@@ -92,15 +106,23 @@ impl State {
     }
 
     fn save(mut self, node: usize) -> Self {
-        self.nodes[node].saved = self.nodes[node].known;
+        let Node { stored, known, saved } = &mut self.nodes[node];
+        *saved = Record { lags: *stored > known.disputed.max(known.floor + SKEW), ..*known };
         self
     }
 
     /// A crash before the first save leaves the same files as a release without a floor.
     fn restart(mut self, scope: Scope, node: usize) -> Self {
-        self.nodes[node].known = self.nodes[node].saved;
-        let (limit, Node { stored, known, .. }) = (self.limit(node), &mut self.nodes[node]);
+        self.nodes[node].known = Record { lags: false, ..self.nodes[node].saved };
+        let (limit, Node { stored, known, saved }) = (self.limit(node), &mut self.nodes[node]);
         let is_new = *stored > known.disputed || !scope.has(Rule::DisputeIsSaved);
+        let shown = *stored - SKEW;
+        let is_recent =
+            shown <= saved.floor + scope.interval || !scope.has(Rule::WithinTheInterval);
+        let lags = saved.lags && scope.has(Rule::LagIsSaved);
+        if is_new && is_recent && !lags && scope.has(Rule::StartRecovers) {
+            known.floor = known.floor.max(shown);
+        }
         if *stored <= limit {
             let (version, time) = (*stored, self.median);
             return self.accept(scope, node, version, time);
@@ -123,7 +145,8 @@ impl State {
         let version = self.limit(node).min(self.limit(other));
         let begun = Self { writes: self.writes + 1, accepted: self.accepted.max(version), ..self };
         let once = begun.accept(scope, node, version, self.median);
-        next.extend([once.save(node), once.accept(scope, other, version, self.median)]);
+        let alone = if scope.interval == SELDOM { once } else { once.save(node) };
+        next.extend([alone, once.accept(scope, other, version, self.median)]);
     }
 
     fn steps(self, scope: Scope, next: &mut Vec<Self>) {
@@ -141,6 +164,10 @@ impl State {
         if scope.median == RIGHT {
             // The node that was cut off delivers its hints later.
             let mut state = self.accept(scope, 0, FAST, FAST);
+            if scope.interval == SELDOM {
+                // A crash before this save does raise the floor, but only within the interval.
+                state = state.save(0);
+            }
             next.push(state);
             (state.nodes[1].stored, state.nodes[1].known.disputed) = (FAST, FAST);
             next.push(state.save(1));
@@ -163,7 +190,7 @@ fn pairs() -> impl Iterator<Item = (usize, usize)> {
 }
 
 fn search(scope: Scope) -> Option<Violation> {
-    let record = Record { floor: RIGHT, reached: RIGHT, disputed: 0 };
+    let record = Record { floor: RIGHT, reached: RIGHT, ..Record::default() };
     let nodes = [Node { stored: RIGHT, known: record, saved: record }; 3];
     let first = State { median: scope.median, nodes, ..State::default() };
     let (mut seen, mut waiting, mut next) = (HashSet::from([first]), vec![first], Vec::new());
@@ -181,25 +208,28 @@ fn search(scope: Scope) -> Option<Violation> {
 
 #[test]
 fn no_accepted_version_is_from_the_future_and_no_minority_raises_the_floor() {
-    for median in [FAST, RIGHT] {
-        assert_eq!(search(Scope { median, without: None }), None);
+    for (median, interval) in [(FAST, OFTEN), (RIGHT, OFTEN), (FAST, SELDOM), (RIGHT, SELDOM)] {
+        assert_eq!(search(Scope { median, interval, without: None }), None);
     }
 }
 
 #[test]
 fn every_rule_is_needed() {
     use Violation::{FromTheFuture, PushedAhead};
-    for (rule, median, expected) in [
-        (Rule::AcceptedRaises, FAST, FromTheFuture),
-        (Rule::UpToTheMedian, RIGHT, PushedAhead),
-        (Rule::MedianIsKnown, RIGHT, PushedAhead),
-        (Rule::FloorsSpread, FAST, FromTheFuture),
-        (Rule::StartReports, FAST, FromTheFuture),
-        (Rule::MajorityDecides, RIGHT, PushedAhead),
-        (Rule::DisputeIsSaved, RIGHT, PushedAhead),
+    for (rule, median, interval, expected) in [
+        (Rule::AcceptedRaises, FAST, OFTEN, FromTheFuture),
+        (Rule::UpToTheMedian, RIGHT, OFTEN, PushedAhead),
+        (Rule::MedianIsKnown, RIGHT, OFTEN, PushedAhead),
+        (Rule::FloorsSpread, FAST, OFTEN, FromTheFuture),
+        (Rule::StartReports, FAST, OFTEN, FromTheFuture),
+        (Rule::MajorityDecides, RIGHT, OFTEN, PushedAhead),
+        (Rule::DisputeIsSaved, RIGHT, OFTEN, PushedAhead),
+        (Rule::StartRecovers, FAST, SELDOM, FromTheFuture),
+        (Rule::WithinTheInterval, RIGHT, OFTEN, PushedAhead),
+        (Rule::LagIsSaved, RIGHT, SELDOM, PushedAhead),
     ] {
         assert_eq!(
-            search(Scope { median, without: Some(rule) }),
+            search(Scope { median, interval, without: Some(rule) }),
             Some(expected),
             "without {rule:?}"
         );

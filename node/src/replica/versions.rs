@@ -49,10 +49,12 @@ impl Versions {
         // An earlier release has left such a version, or a crash has come before the floor was saved.
         let is_beyond = highest.0 > time.saturating_add(cx.config.max_clock_skew_ns());
         let reached = if is_beyond { saved.reached.max(highest) } else { saved.reached };
-        // A version of the last minutes shows how far the floor had come since it was saved.
+        // A version of the last minutes shows how far the floor had come since it was saved, if it was following them then.
         let shown_ns = highest.0.saturating_sub(cx.config.max_clock_skew_ns());
-        let is_recent = is_beyond && shown_ns <= saved.floor_ns.saturating_add(UNSAVED_NS);
-        cx.clocks.floor.resume(if is_recent { shown_ns } else { saved.floor_ns }, reached);
+        let is_recent =
+            (saved.floor_ns..=saved.floor_ns.saturating_add(UNSAVED_NS)).contains(&shown_ns);
+        let floor_ns = if is_recent && is_covered(cx, saved) { shown_ns } else { saved.floor_ns };
+        cx.clocks.floor.resume(floor_ns, reached);
         cx.judge_floor();
         Self {
             highest: AtomicU64::new(highest.0),
@@ -62,6 +64,11 @@ impl Versions {
             saved: tokio::sync::Mutex::new(saved),
         }
     }
+}
+
+/// Whether the floor alone allows the highest version. It does not if the node has gone by its own clock, for lack of a median.
+fn is_covered(cx: &Context, record: VersionRecord) -> bool {
+    record.version.0 <= record.floor_ns.saturating_add(cx.config.max_clock_skew_ns())
 }
 
 impl Replicas {
@@ -176,10 +183,7 @@ impl Replicas {
             floor_ns: self.cx.clocks.floor.now(),
             reached: self.cx.clocks.floor.reached(),
         };
-        let skew_ns = self.cx.config.max_clock_skew_ns();
-        let gist = |it: VersionRecord| {
-            (it.version, it.disputed, it.version.0 <= it.floor_ns.saturating_add(skew_ns))
-        };
+        let gist = |it: VersionRecord| (it.version, it.disputed, is_covered(&self.cx, it));
         (gist(record) != gist(saved)).then_some(record)
     }
 
@@ -188,6 +192,7 @@ impl Replicas {
         let saved = *self.versions.saved.lock().await;
         self.unsaved_versions(saved).is_some_and(|record| {
             record.disputed.max(saved.disputed) > Version(0)
+                || is_covered(&self.cx, record) != is_covered(&self.cx, saved)
                 || record.floor_ns >= saved.floor_ns.saturating_add(UNSAVED_NS)
         })
     }
