@@ -164,6 +164,8 @@ async fn serve(
             return Err(refusal);
         }
     };
+    // The check of a password may have used up the time, and a shell does not send its statement again.
+    let begun = if endpoint == Endpoint::Query { Instant::now() } else { begun };
     let memory_budget = if endpoint.reads() {
         shared.memory_budget.for_query()
     } else {

@@ -19,7 +19,7 @@ use futures_util::{Stream, StreamExt, stream};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
     Budget, Chunks, Command, Context, Engine, Held,
-    admin::Admin,
+    admin::{Admin, UserAction},
     format::{Encoder, Format, Style},
 };
 use tokio::{
@@ -39,6 +39,8 @@ use crate::{
 };
 
 const LATE: &str = "the cluster took longer than timeout_ms; send the query again";
+/// The further time of a statement that hashes a password. A small, busy machine needs seconds for that, in every attempt.
+const HASHING: Duration = Duration::from_secs(20);
 
 /// How the statements of a request are answered.
 pub(super) struct Options {
@@ -202,6 +204,11 @@ impl Reply {
         self.has_written |= reads_data(&statement) && statement.changes();
         let (database, map) = (self.context.database.as_deref(), self.options.map.borrow().clone());
         self.entry = self.options.author.begin_statement(&statement, database, &map);
+        if let Command::Admin(Admin::User(_, action)) = &statement
+            && matches!(action, UserAction::Create { .. } | UserAction::SetPassword(_))
+        {
+            self.options.deadline += HASHING;
+        }
         let chunks = self.engine.execute(&statement, &self.context);
         let chunks = if reads_data(&statement) { metered("query", chunks) } else { chunks };
         State::Running { statement, chunks, has_rows: false }
