@@ -22,6 +22,8 @@ SUMMARY = "the bytes that a small home writes to its card, and the processor tim
 SENSORS = 50
 # The steps of ten seconds between two requests. An idle server gets only the first one.
 LOADS = {"a request every 10 s": 1, "a request every minute": 6, "no requests": 10**9}
+# By default, Linux writes changed pages back after three steps. Some machines wait for minutes, which would hide writes without a sync.
+WRITEBACK = 3
 ROOT = ["sudo", "-n"] if os.geteuid() else []
 
 
@@ -92,6 +94,8 @@ def run(setup: Setup, arguments: argparse.Namespace) -> None:
                 if step % LOADS[load] == 0:
                     retry(partial(system.gateway.write, "bench", lines))
             time.sleep(max(0, begun + pause * (step + 1) - time.monotonic()))
+            if (step + 1) % WRITEBACK == 0:
+                execute("sync", "--file-system", *(mounted for _, mounted in servers.values()))
         after = {key: spent(*server) for key, server in servers.items()}
         for at, (head, factor) in enumerate({"MB to the card in an hour": 3_600 / 1e6, "processor, ms in a second": 1e3}.items()):
             cells = {key: tables.number(factor * (after[key][at] - before[key][at]) / counted / pause) for key in servers}
