@@ -196,7 +196,7 @@ fn quiet_measurements_share_the_reads_of_their_look_back() {
         let filled =
             "FROM /^m/ WHERE time >= 0 AND time < 1h GROUP BY time(1h) fill(previous, 30d)";
         assert_eq!(scene.ql(&format!("SELECT last(*) {filled}")).await, "");
-        scene.create("all", &format!("SELECT last(*) INTO long.:MEASUREMENT {filled}")).await;
+        scene.create("lasts", &format!("SELECT last(*) INTO long.:MEASUREMENT {filled}")).await;
         scene.finish().await;
     });
 }
