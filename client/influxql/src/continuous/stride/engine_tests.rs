@@ -130,6 +130,22 @@ async fn results(source: Arc<dyn Source>, statement: Statement) -> Results {
     all
 }
 
+/// Lists the names of whole shard groups, as a cluster does.
+struct Indexed(Memory);
+
+impl Source for Indexed {
+    forward!(|it| &it.0 => map, confirm, rows, windows, write);
+
+    fn list(&self, mut query: quorate_client::Query, listed: Listed) -> Items<Bytes> {
+        let map = self.0.map();
+        let groups = source::shard_groups(&map, &query);
+        if let Some((first, last)) = groups.first().zip(groups.last()) {
+            (query.from, query.to) = (first.start, last.end);
+        }
+        self.0.list(query, listed)
+    }
+}
+
 async fn written(schedule: &Schedule, source: Arc<dyn Source>, steps: &[Step]) -> Results {
     let mut all = Results::new();
     for Step { windows, runs, parts } in steps {
@@ -171,11 +187,18 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
 async fn a_backfill_leaves_what_the_scheduled_runs_leave() {
     for (seed, query) in cases() {
         let (schedule, memory) = (&query.schedule, random(seed).await);
-        let expected =
-            written(schedule, Arc::new(memory.clone()), &[Step::of(schedule, 0..END, END)]).await;
-        let found =
-            written(schedule, Arc::new(memory.clone()), &backfill(&query, &memory, END).await)
-                .await;
+        let expected = written(
+            schedule,
+            Arc::new(Indexed(memory.clone())),
+            &[Step::of(schedule, 0..END, END)],
+        )
+        .await;
+        let found = written(
+            schedule,
+            Arc::new(Indexed(memory.clone())),
+            &backfill(&query, &memory, END).await,
+        )
+        .await;
         let differs =
             found.keys().chain(expected.keys()).find(|it| found.get(it) != expected.get(it));
         assert_eq!(differs, None, "{seed}: {}", schedule.statement(&(0..END)));
