@@ -30,8 +30,8 @@ use super::{
 };
 use crate::ShardStore;
 
-/// The steps that a shard gets for its first page.
-const STEPS: usize = 4;
+/// The steps that a shard gets for its first page, until one gets no page, and from then on. The work for such a shard is lost.
+const STEPS: [usize; 2] = [7, 4];
 /// The time slices that a request gets while other reads wait. Time slices that end early do not count.
 const TURNS: u32 = 10;
 /// The bytes of pages that need no lease.
@@ -121,7 +121,8 @@ impl Reading {
             && let Some(access) = self.left.next()
         {
             // Each shard gets a whole time slice.
-            let page = access.and_then(|access| request.read(access, time_slice.timed()));
+            let steps = STEPS[usize::from(self.pages.iter().any(Option::is_none))];
+            let page = access.and_then(|access| request.read(access, time_slice.timed(), steps));
             let entries = page.iter().flat_map(|page| &page.entries);
             self.bytes += entries.map(Bytes::len).sum::<usize>();
             self.pages.push(page);
@@ -140,16 +141,17 @@ impl Reading {
 }
 
 impl FirstPages {
-    fn read(&self, access: Access, time_slice: TimeSlice) -> Option<FirstPage> {
+    fn read(&self, access: Access, time_slice: TimeSlice, steps: usize) -> Option<FirstPage> {
         let (encoded, bytes) = (Some(self.encoded_condition.clone()), self.page_bytes);
         match &self.wanted {
             Wanted::Answers(evaluator) => {
                 Selecting::begin(access, (evaluator.clone(), encoded), None, bytes)
-                    .first_page(time_slice)
+                    .first_page(time_slice, steps)
             }
             Wanted::Names { measurement, condition, listed } => {
                 let series = (measurement.clone(), condition.clone(), encoded);
-                Listing::begin(access, series, listed.clone(), None, bytes).first_page(time_slice)
+                Listing::begin(access, series, listed.clone(), None, bytes)
+                    .first_page(time_slice, steps)
             }
         }
     }
@@ -159,9 +161,10 @@ impl FirstPages {
 pub(super) fn of<S: Stepped<Item = Bytes>>(
     mut read: Paged<S>,
     time_slice: TimeSlice,
+    steps: usize,
 ) -> Option<FirstPage> {
     let entries =
-        read.page_within(time_slice, STEPS).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
+        read.page_within(time_slice, steps).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
     let is_complete = read.is_over();
     (is_complete || !entries.is_empty()).then_some(FirstPage { entries, is_complete })
 }

@@ -75,8 +75,8 @@ impl Listing {
     }
 
     /// Reads the first page, if that is quickly done. This call blocks.
-    pub(super) fn first_page(self, time_slice: TimeSlice) -> Option<FirstPage> {
-        first_pages::of(self.0, time_slice)
+    pub(super) fn first_page(self, time_slice: TimeSlice, steps: usize) -> Option<FirstPage> {
+        first_pages::of(self.0, time_slice, steps)
     }
 
     /// Whether the last page was returned.

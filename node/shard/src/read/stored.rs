@@ -309,7 +309,10 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         }
         let vacancy = match self.look_up(at, within) {
             Some(Lookup::Hit(recording)) => {
-                (self.hits, self.bytes) = (self.hits + 1, self.bytes + recording.bytes());
+                // Of the block's bytes, which were counted as read, only the checksum was computed.
+                let spared = self.runs[at].position.solo_bytes() / EXPANSION * (EXPANSION - 1);
+                self.bytes = self.bytes.saturating_sub(spared) + recording.bytes() / EXPANSION;
+                self.hits += 1;
                 return Ok(Ok(Part::Recorded(recording)));
             }
             Some(Lookup::Vacant(vacancy)) => Some(vacancy),

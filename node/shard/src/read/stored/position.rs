@@ -65,6 +65,11 @@ impl RunPosition<'_> {
         clip(self.range()?, times)
     }
 
+    /// The stored size of a block of one series, or else 0.
+    pub(super) const fn solo_bytes(&self) -> usize {
+        if let Self::Solo(solo) = self { solo.bytes.len() } else { 0 }
+    }
+
     /// The first and the last time.
     pub(super) fn range(&self) -> Option<(i64, i64)> {
         match self {
