@@ -50,7 +50,7 @@ enum Codec {
     /// The format is not known yet. Detection waits for the first read, because it may block.
     Unread(Option<Source>),
     Plain(Source),
-    Gzip(MultiGzDecoder<Source>),
+    Gzip(Box<MultiGzDecoder<Source>>),
     // libzstd refuses windows above 128 MiB (`zstd --long=28` and more), which bounds its memory.
     Zstd(zstd::stream::read::Decoder<'static, Source>),
 }
@@ -79,7 +79,7 @@ fn detect(mut source: Source) -> io::Result<Codec> {
     let (gzip, zstd) = (head == GZIP, head == ZSTD);
     let all: Source = Box::new(Cursor::new(head).chain(source));
     Ok(match (gzip, zstd) {
-        (true, _) => Codec::Gzip(MultiGzDecoder::new(all)),
+        (true, _) => Codec::Gzip(Box::new(MultiGzDecoder::new(all))),
         (_, true) => Codec::Zstd(zstd::stream::read::Decoder::with_buffer(all)?),
         _ => Codec::Plain(all),
     })
