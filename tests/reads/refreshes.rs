@@ -19,8 +19,9 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 const SECOND: i64 = 1_000_000_000;
-/// The points lie in a shard that has ended, so that it gets dense passes.
-const START: i64 = EPOCH / SECOND - 30 * 86_400;
+/// Times in a shard that has ended, which gets dense passes, and in the current one, whose owners always compare digests.
+const PAST: i64 = EPOCH / SECOND - 30 * 86_400;
+const PRESENT: i64 = EPOCH / SECOND - 20_000;
 const HOSTS: u64 = 3;
 
 /// The length and the offset of its windows in seconds, and whether it has a line for each host.
@@ -32,6 +33,7 @@ struct World {
     dice: Dice,
     /// The values by time and host.
     model: BTreeMap<(i64, u64), i64>,
+    start: i64,
     end: i64,
 }
 
@@ -82,7 +84,7 @@ impl World {
     async fn restore(&mut self, panels: &[Panel]) {
         let (dir, saved) = (TempDir::new().unwrap(), self.model.clone());
         backup(&self.client, dir.path(), &BackupOptions::default()).await.unwrap();
-        self.write(0, START..START + 600).await;
+        self.write(0, self.start..self.start + 600).await;
         self.refresh(panels).await;
         ql(&self.client, "DROP DATABASE metrics").await;
         let restore = Restore::prepare(&self.client, dir.path(), RestoreOptions::default()).await;
@@ -91,7 +93,7 @@ impl World {
     }
 
     async fn change(&mut self, kind: u64, panels: &[Panel]) {
-        let (host, from) = (self.dice.below(HOSTS), START + self.below(self.end - START));
+        let (host, from) = (self.dice.below(HOSTS), self.start + self.below(self.end - self.start));
         let times = from..from + self.dice.one(&[1, 100, 600]).unwrap();
         match kind {
             0 => self.append(times.end - from).await,
@@ -108,7 +110,7 @@ impl World {
     }
 
     async fn refresh(&self, panels: &[Panel]) {
-        let (from, to) = (START + self.below(200), self.end - self.below(200));
+        let (from, to) = (self.start + self.below(200), self.end - self.below(200));
         for &(every, offset, by_host) in panels {
             let mut windows = BTreeMap::<_, Vec<(i64, i64)>>::new();
             for (&(time, host), value) in self.model.range((from, 0)..(to, 0)) {
@@ -144,6 +146,7 @@ impl World {
 }
 
 async fn run(nodes: u64, query_bytes: u64, seed: u64) {
+    let start = if (seed + seed / 4).is_multiple_of(2) { PRESENT } else { PAST };
     let metrics = Gauges::install();
     let plan = Plan::of(nodes).configured(move |_, config| {
         (config.housekeeping_s, config.limits.query_bytes) = (1, query_bytes);
@@ -155,7 +158,7 @@ async fn run(nodes: u64, query_bytes: u64, seed: u64) {
     let client = cluster.client().await;
     create_database(&client, "metrics", nodes as u32).await;
     let mut world =
-        World { cluster, client, dice: Dice::new(seed), model: BTreeMap::new(), end: START };
+        World { cluster, client, dice: Dice::new(seed), model: BTreeMap::new(), start, end: start };
     world.append(1_200).await;
     let panels = [(20, 0, false), (20, 7, false), (60, 0, false), (60, 0, true)];
     for step in 0..10 {
@@ -169,9 +172,8 @@ async fn run(nodes: u64, query_bytes: u64, seed: u64) {
         world.change(kind, &panels).await;
     }
     world.refresh(&panels).await;
-    for name in ["window_cache_hits", "dense_passes"] {
-        assert!(metrics.count(&format!("quorate_shard_{name}_total")) > 0, "no {name}");
-    }
+    assert!(metrics.count("quorate_shard_window_cache_hits_total") > 0);
+    assert!(start == PRESENT || metrics.count("quorate_shard_dense_passes_total") > 0);
     world.cluster.finish().await;
 }
 

@@ -278,7 +278,7 @@ impl OpenShard {
     }
 
     /// The number of this opening. Series ids and run ids are valid only within one opening, because a dense pass may
-    /// rewrite a closed shard.
+    /// rewrite a closed shard. An opening that has only read continues in the next one, if nothing has touched the shard in between.
     pub(crate) const fn opening(&self) -> u64 {
         self.opening
     }

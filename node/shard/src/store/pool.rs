@@ -231,7 +231,8 @@ impl OpenShards {
     }
 
     fn open(&self, mut registry: Locked<'_>, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
-        let (opening, outline) = (registry.tick(), registry.outlines.remove(&id));
+        let (outline, unchanged) = registry.outlines.remove(&id).unzip();
+        let opening = unchanged.flatten().unwrap_or(registry.tick());
         let _claim = self.claim(registry, id, true);
         let path = self.path(id);
         let is_stored = markers::is_stored(&self.marker(id));
@@ -253,8 +254,9 @@ impl OpenShards {
         let trusted = !registry.distrusted.contains(&id);
         let (_claim, shard) = self.claim(registry, id, false);
         let purged = self.marks.get(id).map(|held| held.mark);
+        let unchanged = shard.as_ref().filter(|it| !it.env.is_writable()).map(OpenShard::opening);
         if let Some(outline) = shard.and_then(|shard| shard.close(trusted, purged)) {
-            self.lock().outlines.insert(id, outline);
+            self.lock().outlines.insert(id, (outline, unchanged));
         }
     }
 

@@ -78,8 +78,8 @@ pub(super) struct Registry {
     /// The number of threads that wait for the end of a pin or a claim.
     pub(super) waiting: usize,
     pub(super) closed: bool,
-    /// The outlines of closed shards. An open shard keeps its own.
-    pub(super) outlines: BTreeMap<ShardId, Arc<Outline>>,
+    /// The outlines of closed shards. An open shard keeps its own. One that was only read also leaves the number of its opening.
+    pub(super) outlines: BTreeMap<ShardId, (Arc<Outline>, Option<u64>)>,
     /// The poisoned shards. They get no summary, so the next start must open and recover them.
     pub(super) distrusted: BTreeSet<ShardId>,
     /// The shards that must not be opened again, with the reason. Reading their files may kill the process.
@@ -110,7 +110,10 @@ impl Registry {
         if self.closed || self.distrusted.contains(&id) {
             return None;
         }
-        self.get(id).map_or_else(|| self.outlines.get(&id).cloned(), OpenShard::known_outline)
+        self.get(id).map_or_else(
+            || self.outlines.get(&id).map(|it| Arc::clone(&it.0)),
+            OpenShard::known_outline,
+        )
     }
 
     /// Pins a shard if it is open.

@@ -10,7 +10,7 @@ use quorate_protocol::select::{Evaluator, Grid, Grouping, Selection, Selector};
 use super::{
     naive,
     select::tables,
-    support::{Journal, SHARD, batch, cell, fold, open, scratch},
+    support::{Journal, SHARD, batch, cell, fold, now, open, scratch},
 };
 use crate::{Config, ScanError, Selecting, ShardStore, TimeSlice};
 
@@ -146,4 +146,15 @@ fn a_remembered_block_is_still_checked() {
         Selecting::begin(store.access(SHARD).unwrap(), (sums(20, 0), None), None, 1 << 20);
     let page = read.page(TimeSlice::default());
     assert!(matches!(page[0], Err(ScanError::Damaged { from: 100, .. })), "{page:?}");
+}
+
+#[test]
+fn a_shard_that_is_closed_between_refreshes_keeps_its_windows() {
+    let dir = scratch();
+    let store = filled(dir.path());
+    let hits = [(); 3].map(|()| {
+        now(store.close_unwritten(SHARD)).unwrap();
+        ask(&store, &sums(20, 0)).1
+    });
+    assert_eq!(hits, [0, 0, BLOCKS]);
 }
