@@ -40,9 +40,9 @@ impl Scene {
         (cluster, Self { client, root: TempDir::new().unwrap(), latest: Mutex::default() })
     }
 
-    /// The time in seconds.
+    /// The time in seconds, but never a whole minute, which a mend takes for a rounded time.
     fn now(&self) -> i64 {
-        self.client.env().clock.wall_ns().cast_signed() / SECOND
+        (self.client.env().clock.wall_ns().cast_signed() / SECOND) | 1
     }
 
     /// Writes lines with times in seconds into the policy `a`.
@@ -63,7 +63,8 @@ impl Scene {
         progress: Progress<'_>,
     ) -> Result<Outcome, Error> {
         let mut mend =
-            Mend::open(&self.client, job.clone(), self.root.path(), choices, progress).await?;
+            Mend::open(&self.client, job.clone(), (self.root.path(), &[]), choices, progress)
+                .await?;
         *self.latest.lock().unwrap() = mend.directory().to_owned();
         let preview = mend.survey().await?;
         mend.apply(&preview).await

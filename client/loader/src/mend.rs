@@ -8,7 +8,7 @@
 
 // Reading order: `job` and `convert` say what becomes of a value, and `points` holds the values of a piece. `survey` fills
 // the `journal`, and `checks` asks whether the cluster is ready. `apply` makes the changes, with `records` for deletions and
-// `retype` for drops. `followers` finds the continuous queries and subscriptions.
+// `retype` for drops. `senders` looks out for live senders, and `followers` finds the continuous queries and subscriptions.
 mod apply;
 mod checks;
 mod convert;
@@ -18,9 +18,10 @@ mod journal;
 mod points;
 mod records;
 mod retype;
+mod senders;
 mod survey;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, SecondsFormat};
 use quorate_client::Client;
@@ -72,23 +73,24 @@ pub struct Mend<'a> {
 pub struct Outcome {
     /// Selected values that were skipped, or have arrived since the survey.
     pub left: u64,
-    /// Saved values that were not written, because they have expired or their place has got another value.
+    /// Saved values that were not written, because they were skipped, have expired, or their place has got another value.
     pub unwritten: u64,
 }
 
 impl<'a> Mend<'a> {
-    /// Continues the unfinished run of this job below the directory `root`, or else begins one.
+    /// Continues the unfinished run of this job below the directory `root`, or else begins one. Runs below the `usual` roots count
+    /// too, and those roots remember `root`.
     #[boxed]
     pub async fn open(
         client: &'a Client,
         job: Job,
-        root: &Path,
+        (root, usual): (&Path, &[PathBuf]),
         choices: Choices,
         progress: Progress<'a>,
     ) -> Result<Self> {
         job.check()?;
         let owner = owner(&*client.current_map(client.options().timeout).await?, &job.database)?;
-        let (journal, state) = Journal::find(root, State::new(owner, job), choices.again)?;
+        let (journal, state) = Journal::find(root, usual, State::new(owner, job), choices)?;
         Ok(Self { client, choices, progress, journal, state })
     }
 

@@ -139,6 +139,10 @@ async fn run(seed: u64, job: Job, effect: Effect) {
         }
         put(&scene.client, policy, &lines).await.unwrap();
     }
+    if job.field.as_deref() == Some("w") {
+        // A type changes only after a minute without writes.
+        sleep(Duration::from_secs(61)).await;
+    }
     let before = stored(&scene).await;
     let changed = |(mut at, mut value)| effect(&mut at, &mut value).then_some((at, value));
     let after = Model::from_iter(before.clone().into_iter().filter_map(changed));
@@ -158,8 +162,8 @@ async fn run(seed: u64, job: Job, effect: Effect) {
         }
     };
     let mend = async {
-        let call =
-            async |progress: Progress<'_>| scene.watched(&job, Choices::default(), progress).await;
+        let choices = Choices { senders_stopped: true, ..Choices::default() };
+        let call = async |progress: Progress<'_>| scene.watched(&job, choices, progress).await;
         cut_at_every_step(&dice, call, |steps| {
             if !is_dead && steps.iter().any(|it| ["writing", "deleting"].contains(&it.0)) {
                 cluster.kill(victim);

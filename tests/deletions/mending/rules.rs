@@ -101,6 +101,7 @@ fn numbers_neither_overflow_nor_round_by_surprise() {
             ("1e19", "", Some(Integer), true, Err("cannot be converted")),
             ("-1i", "", Some(Unsigned), true, Err("cannot be converted")),
             ("9223372036854775807i", "", Some(Float), false, Err("--round")),
+            ("\"9007199254740993\"", "", Some(Float), false, Err("--round")),
             ("\" 21.5\"", "", Some(Float), false, Ok("21.5")),
             ("\"1.1\"", "100", Some(Integer), false, Ok("110i")),
             ("\"NaN\"", "", Some(Float), true, Err("--skip-invalid")),
@@ -159,7 +160,7 @@ fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
         let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
         put(&scene.client, "b", "m v=1 1").await.unwrap();
         let mut mend =
-            Mend::open(&scene.client, job.clone(), scene.root.path(), none, &|_, _, _| {})
+            Mend::open(&scene.client, job.clone(), (scene.root.path(), &[]), none, &|_, _, _| {})
                 .await
                 .unwrap();
         let preview = mend.survey().await.unwrap();
@@ -187,6 +188,71 @@ fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
 }
 
 #[test]
+fn other_selectors_scale_only_what_a_finished_command_has_left() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=10 1\nm v=30 3\nm v=1 4").await;
+        let all = rewrite(Some("v"), |it| it.scale = "0.1".parse().ok());
+        let large = Job { filter: field_condition("v > 5").ok(), ..all.clone() };
+        let skip = Choices { skip_scaled: true, ..none };
+        stops(scene.mend(&all, Choices { again: Some(2), ..none }).await, "has not run yet");
+        stops(scene.mend(&all, skip).await, "no saved run");
+        assert_eq!(scene.disturbed(&large, "writing", "m v=20 2").await.unwrap().left, 1);
+        stops(scene.mend(&all, none).await, "2 values came from an earlier command");
+        assert_eq!(scene.mend(&all, skip).await.unwrap().left, 0);
+        assert_eq!(scene.lines("a").await, "m v=1 1\nm v=2 2\nm v=3 3\nm v=0.1 4\n");
+    });
+}
+
+#[test]
+fn a_run_is_found_wherever_it_was_saved() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=1 1").await;
+        let job = rewrite(Some("v"), |it| it.scale = "2".parse().ok());
+        let usual = [scene.root.path().join("usual")];
+        let save_in = async |name: &str| {
+            let root = scene.root.path().join(name);
+            let mut mend =
+                Mend::open(&scene.client, job.clone(), (&root, &usual), none, &|_, _, _| {})
+                    .await?;
+            let preview = mend.survey().await?;
+            mend.apply(&preview).await
+        };
+        save_in("one").await.unwrap();
+        stops(save_in("two").await, "already ran");
+        stops(save_in("usual").await, "already ran");
+        stops(save_in("one/mend-1/state.json/below").await, "--save-in");
+    });
+}
+
+#[test]
+fn a_value_stays_while_a_sender_with_rounded_times_may_replace_it() {
+    for unit in [60, 3_600] {
+        on_one_node(async |scene, _| {
+            let last = scene.now() / unit * unit;
+            scene.put(&format!("m v=1 {}\nm v=2 {last}", last - unit)).await;
+            let line = format!("m v=3 {last}");
+            assert_eq!(scene.disturbed(&to_n(), "deleting", &line).await.unwrap().left, 1);
+            assert_eq!(scene.lines("a").await, format!("{line}\nn v=1 {}\n", last - unit));
+        });
+    }
+}
+
+#[test]
+fn a_rare_sender_stops_a_change_of_type() {
+    on_one_node(async |scene, none| {
+        let (job, last) =
+            (rewrite(Some("v"), |it| it.kind = Some(FieldType::Float)), scene.now() - 1_800);
+        let sure = Choices { senders_stopped: true, skip_invalid: true, ..none };
+        scene.put(&format!("m v=\"off\" {}\nm v=\"2\" {last}", last - 3_600)).await;
+        stops(scene.mend(&job, sure).await, "is being written");
+        sleep(Duration::from_secs(61)).await;
+        stops(scene.mend(&job, none).await, "every 3600 s");
+        assert_eq!(scene.mend(&job, sure).await.unwrap().unwritten, 1);
+        assert_eq!(scene.lines("a").await, format!("m v=2 {last}\n"));
+    });
+}
+
+#[test]
 fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sender() {
     on_one_node(async |scene, none| {
         let (job, now) = (rewrite(Some("v"), |it| it.kind = Some(FieldType::Float)), scene.now());
@@ -200,6 +266,7 @@ fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sende
             scene.disturbed(&job, "writing", "m v=3i 3\nm v=4i 4").await,
             "registered the dropped type again",
         );
+        stops(scene.mend(&to_n(), none).await, "half-way");
         scene.mend(&job, none).await.unwrap();
         assert_eq!(
             scene.lines("a").await,

@@ -10,7 +10,7 @@ use quorate_client::WriteOptions;
 use quorate_protocol::boxed;
 
 use super::{
-    Error, Mend, Outcome, Preview, Result,
+    Error, Job, Mend, Outcome, Preview, Result,
     job::Removal,
     journal::{Piece, Saved, Stage},
     points::{Cursor, Points, Side, parse},
@@ -54,17 +54,20 @@ impl Mend<'_> {
         let mut left = 0;
         if !matches!(removal, Removal::Drop(_)) {
             for policy in self.policies()? {
-                left += self.count(self.job().query(&policy)).await?;
+                // A scaled value may or may not meet the condition still.
+                let query =
+                    if removal == Removal::Overwrite { Job::unfiltered } else { Job::query };
+                left += self.count(query(self.job(), &policy)).await?;
             }
         }
         if removal == Removal::Overwrite {
-            left = left.saturating_sub(self.position().1);
+            left = left.saturating_sub(self.position().1 + self.state.spared);
         }
         self.store(Stage::Finished)?;
         Ok(Outcome { left, unwritten: self.state.unwritten })
     }
 
-    /// Returns the number of new values that were not written.
+    /// Returns the number of saved values that have got no new value.
     async fn apply_piece(&self, piece: &Piece, was_begun: bool) -> Result<u64> {
         let ([before, mut after, replaced], [source, target]) =
             (self.journal.load(piece)?, self.sides(&piece.policy));
@@ -86,8 +89,9 @@ impl Mend<'_> {
             }
             let may_lack_before = if was_begun { i64::MAX } else { source.horizon() };
             self.remove(source, piece, (doomed, &stored), may_lack_before).await?;
+            return Ok(unwritten.count());
         }
-        Ok(unwritten.count())
+        Ok(piece.values - after.points.count())
     }
 
     /// Brings the old values back, and removes the new ones. The call may be cancelled at any moment.

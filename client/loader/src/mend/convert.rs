@@ -71,7 +71,10 @@ impl Number {
             Value::String(_) => match value.as_str()?.trim() {
                 text if text.eq_ignore_ascii_case("true") => Self::Exact(1, 1),
                 text if text.eq_ignore_ascii_case("false") => Self::Exact(0, 1),
-                text if kind == FieldType::Float => Self::Float(text.parse().ok()?),
+                text if kind == FieldType::Float => match text.parse() {
+                    Ok(whole) => Self::Exact(whole, 1),
+                    Err(_) => Self::Float(text.parse().ok()?),
+                },
                 text => decimal(text).map(|(above, below)| Self::Exact(above, below))?,
             },
         })

@@ -53,6 +53,8 @@ pub struct Choices {
     pub round: bool,
     pub skip_invalid: bool,
     pub skip_expired: bool,
+    pub skip_scaled: bool,
+    pub senders_stopped: bool,
     pub keep_changed: bool,
     /// The number of a further run of a finished job, or zero for the next one.
     pub again: Option<u32>,
@@ -95,6 +97,10 @@ impl Job {
     /// Whether the job multiplies values where they are, so that a second run would multiply them again.
     pub fn scales_in_place(&self) -> bool {
         self.removal() == Removal::Overwrite
+    }
+
+    pub(super) fn scale(&self) -> Option<Scale> {
+        self.change.as_ref()?.scale
     }
 
     pub(super) fn removal(&self) -> Removal {
@@ -163,6 +169,11 @@ impl Job {
             to: self.times.end,
             ..Query::all(&self.database)
         }
+    }
+
+    /// Like [`Self::query`], whatever the values are.
+    pub(super) fn unfiltered(&self, policy: &str) -> Query {
+        Query { condition: self.tags.iter().cloned().reduce(Condition::and), ..self.query(policy) }
     }
 
     pub(super) fn target_policy<'a>(&'a self, source: &'a str) -> &'a str {

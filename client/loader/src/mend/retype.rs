@@ -6,17 +6,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_client::{Query, WriteError};
+use quorate_client::WriteError;
 use quorate_protocol::{code::Code, id::FieldId, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Error, MINUTE, Mend, Preview, Result,
+    Error, Mend, Preview, Result,
     job::Removal,
     journal::{Piece, Stage},
     points::Points,
     stop,
-    survey::RECENT,
 };
 
 /// The least time for which a field is watched, to notice a sender of old times.
@@ -34,8 +33,7 @@ impl Mend<'_> {
                 continue;
             };
             if field.kind == kind {
-                if self.is_new() && self.job().change.as_ref().is_some_and(|it| it.scale.is_some())
-                {
+                if self.is_new() && self.job().scale().is_some() {
                     stop!(
                         "the field already has that type in policy {policy:?}; leave out --as, or choose a policy with --rp"
                     );
@@ -74,24 +72,6 @@ impl Mend<'_> {
         }
         // The replaced pieces have stayed until now, so that no survey wrote over bytes that the stored state names.
         self.state.pieces.retain(|it| it.values > 0);
-        Ok(())
-    }
-
-    /// Refuses if a value of a current time was written within the last minute.
-    async fn check_quiet(&self, policy: &str) -> Result<()> {
-        self.client.read_version_floor().await;
-        let (now, since) = (self.now(), self.client.new_version().0.saturating_add_signed(-MINUTE));
-        let recent =
-            Query { from: now + RECENT.start, to: now + RECENT.end, ..self.job().query(policy) };
-        let mut stream = self.client.query_versions(recent).await?;
-        while let Some((key, rows)) = stream.next().await.transpose()? {
-            if rows.versions.iter().any(|it| it.0 > since) {
-                stop!(
-                    "the field is being written, such as in series {:?}; stop or correct its senders, and repeat the command after a minute",
-                    String::from_utf8_lossy(&key)
-                );
-            }
-        }
         Ok(())
     }
 

@@ -16,12 +16,13 @@ use quorate_protocol::{
 };
 
 use super::{
-    Change, Counts, Error, MINUTE, Mend, OnConflict, Result,
+    Change, Counts, Error, Mend, OnConflict, Result,
     convert::{Unfit, convert},
     job::Removal,
-    journal::Piece,
+    journal::{Extent, Piece},
     points::{Cursor, KEY_BYTES, PIECE_BYTES, Points, Timed, Track, scan, span},
     records::weight,
+    senders::{RECENT, Unsettled},
     stop,
 };
 
@@ -29,8 +30,6 @@ use super::{
 const PIECE_VALUES: u64 = 100_000;
 /// The most memory of the list of series.
 const LIST_BYTES: usize = 256 << 20;
-/// The times of live senders, relative to the present: they lag, or their clocks are fast.
-pub(super) const RECENT: Range<i64> = -15 * MINUTE..15 * MINUTE;
 /// Each recent value costs a deletion record, so more than these are left for a later run.
 const MOST_RECENT: u64 = 1_000;
 const EXAMPLES: usize = 3;
@@ -53,6 +52,7 @@ pub struct Preview {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Trouble {
+    Scaled,
     Expired,
     Invalid,
     Inexact,
@@ -83,6 +83,9 @@ impl Mend<'_> {
                 self.survey_policy(&policy, &mut preview).await?;
             }
         }
+        if self.skips_scaled() {
+            self.state.spared += preview.troubles.get(&Trouble::Scaled).map_or(0, |it| it.0);
+        }
         self.judge(&mut preview);
         if preview.weight > 0 {
             let room = self.room().await?;
@@ -98,6 +101,11 @@ impl Mend<'_> {
         Ok(preview)
     }
 
+    /// A drop would remove the skipped values.
+    fn skips_scaled(&self) -> bool {
+        self.choices.skip_scaled && !matches!(self.job().removal(), Removal::Drop(_))
+    }
+
     /// The series of a query that the job changes, in the order of their targets.
     async fn sources(&self, query: Query) -> Result<Vec<Source>> {
         let (job, mut sources, mut bytes) = (self.job(), Vec::new(), 0);
@@ -111,7 +119,7 @@ impl Mend<'_> {
             let target = job.target_series(&key)?;
             if moves_only_series && target == key {
                 // A second run could not tell the scaled values from the others.
-                if self.is_new() && job.change.as_ref().is_some_and(|it| it.scale.is_some()) {
+                if self.is_new() && job.scale().is_some() {
                     stop!(
                         "{:?} is both a source and the target of --scale; leave it out with --not-tag",
                         String::from_utf8_lossy(&key)
@@ -167,6 +175,15 @@ impl Mend<'_> {
         let field = self.field_in(&self.client.map(), policy).map(|it| it.id);
         let sources = self.sources(query).await?;
         let (mut done, total) = (0, sources.iter().map(|it| it.values).sum());
+        if self.job().scales_in_place() && self.job().filter.is_some() {
+            self.state.spared +=
+                self.count(self.job().unfiltered(policy)).await?.saturating_sub(total);
+        }
+        let (mut unsettled, mut held) = (Unsettled::default(), 0);
+        if !sources.is_empty() && !matches!(self.job().removal(), Removal::Drop(_)) {
+            unsettled = self.unsettled(policy).await?;
+        }
+        tokio::time::sleep(unsettled.wait).await;
         for sources in Vec::from_iter(
             sources.chunk_by(|one, other| measurement_of(&one.key) == measurement_of(&other.key)),
         ) {
@@ -185,11 +202,13 @@ impl Mend<'_> {
                         done,
                         total,
                     );
-                    let Some(found) = self.read_piece(policy, group, &times).await? else {
+                    let Some(mut found) = self.read_piece(policy, group, &times).await? else {
                         let middle = times.start.midpoint(times.end);
                         open.extend([middle..times.end, times.start..middle]);
                         continue;
                     };
+                    let [selected, others, _] = &mut found;
+                    held += unsettled.hold_back(selected, others);
                     let saved = self.save_piece(
                         found,
                         (&counts, &tag_keys),
@@ -212,6 +231,9 @@ impl Mend<'_> {
             }
             self.state.counts.extend(Some(counts).filter(|it| it.values > 0));
         }
+        preview.notes.extend((held > 0).then(|| format!(
+            "of the newest values in policy {policy:?}, {held} must stay, because a sender that rounds its times may still replace them"
+        )));
         Ok(())
     }
 
@@ -274,7 +296,10 @@ impl Mend<'_> {
     ) -> Result<Points> {
         let (job, [source, target]) = (self.job(), self.sides(policy));
         let (mut after, skipped) = match &job.change {
-            Some(change) => self.rewrite(change, (&before, &taken), target.horizon(), preview)?,
+            Some(change) => {
+                let scaled = self.journal.scaled_among(policy, &before)?;
+                self.rewrite(change, [&before, &taken, &scaled], target.horizon(), preview)?
+            }
             None => Default::default(),
         };
         // A drop takes the skipped values too, so they must be saved.
@@ -301,7 +326,7 @@ impl Mend<'_> {
         } else {
             self.journal.append(&self.state, parts)?
         };
-        let mut undo_weight = 0;
+        let (mut undo_weight, scaled) = (0, job.scale().and_then(|_| Extent::of(&after)));
         if job.removal() == Removal::Delete {
             let records = source.records(&before, &others, is_recent);
             preview.records += records.len();
@@ -321,6 +346,7 @@ impl Mend<'_> {
             between,
             is_recent,
             undo_weight,
+            scaled,
             frames,
         });
         Ok(before)
@@ -330,7 +356,7 @@ impl Mend<'_> {
     fn rewrite(
         &self,
         change: &Change,
-        (old, taken): (&Points, &Points),
+        [old, taken, scaled]: [&Points; 3],
         horizon: i64,
         preview: &mut Preview,
     ) -> Result<(Points, Points)> {
@@ -341,7 +367,15 @@ impl Mend<'_> {
                 (self.job().target(track)?, change.kind.unwrap_or(values[0].1.field_type()));
             let (mut earlier, mut stored) = (Cursor(after.of(&to)), Cursor(taken.of(&to)));
             let (mut new, mut left) = (Vec::with_capacity(values.len()), Vec::new());
+            let mut scaled = Cursor(scaled.of(track));
             for timed @ (time, value) in values {
+                if scaled.at(*time).is_some() {
+                    preview.note(Trouble::Scaled, track, timed);
+                    if self.skips_scaled() {
+                        left.push(timed.clone());
+                        continue;
+                    }
+                }
                 let (value, trouble) = match convert(value, change.scale, kind, self.choices.round)
                 {
                     _ if *time < horizon => (None, Some(Trouble::Expired)),
@@ -389,8 +423,17 @@ impl Mend<'_> {
             (choices.skip_invalid, "--skip-invalid", skips),
         ];
         let expired = [(choices.skip_expired, "--skip-expired", skips)];
+        let scaled = [
+            (choices.skip_scaled, "--skip-scaled", skips),
+            (choices.again.is_some() && !choices.skip_scaled, "--again", "scales them once more"),
+        ];
+        let drops = matches!(self.job().removal(), Removal::Drop(_));
         for (trouble, (count, example)) in &preview.troubles {
             let (what, flags) = match trouble {
+                Trouble::Scaled => (
+                    "came from an earlier command with the same factor",
+                    &scaled[usize::from(drops)..],
+                ),
                 Trouble::Expired => {
                     ("would be dropped by the retention of the target", &expired[..])
                 }

@@ -54,7 +54,8 @@ impl Saving {
     }
 
     /// The same command must find its files from any directory. In a container, only the node's directory outlives it.
-    fn root(&self) -> Result<PathBuf, Fail> {
+    /// Returns the place for a new run, and the usual places.
+    fn roots(&self) -> Result<(PathBuf, Vec<PathBuf>), Fail> {
         let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
         let home =
             absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
@@ -62,9 +63,10 @@ impl Saving {
         let is_writable =
             |it: &PathBuf| it.parent().is_some_and(|it| access(it, Access::WRITE_OK).is_ok());
         let of_host = Host::from_env().ok().and_then(|it| it.mends()).filter(is_writable);
-        let used = [&of_host, &of_home].into_iter().flatten().find(|it| it.exists()).cloned();
-        let root = self.save_in.clone().or(used).or(of_host).or(of_home);
-        root.ok_or_else(|| Fail::usage("name a directory for the old values with --save-in"))
+        let usual = Vec::from_iter(of_host.into_iter().chain(of_home));
+        let root = self.save_in.as_ref().or(usual.first()).cloned();
+        root.map(|it| (it, usual))
+            .ok_or_else(|| Fail::usage("name a directory for the old values with --save-in"))
     }
 }
 
@@ -125,12 +127,12 @@ impl<'a> Command<'a> {
             change,
         };
         let matching = if job.filter.is_some() { " that match --where" } else { "" };
-        let (what, root) = (describe::values(&query) + matching, self.saving.root()?);
+        let (what, (root, usual)) = (describe::values(&query) + matching, self.saving.roots()?);
         self.procedure.check_not_everything(selectors, verb)?;
         let progress = |step, done, total| self.progress(step, done, total);
         let work = async |client: &Client| {
-            let mut mend =
-                self.ended(Mend::open(client, job, &root, self.choices, &progress).await)?;
+            let mut mend = self
+                .ended(Mend::open(client, job, (&root, &usual), self.choices, &progress).await)?;
             if mend.is_new() {
                 check_names(&client.map(), &query)?;
                 for field in selectors.filter.iter().flat_map(Condition::fields) {
@@ -235,19 +237,17 @@ impl<'a> Command<'a> {
         )];
         if unwritten > 0 {
             lines.push(format!(
-                "did not write {} that had expired, or whose place had changed",
+                "did not write {}: skipped, expired, or changed by somebody else",
                 values(unwritten)
             ));
         }
         if left > 0 {
-            let ends = mend.counts().iter().filter_map(|it| Some(it.times.as_slice().last()?.end));
-            let advice = match ends.max().filter(|_| mend.job().scales_in_place()) {
-                Some(end) => format!("no value from {} on is scaled", format_time(end)),
-                None => {
-                    "once the senders are corrected, repeat the command with --again".to_owned()
-                }
+            let advice = if mend.job().scales_in_place() {
+                "--again, --skip-scaled, and the time of the correction as --to"
+            } else {
+                "--again"
             };
-            lines.push(format!("left {}, skipped or newly arrived; {advice}", values(left)));
+            lines.push(format!("left {}, skipped or newly arrived; once the senders are corrected, repeat the command with {advice}", values(left)));
         }
         if !backfills.is_empty() {
             lines.push("to correct the results of continuous queries:".to_owned());

@@ -84,6 +84,12 @@ struct Changes {
     /// Leave out the values that are older than the retention of the target
     #[arg(long)]
     skip_expired: bool,
+    /// Leave out the values that an earlier command has scaled by the same factor
+    #[arg(long, requires = "scale")]
+    skip_scaled: bool,
+    /// Confirm that no sender writes the old type any more, although the field has recent values
+    #[arg(long, requires = "kind")]
+    senders_stopped: bool,
 }
 
 fn parse_tag(text: &str) -> Result<(String, String), &'static str> {
@@ -100,8 +106,26 @@ fn parse_type(text: &str) -> Result<FieldType, &'static str> {
 
 pub(crate) async fn rewrite(args: Rewrite, env: Env) -> Result<(), Fail> {
     let Rewrite { database, selectors, undo, saving, procedure, changes } = args;
-    let Changes { scale, kind, on_conflict, round, skip_invalid, skip_expired, .. } = changes;
-    let choices = Choices { on_conflict, round, skip_invalid, skip_expired, ..Choices::default() };
+    let Changes {
+        scale,
+        kind,
+        on_conflict,
+        round,
+        skip_invalid,
+        skip_expired,
+        skip_scaled,
+        senders_stopped,
+        ..
+    } = changes;
+    let choices = Choices {
+        on_conflict,
+        round,
+        skip_invalid,
+        skip_expired,
+        skip_scaled,
+        senders_stopped,
+        ..Choices::default()
+    };
     let command = mend::Command::new(&env, &procedure, &saving, choices);
     if let Some(directory) = undo {
         return command.undo(&directory).await;
