@@ -233,6 +233,7 @@ impl Session {
     ) -> Result<(), Fail> {
         self.context.now = self.env.clock.wall_ns().try_into().unwrap_or(i64::MAX);
         let mut printer = Printer::new(self.look);
+        let mut has_written = false;
         for (number, step) in steps.iter().enumerate() {
             let statement = match step {
                 Step::Command(command) => &**command,
@@ -270,11 +271,17 @@ impl Session {
             if let Some(error) = error {
                 printer.finish()?;
                 let note = statement.note_after(&error);
+                let earlier = if has_written {
+                    "; an INTO before this statement has run in full"
+                } else {
+                    ""
+                };
                 return Err(match explain(error, had_rows) {
-                    Fail::Failed(text) => Fail::Failed(text + note),
+                    Fail::Failed(text) => Fail::Failed(text + note + earlier),
                     other => other,
                 });
             }
+            has_written |= statement.has_into();
             if let Command::Admin(Admin::CreateQuery(query)) = statement
                 && let Some(warning) = query.warning(&self.client.map())
             {
