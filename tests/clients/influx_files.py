@@ -119,6 +119,9 @@ def an_export_with_mixed_types_loses_nothing(file: Path) -> None:
     file.write_text("m v=0.5 2\n")
     quorate("write", "types_float", str(file), "--rp", "year", "--mixed-types", "float")
     assert_has("types_float", b"m v=7i 1\nm v_float=0.5 2", "year")
+    quorate("write", "types_split", "--rp", "year", lines=b"m v_float=true 3\n")
+    quorate("write", "types_split", str(file), "--rp", "year", "--mixed-types", "split")
+    assert_has("types_split", b"m v=7i 1\nm v_float_=0.5 2\nm v_float=true 3", "year")
 
 
 def main(root: Path) -> None:

@@ -37,7 +37,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(40);
 ///
 /// Every test starts the command under test, or a shell that runs it, through this function.
 pub fn isolated(program: impl AsRef<OsStr>) -> Command {
-    // The harness never creates this directory.
+    // Only a command that keeps state creates this directory.
     let home = std::env::temp_dir().join(format!("quorate-test-home-{}", std::process::id()));
     let mut command = Command::new(program);
     command.env("XDG_DATA_HOME", home.join("data")).env("HOME", home);

@@ -83,8 +83,13 @@ impl Survey {
             let schema = map.and_then(|map| map.schema_named(&options.database, policy));
             let stored = schema.and_then(|it| it.measurement(&place.1));
             let mut names = BTreeSet::from_iter(fields.keys().cloned());
-            let mut unused = |mut name: String| {
-                while !names.insert(name.clone().into()) {
+            let stored_kind = |name: &str| Some(stored?.field(name.as_bytes())?.kind);
+            // A wanted name ends with its type. A stored field of that type is used, because an earlier load may have made it.
+            let mut unused = |wanted: String| {
+                let mut name = wanted.clone();
+                while stored_kind(&name).is_some_and(|it| !wanted.ends_with(it.name()))
+                    || !names.insert(name.clone().into())
+                {
                     name.push('_');
                 }
                 name
@@ -103,7 +108,12 @@ impl Survey {
                     &mut unused,
                 );
                 let within = policy.map(|it| format!(" in policy {it:?}")).unwrap_or_default();
-                let solution = way.map(|_| format!("; {}", targets.solution())).unwrap_or_default();
+                let taken = targets.all[1..].iter().filter(|it| stored_kind(&it.1).is_some());
+                let taken = String::from_iter(taken.map(|it| {
+                    format!("; {:?} exists, and its values at the same times are replaced", it.1)
+                }));
+                let solution =
+                    way.map(|_| format!("; {}{taken}", targets.solution())).unwrap_or_default();
                 described
                     .push(format!("the field {name:?} of {of:?}{within} {conflict}{solution}"));
                 moves.0.entry(place.clone()).or_default().insert(field, targets);
