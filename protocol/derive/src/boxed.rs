@@ -74,7 +74,7 @@ mod tests {
     /// Calls that are made for each row or chunk, and so must not allocate.
     const FREQUENT: [&str; 3] = ["next", "pause", "reserve"];
     /// Code that is no library, or only passes each call on to a boxed function.
-    const EXEMPT: [&str; 4] = ["derive", "examples", "fuzzing.rs", "released.rs"];
+    const EXEMPT: [&str; 3] = ["examples", "fuzzing.rs", "released.rs"];
 
     fn find_unboxed(path: &Path, found: &mut Vec<String>) {
         if EXEMPT.iter().any(|name| path.ends_with(name)) {
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn the_public_async_functions_of_the_client_crates_are_boxed() {
         let mut found = Vec::new();
-        find_unboxed(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), &mut found);
+        find_unboxed(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client"), &mut found);
         assert!(found.is_empty(), "write #[boxed] directly above these functions: {found:#?}");
     }
 }

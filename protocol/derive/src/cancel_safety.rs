@@ -47,7 +47,8 @@ fn every_public_async_call_and_stream_says_whether_it_is_cancel_safe() {
     );
     assert_eq!(silent_items(&sample), [call, "pub struct A;"]);
 
-    let (client, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), Vec::new());
+    let (client, mut found) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../client"), Vec::new());
     for sources in ["src", "influxql/src"].map(|it| client.join(it)) {
         assert!(sources.is_dir(), "{}", sources.display());
         search(&sources, &mut found);
