@@ -10,11 +10,13 @@ use std::{
     net::TcpStream,
     process::ExitCode,
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
+
+use quorate_memory::MutexExt;
 
 const USAGE: &str = "\
 usage: http_load FILE HOST:PORT PATH [--connections N] [--seconds S] [--every MS] [--again S]
@@ -153,7 +155,7 @@ fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result
         let next = shared.next.fetch_add(1, Ordering::Relaxed);
         let at = again.and(next.checked_rem(shared.batches.len())).unwrap_or(next);
         let Some((rows, body)) = shared.batches.get(at) else { break };
-        let mut body = body.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut body = body.locked();
         if let Some(by) = again.filter(|_| next > at) {
             advance(&mut body, by);
         }
@@ -181,7 +183,7 @@ fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result
             stream = connect(addr)?;
         }
     }
-    let mut all = shared.latencies.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = shared.latencies.locked();
     all.append(&mut own);
     Ok(())
 }
@@ -211,7 +213,7 @@ fn load(plan: &Plan) -> io::Result<()> {
         })
     })?;
     let seconds = shared.began.elapsed().as_secs_f64();
-    let mut latencies = shared.latencies.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut latencies = shared.latencies.locked();
     latencies.sort_unstable();
     let at = |percent: usize| {
         let rank = (latencies.len() * percent).div_ceil(100).max(1);

@@ -7,10 +7,11 @@
 mod tree;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     consistency::Level,
@@ -223,12 +224,6 @@ struct Recorder {
     kept: Mutex<Entries>,
 }
 
-impl Recorder {
-    fn kept(&self) -> MutexGuard<'_, Entries> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// The history of one write, in order of time. It grows as long as the client works on the write; printed, it
 /// is a tree of parts and owners.
 #[derive(Clone, Debug)]
@@ -238,20 +233,20 @@ impl WriteHistory {
     /// What has happened until now.
     #[must_use]
     pub fn entries(&self) -> Vec<HistoryEntry> {
-        self.0.kept().entries.clone()
+        self.0.kept.locked().entries.clone()
     }
 
     /// The number of steps that did not fit into `history_bytes`.
     #[must_use]
     pub fn left_out(&self) -> usize {
-        self.0.kept().left_out
+        self.0.kept.locked().left_out
     }
 
     /// The time from the start of the write until its caller had the answer. None before that, or if there was no room
     /// for that step.
     #[must_use]
     pub fn took(&self) -> Option<Duration> {
-        let kept = self.0.kept();
+        let kept = self.0.kept.locked();
         let returned = |entry: &&HistoryEntry| matches!(entry.step, Step::Returned { .. });
         kept.entries.iter().find(returned).map(|entry| entry.at)
     }
@@ -299,7 +294,7 @@ impl Notes {
     /// The notes of the next part.
     pub(crate) fn part(&self) -> Self {
         let number = self.recorder.as_ref().map(|recorder| {
-            let mut kept = recorder.kept();
+            let mut kept = recorder.kept.locked();
             kept.parts += 1;
             kept.parts - 1
         });
@@ -321,7 +316,7 @@ impl Notes {
         let Some(recorder) = &self.recorder else { return };
         let Some(step) = step() else { return };
         let (at, bytes) = (recorder.started.elapsed(), step.bytes());
-        let mut kept = recorder.kept();
+        let mut kept = recorder.kept.locked();
         if kept.bytes + bytes > recorder.most_bytes {
             kept.left_out += 1;
             return;

@@ -85,13 +85,14 @@ use std::{
     future::poll_fn,
     ops::Range,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_core::Stream;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     Boxed, boxed,
     code::Code,
@@ -247,7 +248,7 @@ impl Subscription {
     /// # Errors
     /// As [`Self::next`].
     pub fn try_next(&mut self) -> Option<Result<Event, Error>> {
-        self.shared.events().next().flatten()
+        self.shared.events.locked().next().flatten()
     }
 
     /// Returns the times that may be missing because of the gaps that this subscription has returned since the last call.
@@ -268,7 +269,7 @@ impl Subscription {
     /// # }
     /// ```
     pub fn take_missing_times(&mut self) -> Vec<Range<i64>> {
-        self.shared.events().take_missing()
+        self.shared.events.locked().take_missing()
     }
 
     /// Returns a future that waits until every batch that the live owners have now was turned into an event. Keep reading
@@ -292,7 +293,7 @@ impl Subscription {
     /// reports a gap if it has missed anything meanwhile.
     #[must_use]
     pub fn interruption(&self) -> Option<Error> {
-        self.shared.shards().waits(|node| self.shared.core.is_live(node))?.refused()
+        self.shared.shards.locked().waits(|node| self.shared.core.is_live(node))?.refused()
     }
 }
 
@@ -300,7 +301,7 @@ impl Stream for Subscription {
     type Item = Result<Event, Error>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut events = self.shared.events();
+        let mut events = self.shared.events.locked();
         events.next().map_or_else(
             || {
                 events.consumer = Some(context.waker().clone());
@@ -334,22 +335,14 @@ struct Shared {
 }
 
 impl Shared {
-    fn shards(&self) -> MutexGuard<'_, Shards> {
-        self.shards.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn events(&self) -> MutexGuard<'_, Events> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Ends the subscription after the events that are already buffered.
     fn end(&self, why: Option<Error>) {
-        self.events().end(why);
+        self.events.locked().end(why);
         self.wake_consumer();
     }
 
     fn wake_consumer(&self) {
-        let consumer = self.events().consumer.take();
+        let consumer = self.events.locked().consumer.take();
         if let Some(consumer) = consumer {
             consumer.wake();
         }
@@ -415,7 +408,7 @@ async fn start(
     };
     core.spawn_cold(run(Arc::clone(&shared), stop));
     begun(&shared, deadline).await?;
-    shared.shards().begun();
+    shared.shards.locked().begun();
     Ok(subscription)
 }
 
@@ -441,10 +434,10 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
 async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
     loop {
         let progress = shared.progress.notified();
-        let Some(waits) = shared.shards().waits(|node| shared.core.is_live(node)) else {
+        let Some(waits) = shared.shards.locked().waits(|node| shared.core.is_live(node)) else {
             return Ok(());
         };
-        if let Some(end) = shared.events().ended() {
+        if let Some(end) = shared.events.locked().ended() {
             return Err(end);
         }
         if waits.all_refuse || timeout_at(deadline, progress).await.is_err() {

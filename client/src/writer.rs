@@ -26,7 +26,7 @@ use std::{
     borrow::Cow,
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, OnceLock, atomic::Ordering},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -34,6 +34,7 @@ use std::{
 pub(crate) use close::Writers;
 pub use config::WriterConfig;
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::Batch,
     boxed,
@@ -280,7 +281,7 @@ impl Writer {
     /// Cancel safe. Cancelling the call only ends the wait, and the points are still sent.
     #[boxed]
     pub async fn flush(&self) {
-        let ends = self.shared.lock().ends();
+        let ends = self.shared.state.locked().ends();
         self.send_all();
         for end in ends {
             end.cancelled().await;
@@ -288,7 +289,7 @@ impl Writer {
     }
 
     fn send_all(&self) {
-        let jobs = self.shared.lock().send_all(&self.shared);
+        let jobs = self.shared.state.locked().send_all(&self.shared);
         self.shared.start(jobs);
     }
 
@@ -331,10 +332,6 @@ struct Added {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, ShardQueues> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A point's share of the budget. It never exceeds the whole budget, so that a huge point does not wait forever.
     fn cost(&self, point: &Point) -> u32 {
         let value = |value: &Value| match value {
@@ -356,7 +353,7 @@ impl Shared {
         let hash = series_hash(point.key());
         let policy = self.config.options.retention_policy.as_deref();
         let (done, outcome) = oneshot::channel();
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if state.closed {
             return Err(PushError::closed());
         }
@@ -407,7 +404,7 @@ impl Shared {
     /// points of the caller's own batch.
     fn give_up(&self, lost: usize) {
         self.budget.close();
-        let mut shard_queues = self.lock().give_up();
+        let mut shard_queues = self.state.locked().give_up();
         let waiting = shard_queues
             .values_mut()
             .flat_map(ShardQueue::waiting)

@@ -21,10 +21,11 @@ pub(crate) mod rounds;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId},
@@ -82,12 +83,8 @@ impl AntiEntropy {
     }
 
     fn backlogs(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
-        locked(&self.backlogs)
+        self.backlogs.locked()
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether the node compares its replicas. A node that stands in for an earlier version in a simulation does not.

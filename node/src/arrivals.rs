@@ -10,10 +10,11 @@ mod log;
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{EncodedBatch, HEADER_LEN},
     id::{ClusterId, NodeId, Sequence, ShardId, Version},
@@ -133,7 +134,7 @@ pub(crate) struct Repairing<'a> {
 
 impl Drop for Repairing<'_> {
     fn drop(&mut self) {
-        let mut state = locked(&self.ledger.state);
+        let mut state = self.ledger.state.locked();
         state.note(self.shard, self.extent, None);
         state.repairs -= 1;
         state.is_urgent = true;
@@ -172,7 +173,7 @@ impl Ledger {
         let extent = Extent { from: header.min_time, to, highest: header.part.version };
         // The header has the batch's id and the checksum of its rows.
         let hash = batch.bytes().get(..HEADER_LEN).map(xxh3_64);
-        let mut state = locked(&self.state);
+        let mut state = self.state.locked();
         if sequence > state.through {
             state.has_gap |= sequence.0 > state.through.0 + 1;
             state.through = sequence;
@@ -182,7 +183,7 @@ impl Ledger {
 
     /// Drops the cursors of the shards that have folded less than the file says.
     pub(crate) fn drop_outdated_cursors(&self, store: &ShardStore) {
-        for (id, shard) in &mut locked(&self.state).shards {
+        for (id, shard) in &mut self.state.locked().shards {
             if store.progress(*id).folded < shard.found.0 {
                 shard.cursors.clear();
             }
@@ -192,7 +193,7 @@ impl Ledger {
     /// Holds the file against what the shards really have. `highest` is the journal's last sequence.
     pub(crate) fn replayed(&self, store: &ShardStore, highest: Sequence) {
         self.drop_outdated_cursors(store);
-        let mut state = locked(&self.state);
+        let mut state = self.state.locked();
         let has_gap = state.has_gap || state.through < highest;
         state.through = highest;
         for id in store.shards() {
@@ -214,7 +215,7 @@ impl Ledger {
         (from, last): (i64, i64),
         highest: Version,
     ) -> (Repairing<'_>, bool) {
-        locked(&self.state).repairs += 1;
+        self.state.locked().repairs += 1;
         let extent = Extent { from, to: last.saturating_add(1), highest };
         // A save that is under way may have missed this repair.
         let is_known = self.written.try_lock().is_ok_and(|written| written.repairing);
@@ -227,7 +228,7 @@ impl Ledger {
         cursors: &BTreeMap<ShardId, u64>,
         is_wanted: impl Fn(ShardId) -> bool,
     ) -> (u64, ShardArrivals) {
-        let (state, now) = (locked(&self.state), Instant::now());
+        let (state, now) = (self.state.locked(), Instant::now());
         let wanted = state.shards.iter().filter(|(id, _)| is_wanted(**id));
         let arrivals = wanted.map(|(id, shard)| {
             // A cursor that is ahead belongs to a log that this node has lost.
@@ -239,7 +240,7 @@ impl Ledger {
 
     /// The latest position, and the times of what has arrived behind a position, each with its least age in ms.
     pub(crate) fn times_after(&self, after: Option<u64>) -> (u64, Vec<(ShardId, Range<i64>, u32)>) {
-        let (state, now) = (locked(&self.state), Instant::now());
+        let (state, now) = (self.state.locked(), Instant::now());
         let times = state.shards.iter().flat_map(|(id, shard)| {
             let times = shard.log.times_after(after.unwrap_or(u64::MAX), now);
             times.map(|(times, age_ms)| (*id, times, age_ms))
@@ -250,7 +251,7 @@ impl Ledger {
     /// Takes out the arrivals of a co-owner whose batches this node has taken too.
     pub(crate) fn keep_unmatched(&self, list: &mut ShardArrivals) {
         for (id, arrivals) in list {
-            if let Some(shard) = locked(&self.state).shards.get(id) {
+            if let Some(shard) = self.state.locked().shards.get(id) {
                 arrivals.retain(|arrival| !shard.log.has(arrival));
             }
         }
@@ -258,7 +259,7 @@ impl Ledger {
 
     /// The cursors into the log of a node.
     pub(crate) fn cursors(&self, node: NodeId) -> BTreeMap<ShardId, u64> {
-        let state = locked(&self.state);
+        let state = self.state.locked();
         let latest = |(id, shard): (&ShardId, &Shard)| {
             let cursor = shard.cursors.get(&node)?;
             Some((*id, cursor.waiting.back().map_or(cursor.folded, |(position, _)| *position)))
@@ -268,7 +269,7 @@ impl Ledger {
 
     /// Notes that a shard has everything up to a position in the log of a node.
     pub(crate) fn advance(&self, shard: ShardId, node: NodeId, position: u64, own: Progress) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.locked();
         let cursor = state.shards.entry(shard).or_default().cursors.entry(node).or_default();
         cursor.folded = cursor.folded.min(position);
         cursor.waiting.retain(|(earlier, _)| *earlier < position);
@@ -283,7 +284,7 @@ impl Ledger {
     /// At most `most` shards whose comparison as a whole is due. A shard without a date gets one, `period` from now.
     pub(crate) fn due(&self, now_ms: u64, period: Duration, most: usize) -> Vec<ShardId> {
         let (mut due, latest) = (Vec::new(), now_ms + period.as_millis() as u64);
-        for (id, shard) in &mut locked(&self.state).shards {
+        for (id, shard) in &mut self.state.locked().shards {
             // A date that is too far ahead comes from a wrong clock.
             if shard.due_ms == 0 || shard.due_ms > latest + period.as_millis() as u64 {
                 shard.due_ms = latest;
@@ -296,14 +297,14 @@ impl Ledger {
 
     /// Plans the next comparison of a whole shard.
     pub(crate) fn plan(&self, shard: ShardId, due_ms: u64) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.locked();
         state.shards.entry(shard).or_default().due_ms = due_ms;
         state.is_urgent = true;
     }
 
     /// Shortens the log of a shard whose dense pass is over.
     pub(crate) fn finish(&self, shard: ShardId) {
-        locked(&self.state).shards.entry(shard).or_default().log.collapse();
+        self.state.locked().shards.entry(shard).or_default().log.collapse();
     }
 
     /// Forgets dropped shards, and the cursors for nodes that have left.
@@ -312,7 +313,7 @@ impl Ledger {
         is_dropped: impl Fn(ShardId) -> bool,
         has_left: impl Fn(NodeId) -> bool,
     ) {
-        locked(&self.state).shards.retain(|id, shard| {
+        self.state.locked().shards.retain(|id, shard| {
             shard.cursors.retain(|node, _| !has_left(*node));
             !is_dropped(*id)
         });
@@ -320,12 +321,12 @@ impl Ledger {
 
     /// Whether the ledger has changed in a way that a start could not recover from the journal.
     pub(crate) fn is_urgent(&self) -> bool {
-        locked(&self.state).is_urgent
+        self.state.locked().is_urgent
     }
 
     /// Writes the file unless it would stay the same. Blocks.
     pub(crate) fn save(&self, data: &DataDir, store: &ShardStore) -> Result<(), DataError> {
-        let mut written = locked(&self.written);
+        let mut written = self.written.locked();
         let saved = self.snapshot(store);
         let body = postcard::to_stdvec(&saved);
         let body = body.map_err(|error| data.failed(std::io::Error::other(error)))?;
@@ -334,7 +335,7 @@ impl Ledger {
             // After a failure either file may be on the disk.
             *written = Written::default();
             data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())
-                .inspect_err(|_| locked(&self.state).is_urgent = true)?;
+                .inspect_err(|_| self.state.locked().is_urgent = true)?;
             *written = Written { hash, repairing: saved.repairing };
         }
         Ok(())
@@ -344,7 +345,7 @@ impl Ledger {
         // The stamps come first, so that the logs cover at least what they stand for.
         let stamps: BTreeMap<ShardId, Stamp> =
             store.shards().into_iter().map(|id| (id, stamp(store.progress(id)))).collect();
-        let mut state = locked(&self.state);
+        let mut state = self.state.locked();
         state.is_urgent = false;
         let saved = |(id, shard): (&ShardId, &mut Shard)| {
             let stamp = stamps.get(id).copied().unwrap_or_default();
@@ -373,8 +374,4 @@ impl Ledger {
 fn decode(bytes: &[u8]) -> Option<Saved> {
     let (hash, body) = bytes.split_first_chunk()?;
     (u64::from_le_bytes(*hash) == xxh3_64(body)).then(|| postcard::from_bytes(body).ok())?
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

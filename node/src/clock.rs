@@ -17,11 +17,12 @@ mod trusted;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
@@ -122,14 +123,10 @@ impl Clocks {
         (own, known.others.median(own, self.since(known)))
     }
 
-    fn readings(&self) -> MutexGuard<'_, Readings> {
-        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a member's clock has not been read over this connection, or not within `every`.
     fn is_due(&self, node: NodeId, connection: u64, every: Duration) -> bool {
         let every = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
-        match self.readings().get(&node) {
+        match self.readings.locked().get(&node) {
             Some(PeerClock::Clock(reading)) => {
                 let age = self.own.steady_ns().saturating_sub(reading.at_ns);
                 reading.connection != connection || age >= every
@@ -139,13 +136,13 @@ impl Clocks {
     }
 
     fn record(&self, node: NodeId, clock: PeerClock) {
-        self.readings().insert(node, clock);
+        self.readings.locked().insert(node, clock);
     }
 
     /// Computes a new estimate from the readings of these other members.
     fn judge_by(&self, others: &[NodeId]) {
         let (wall, at_ns) = (self.own.wall_ns(), self.own.steady_ns());
-        let mut peers = self.readings();
+        let mut peers = self.readings.locked();
         peers.retain(|node, _| others.contains(node));
         let (mut clocks, mut unknown, mut error_ns) = (Vec::new(), 0, 0);
         for node in others {

@@ -13,9 +13,10 @@ mod succession;
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{ClusterId, NodeId, Version},
     map::{ClusterMap, Node},
@@ -388,7 +389,7 @@ impl DataDir {
         &self,
         change: impl FnOnce(&mut Identity),
     ) -> Result<(), DataError> {
-        let _guard = self.identity_guard.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.identity_guard.locked();
         let path = self.join("identity.json");
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
         let bytes = self.read(&path)?.unwrap_or_default();

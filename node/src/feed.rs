@@ -12,12 +12,13 @@ use std::{
     cmp::Reverse,
     collections::{BinaryHeap, HashMap, HashSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
+use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::{
     batch::EncodedBatch,
     id::{Sequence, ShardId},
@@ -101,12 +102,6 @@ impl Inner {
     }
 }
 
-impl Feed {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// One of the `max_followers` slots of a node, and the follower's bytes, held until it is dropped.
 #[derive(Debug)]
 pub(crate) struct FollowerSlot(Arc<Feeds>, u64);
@@ -130,7 +125,7 @@ struct Joined {
 
 impl Drop for Joined {
     fn drop(&mut self) {
-        let mut inner = self.feed.lock();
+        let mut inner = self.feed.inner.locked();
         inner.followers.retain(|(wake, _)| !Arc::ptr_eq(wake, &self.wake));
         if inner.followers.is_empty() {
             inner.idle = Instant::now();
@@ -157,15 +152,11 @@ impl Feeds {
     }
 
     fn by_shard(&self) -> RwLockReadGuard<'_, ByShard> {
-        self.by_shard.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.by_shard.read())
     }
 
     fn by_shard_mut(&self) -> RwLockWriteGuard<'_, ByShard> {
-        self.by_shard.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn kept(&self) -> MutexGuard<'_, HashSet<ShardId>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.by_shard.write())
     }
 
     fn feed(&self, shard: ShardId) -> Option<Arc<Feed>> {
@@ -182,11 +173,11 @@ impl Feeds {
     ) {
         let Some(feed) = self.feed(shard) else { return };
         let Some(batch) = batch() else { return };
-        let (mut inner, entry) = (feed.lock(), Entry { sequence, batch });
+        let (mut inner, entry) = (feed.inner.locked(), Entry { sequence, batch });
         let bytes = entry.cost();
         inner.ring.push(entry);
         if !std::mem::replace(&mut inner.stirred, true) {
-            self.stirred().push(Arc::clone(&feed));
+            self.stirred.locked().push(Arc::clone(&feed));
         }
         drop(inner);
         self.count(bytes);
@@ -203,12 +194,13 @@ impl Feeds {
         }
         let mut kept = self.kept_bytes();
         let by_shard = self.by_shard();
-        let first = |shard: &ShardId| Some(Reverse((by_shard[shard].lock().ring.first()?, *shard)));
+        let first =
+            |shard: &ShardId| Some(Reverse((by_shard[shard].inner.locked().ring.first()?, *shard)));
         let mut oldest: BinaryHeap<_> = by_shard.keys().filter_map(first).collect();
         while kept > trimmed(limit)
             && let Some(Reverse((_, shard))) = oldest.pop()
         {
-            kept = kept.saturating_sub(by_shard[&shard].lock().ring.evict());
+            kept = kept.saturating_sub(by_shard[&shard].inner.locked().ring.evict());
             oldest.extend(first(&shard));
         }
         // Another thread may have counted more meanwhile.
@@ -219,9 +211,9 @@ impl Feeds {
     /// Records that the journal is synced up to `through`, so that followers may get those batches.
     pub(crate) fn synced(&self, through: Sequence) {
         self.durable.fetch_max(through.0, Ordering::AcqRel);
-        let stirred = std::mem::take(&mut *self.stirred());
+        let stirred = std::mem::take(&mut *self.stirred.locked());
         for feed in stirred {
-            let mut inner = feed.lock();
+            let mut inner = feed.inner.locked();
             inner.stirred = false;
             inner.wake();
         }
@@ -232,9 +224,9 @@ impl Feeds {
     pub(crate) fn added(&self, shard: ShardId) {
         // The lock is held throughout. A joining follower reads this map last, so it learns of the gap in one way or
         // the other.
-        let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut added = self.added.locked();
         if let Some(feed) = self.feed(shard) {
-            let mut inner = feed.lock();
+            let mut inner = feed.inner.locked();
             inner.added += 1;
             inner.wake();
         }
@@ -244,17 +236,13 @@ impl Feeds {
 
     /// Forgets shards that are gone; their ids do not come back.
     pub(crate) fn forget(&self, is_gone: impl Fn(ShardId) -> bool) {
-        let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut added = self.added.locked();
         added.retain(|shard, _| !is_gone(*shard));
     }
 
     /// Some records up to `through` may be lost.
     pub(crate) fn distrust(&self, through: Sequence) {
         self.distrusted.fetch_max(through.0, Ordering::Relaxed);
-    }
-
-    fn stirred(&self) -> MutexGuard<'_, Vec<Arc<Feed>>> {
-        self.stirred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The last record of the journal that is synced.
@@ -286,14 +274,14 @@ impl Feeds {
         wake: &Arc<Wake>,
         index: usize,
     ) -> Joined {
-        let _guard = self.kept();
+        let _guard = self.kept.locked();
         let durable = self.durable();
         let feed = self.feed(shard).unwrap_or_else(|| self.make(shard));
-        let mut inner = feed.lock();
+        let mut inner = feed.inner.locked();
         inner.followers.push((Arc::clone(wake), index));
         let (mut start, added) = (inner.ring.start(after), inner.added);
         drop(inner);
-        let known = self.added.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied();
+        let known = self.added.locked().get(&shard).copied();
         if let Some(last) = known.filter(|last| after.is_some_and(|after| after <= *last)) {
             start.gap = true;
             // The shard has no record between the two, so the follower can start later and sees no gap next time.
@@ -326,21 +314,21 @@ impl Feeds {
         }
         ring.distrust(Sequence(self.distrusted.load(Ordering::Relaxed)));
         let bytes = ring.bytes();
-        feed.lock().ring.begin_with(ring);
+        feed.inner.locked().ring.begin_with(ring);
         self.count(bytes);
         feed
     }
 
     /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
-        let _guard = self.kept();
+        let _guard = self.kept.locked();
         let removed = self.by_shard_mut().remove(&shard);
         drop(removed);
     }
 
     /// Makes these the shards that have a feed even without followers.
     pub(crate) fn keep(&self, shards: HashSet<ShardId>) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.locked();
         for shard in shards.iter().filter(|shard| self.feed(**shard).is_none()) {
             self.make(*shard);
         }
@@ -350,9 +338,9 @@ impl Feeds {
     /// Removes the feeds that have had no follower for `keep_ms`, and most batches that are older than that.
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
-        let kept = self.kept();
+        let kept = self.kept.locked();
         let unused = |(shard, feed): (&ShardId, &Arc<Feed>)| {
-            let inner = feed.lock();
+            let inner = feed.inner.locked();
             let is_unused = inner.followers.is_empty() && !kept.contains(shard);
             (is_unused && inner.idle.elapsed() >= keep).then_some(*shard)
         };
@@ -362,16 +350,18 @@ impl Feeds {
             let removed = self.by_shard_mut().remove(&shard);
             drop(removed);
         }
-        let mut aging = self.aging.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut aging = self.aging.locked();
         if aging.0.elapsed() >= keep {
             let (_, old) = std::mem::replace(&mut *aging, (Instant::now(), self.durable()));
-            self.by_shard().values().for_each(|feed| feed.lock().ring.expire(old, OLD_BYTES));
+            self.by_shard()
+                .values()
+                .for_each(|feed| feed.inner.locked().ring.expire(old, OLD_BYTES));
         }
     }
 
     /// The bytes of batches in all feeds.
     pub(crate) fn kept_bytes(&self) -> u64 {
-        self.by_shard().values().map(|feed| feed.lock().ring.bytes()).sum()
+        self.by_shard().values().map(|feed| feed.inner.locked().ring.bytes()).sum()
     }
 
     /// Sets the gauge of kept bytes, which no event sets.

@@ -14,13 +14,13 @@ mod window;
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU32, Ordering},
     },
 };
 
 use quorate_certs::Identity;
-use quorate_memory::{Purpose, can_allocate};
+use quorate_memory::{MutexExt, Purpose, can_allocate};
 use tokio::time::Instant;
 
 use self::{
@@ -163,7 +163,7 @@ impl Limits {
     }
 
     fn addresses(&self) -> std::sync::MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.addresses.locked()
     }
 }
 

@@ -4,11 +4,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{DatabaseId, Epoch, MetaIndex, NodeId, PolicyId, ShardId, Version},
     map::{ClusterMap, Database, GroupDifferences},
@@ -132,7 +133,7 @@ impl RoutingTable {
 
     /// Takes a map, unless it is older than the present one.
     pub(crate) fn install(&self, map: Arc<ClusterMap>) {
-        let _guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.guard.locked();
         let index = map.index;
         if index <= self.index() {
             return;

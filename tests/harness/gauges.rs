@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -15,6 +15,7 @@ use metrics::{
     Counter, Gauge, GaugeFn, Histogram, Key, KeyName, LocalRecorderGuard, Metadata, Recorder,
     SharedString, Unit,
 };
+use quorate_memory::MutexExt;
 
 /// The values by name and labels.
 #[derive(Debug, Default)]
@@ -29,7 +30,7 @@ struct Value(Mutex<f64>);
 
 impl Value {
     fn change(&self, change: impl FnOnce(f64) -> f64) {
-        let mut value = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut value = self.0.locked();
         *value = change(*value);
     }
 }
@@ -54,12 +55,12 @@ impl Recorder for Values {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        let mut all = self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.counters.locked();
         Counter::from_arc(Arc::clone(all.entry(key.name().to_owned()).or_default()))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        let mut all = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.gauges.locked();
         Gauge::from_arc(Arc::clone(all.entry(key.to_string()).or_default()))
     }
 
@@ -86,7 +87,7 @@ impl Gauges {
     /// The total of the counters of this name.
     #[must_use]
     pub fn count(&self, name: &str) -> u64 {
-        let all = self.values.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.values.counters.locked();
         all.get(name).map_or(0, |count| count.load(Ordering::Relaxed))
     }
 
@@ -94,8 +95,8 @@ impl Gauges {
     /// errors do not hide each other.
     #[must_use]
     pub fn sum(&self, name: &str) -> f64 {
-        let all = self.values.gauges.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.values.gauges.locked();
         let named = all.iter().filter(|(key, _)| key.contains(name));
-        named.map(|(_, value)| value.0.lock().unwrap_or_else(PoisonError::into_inner).abs()).sum()
+        named.map(|(_, value)| value.0.locked().abs()).sum()
     }
 }

@@ -4,17 +4,14 @@
 //! newer; a value that was refused definitely, or never written, is on none; all replicas are equal
 //! to the byte. Filled by the tests' writers, held against [`super::observe::exports`].
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, fmt, sync::Mutex};
 
 use bytes::Bytes;
 use quorate_client::{
     Receipt, WriteError,
     error::{Certainty, RowId},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{NodeId, Version},
     point::{Point, key::measurement_of, text::write_value},
@@ -86,10 +83,6 @@ impl Ledger {
         Self::default()
     }
 
-    fn cells(&self) -> MutexGuard<'_, BTreeMap<CellName, Cell>> {
-        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes what became of one write of these points, given in the order they were pushed.
     pub fn record(&self, points: &[Point], result: &Result<Receipt, WriteError>) {
         let failed: BTreeMap<RowId, Certainty> = match result {
@@ -104,7 +97,7 @@ impl Ledger {
             Ok(receipt) => receipt.version,
             Err(error) => error.receipt.version,
         };
-        let mut cells = self.cells();
+        let mut cells = self.cells.locked();
         for (point, row) in points.iter().zip(rows_of(points)) {
             match failed.get(&row) {
                 None => note(&mut cells, point, version, true),
@@ -116,33 +109,33 @@ impl Ledger {
 
     /// Notes points that were stored under a version of the test's own making.
     pub fn stored(&self, points: &[Point], version: Version) {
-        let mut cells = self.cells();
+        let mut cells = self.cells.locked();
         points.iter().for_each(|point| note(&mut cells, point, version, true));
     }
 
     /// Notes a point that was tried under this version and failed.
     pub fn uncertain(&self, point: &Point, version: Version, certainty: Certainty) {
         if certainty == Certainty::Indefinite {
-            note(&mut self.cells(), point, version, false);
+            note(&mut self.cells.locked(), point, version, false);
         }
     }
 
     /// What is known now, to be held against a read that begins now.
     #[must_use]
     pub fn now(&self) -> Self {
-        Self { cells: Mutex::new(self.cells().clone()) }
+        Self { cells: Mutex::new(self.cells.locked().clone()) }
     }
 
     /// How many values were acknowledged.
     #[must_use]
     pub fn acked(&self) -> usize {
-        self.cells().values().filter(|cell| cell.acked.is_some()).count()
+        self.cells.locked().values().filter(|cell| cell.acked.is_some()).count()
     }
 
     /// Holds all replicas against the ledger.
     #[must_use]
     pub fn check(&self, exports: &[(NodeId, String)]) -> Verdict {
-        let cells = self.cells();
+        let cells = self.cells.locked();
         let mut verdict = Verdict::default();
         let replicas: Vec<_> =
             exports.iter().map(|(node, text)| (node, parse_export(text))).collect();

@@ -19,7 +19,7 @@ use std::{
     io::{self, IoSliceMut},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -29,6 +29,7 @@ use quinn::{
     udp::{EcnCodepoint, RecvMeta, Transmit},
 };
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
+use quorate_memory::MutexExt;
 use quorate_transport::direct::Neighbours;
 use tokio::time::{Instant, Sleep};
 
@@ -155,10 +156,6 @@ fn chance(random: &Seeded, share: f64) -> bool {
     drawn < share
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SimNet {
     /// An empty network. Must be called within the runtime whose clock it follows.
     #[must_use]
@@ -189,7 +186,7 @@ impl SimNet {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut lock(&self.0.state))
+        act(&mut self.0.state.locked())
     }
 
     /// The world as the host with this address sees it: sockets on this network, randomness from
@@ -290,7 +287,7 @@ impl SimNet {
         ecn: Option<EcnCodepoint>,
     ) {
         let now = Instant::now();
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.locked();
         let state = &mut *state;
         state.counters.sent += 1;
         let at = u64::try_from(now.duration_since(self.0.start).as_micros()).unwrap_or(u64::MAX);
@@ -352,7 +349,7 @@ impl SimNet {
             state.counters.delivered += 1;
             state.counters.delivered_bytes += datagram.len() as u64;
             let due = (now + queued + delay + state.link.latency + more, from, state.order);
-            let mut inbox = lock(&inbox);
+            let mut inbox = inbox.locked();
             inbox.waiting.insert(due, (source, datagram.to_vec(), ecn));
             // Wakes the receiver to look at its new earliest datagram.
             if inbox.waiting.keys().next() == Some(&due)
@@ -522,7 +519,7 @@ impl AsyncUdpSocket for Socket {
         let (Some(buffer), Some(meta)) = (buffers.first_mut(), metas.first_mut()) else {
             return Poll::Ready(Ok(0));
         };
-        let mut inbox = lock(&self.inbox);
+        let mut inbox = self.inbox.locked();
         let inbox = &mut *inbox;
         loop {
             let Some(next) = inbox.waiting.first_entry() else {

@@ -13,11 +13,12 @@ mod registers;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use quorate_client::{Client, Error};
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     dice::Dice,
@@ -80,16 +81,15 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    fn models(&self) -> MutexGuard<'_, Models> {
-        self.models.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs a read or a backup, and records what the load did meanwhile.
     async fn during<T>(&self, work: impl Future<Output = T>) -> (T, Window) {
         let (began, acknowledged) = (Instant::now(), self.ledger.now());
-        let first = self.models().deletions.ended();
+        let first = self.models.locked().deletions.ended();
         let result = work.await;
-        (result, Window { began, acknowledged, steps: first..self.models().deletions.begun() })
+        (
+            result,
+            Window { began, acknowledged, steps: first..self.models.locked().deletions.begun() },
+        )
     }
 
     /// Reads everything at quorum, and checks it.
@@ -108,7 +108,7 @@ impl Checker {
                 _ => others.push_str(line),
             }
         }
-        let mut models = self.models();
+        let mut models = self.models.locked();
         let mut faults = models.registers.faults(window.began, &registers, self.start);
         faults.extend(models.deletions.faults(window.steps.clone(), &doomed));
         faults.extend(window.acknowledged.check(&[(NodeId(0), others.clone())]).missing);
@@ -122,7 +122,10 @@ impl Checker {
         if !faults.is_empty() {
             let (count, some) = (faults.len(), faults[..faults.len().min(5)].join("\n  "));
             tracing::warn!("{who}: {some}");
-            self.models().violation.get_or_insert(format!("{count} faults in {who}:\n  {some}"));
+            self.models
+                .locked()
+                .violation
+                .get_or_insert(format!("{count} faults in {who}:\n  {some}"));
         }
     }
 
@@ -133,7 +136,7 @@ impl Checker {
 
     fn tell(&self, event: &str) {
         tracing::warn!("{event}");
-        self.models().chores.push(format!("{:.3?} {event}", self.elapsed()));
+        self.models.locked().chores.push(format!("{:.3?} {event}", self.elapsed()));
     }
 }
 
@@ -184,14 +187,14 @@ impl Workload {
 
     /// Fails if a read has contradicted a model.
     pub(crate) fn check(&self) {
-        let violation = self.checker.models().violation.clone();
+        let violation = self.checker.models.locked().violation.clone();
         assert!(violation.is_none(), "{}", violation.unwrap_or_default());
     }
 
     /// Waits until each of the first `writers` writers has two more acknowledgements, and two more reads have succeeded.
     pub(crate) async fn progress(&self, writers: usize) {
         let successes = || -> Vec<usize> {
-            let models = self.checker.models();
+            let models = self.checker.models.locked();
             let writes = (0..writers).map(|writer| models.registers.acknowledged_to(writer));
             writes.chain([models.ledger_reads.len()]).collect()
         };
@@ -230,7 +233,7 @@ impl Workload {
         })
         .await;
         self.check();
-        let reads = std::mem::take(&mut self.checker.models().ledger_reads);
+        let reads = std::mem::take(&mut self.checker.models.locked().ledger_reads);
         for (who, lines) in &reads {
             let invented = self.checker.ledger.check(&[(NodeId(0), lines.clone())]).invented;
             assert!(invented.is_empty(), "{who} has values that were never stored: {invented:?}");
@@ -238,7 +241,7 @@ impl Workload {
         let map = client.map();
         let groups = &map.database_named(DATABASE).unwrap().policy_named(None).unwrap().groups;
         let short = groups.iter().filter(|group| group.end - group.start < WEEK).count();
-        let models = self.checker.models();
+        let models = self.checker.models.locked();
         format!(
             "{} overwrites of another client's value, {} deletions, {short} short groups, {} restores, {} reads",
             models.registers.overwrites(),
@@ -252,7 +255,7 @@ impl Workload {
 impl Drop for Workload {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let models = self.checker.models();
+            let models = self.checker.models.locked();
             eprintln!("the operator's chores:\n  {}", models.chores.join("\n  "));
         }
     }

@@ -6,7 +6,7 @@
 use std::{
     fmt,
     num::NonZeroU64,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use quorate_client::{
     Client,
     transport::backoff::{Backoff, Retries},
 };
+use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::Error;
@@ -122,7 +123,7 @@ impl Run {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.state().progress.bytes
+        self.state.locked().progress.bytes
     }
 
     /// Reports that `done` of `total` shards have passed a phase.
@@ -140,7 +141,7 @@ impl Run {
         self.report(|progress| progress.bytes += bytes as u64);
         let Some(rate) = self.transfer.rate else { return };
         let due = {
-            let (mut state, now) = (self.state(), Instant::now());
+            let (mut state, now) = (self.state.locked(), Instant::now());
             state.due = state.due.max(now.checked_sub(BURST).unwrap_or(now))
                 + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
             state.due
@@ -166,12 +167,12 @@ impl Run {
 
     /// The retries for the backup of one shard, without which the run can go on.
     pub(crate) fn retries_of_shard(&self) -> Retries {
-        retries_within(self.state().shard_patience)
+        retries_within(self.state.locked().shard_patience)
     }
 
     /// Halves the wait for later shards after one was given up, so that a run ends soon even if thousands cannot be read.
     pub(crate) fn lose_patience(&self) {
-        self.state().shard_patience /= 2;
+        self.state.locked().shard_patience /= 2;
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
@@ -189,15 +190,11 @@ impl Run {
 
     fn report(&self, change: impl FnOnce(&mut Progress)) {
         let progress = {
-            let mut state = self.state();
+            let mut state = self.state.locked();
             change(&mut state.progress);
             state.progress
         };
         (self.transfer.on_event)(Event::Progress(progress));
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -20,11 +20,7 @@ mod records;
 mod runner;
 mod turn;
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use quorate_client::{Client, admin::Definitions};
@@ -46,10 +42,6 @@ const REQUEST: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 /// The time between two looks while there is nothing to run. They are needed because the gateway's own rights may change.
 const REFRESH: Duration = Duration::from_secs(60);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn signed(ns: impl TryInto<i64>) -> i64 {
     ns.try_into().unwrap_or(i64::MAX)

@@ -11,7 +11,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     pin::pin,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use quorate_client::{
     Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, Version,
     WriteError, WriteOptions, Writer, WriterConfig, error::RowId,
 };
+use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::{series_cache_memory::UNUSED_FOR, small_writes::SmallWrites};
@@ -281,7 +282,7 @@ impl Store {
     /// backlog. That backlog may be for one slow shard, for which other requests need not wait.
     fn writer(&self, to: &Destination) -> Option<Writer> {
         let budget_bytes = WRITER_BYTES.min(self.config.buffer_bytes as usize / 4);
-        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = self.writers.locked();
         if let Some((writer, used)) = writers.get_mut(to) {
             *used = Instant::now();
             return Some(writer.clone()).filter(|it| it.waiting_bytes() < budget_bytes / 2);
@@ -300,7 +301,7 @@ impl Store {
 
     /// Drops the shared writers that no request has used for a while.
     pub(crate) fn free_unused(&self) {
-        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = self.writers.locked();
         writers.retain(|_, (it, used)| used.elapsed() < UNUSED_FOR || it.waiting_bytes() > 0);
     }
 

@@ -2,8 +2,6 @@
 //!
 //! Invariant: a query that reaches a limit ends with an error that names the setting. It is never cut short silently.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
@@ -93,10 +91,6 @@ impl Limits {
             Limit::Waiting => self.max_waiting,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use quorate_client::{
     Batch, Level, Query,
     read::{Reduced, SeriesWindows},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial},
     batch::Column,
@@ -86,13 +87,9 @@ impl Memory {
         Self { pushes_down: false, ..self.clone() }
     }
 
-    fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The answer of each series that has one.
     fn evaluate(&self, query: &Query, output: Output) -> Result<Vec<(Bytes, Content)>, Error> {
-        let store = self.store();
+        let store = self.store.locked();
         let policy = store.policy(&query.database, query.policy.as_deref())?;
         let stored = store.series.iter().filter(|((id, _), _)| *id == policy);
         evaluate(
@@ -136,7 +133,7 @@ impl Memory {
 
     /// The tables of a query, each with the key after which it begins. `None` if the reducer declines.
     fn tables(&self, query: &Query, grouping: Grouping) -> Option<Vec<(Bytes, Reduced)>> {
-        let store = self.store();
+        let store = self.store.locked();
         let policy = store.policy(&query.database, query.policy.as_deref()).ok()?;
         let evaluator = Evaluator::new(query.selection(query.output()).grouped(grouping)).ok()?;
         let (mut reducer, mut entries) = (Reducer::new(&evaluator)?, Vec::new());
@@ -280,7 +277,7 @@ fn items<T: Send + 'static>(answer: Result<Vec<T>, Error>) -> Items<T> {
 
 impl Source for Memory {
     fn map(&self) -> Arc<ClusterMap> {
-        Arc::new(self.store().map.clone())
+        Arc::new(self.store.locked().map.clone())
     }
 
     fn confirm(&self, _: Level) -> BoxFuture<'_, Result<(), Error>> {
@@ -314,7 +311,7 @@ impl Source for Memory {
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            let mut store = self.store();
+            let mut store = self.store.locked();
             let policy = store.policy(database, Some(policy))?;
             batch.points().try_for_each(|point| store.insert(policy, &point))
         })

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     future::ready,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use futures_util::{
     StreamExt,
     stream::{self, AbortHandle},
 };
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
 use crate::{error::Error, result::Chunks};
@@ -45,18 +46,14 @@ struct Listed(Running, u64);
 
 impl Drop for Listed {
     fn drop(&mut self) {
-        self.0.lock().queries.remove(&self.1);
+        self.0.0.locked().queries.remove(&self.1);
     }
 }
 
 impl Running {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Lists the query with this answer.
     pub(crate) fn track(&self, text: String, database: Option<&str>, chunks: Chunks) -> Chunks {
-        let ((chunks, handle), mut state) = (stream::abortable(chunks), self.lock());
+        let ((chunks, handle), mut state) = (stream::abortable(chunks), self.0.locked());
         state.begun += 1;
         // A request can name a database of any length.
         let database =
@@ -76,17 +73,17 @@ impl Running {
             duration: begun.elapsed(),
             ..query.clone()
         };
-        self.lock().queries.values().map(aged).collect()
+        self.0.locked().queries.values().map(aged).collect()
     }
 
     /// The number of queries that are running, and of those that have ever begun.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        let state = self.lock();
+        let state = self.0.locked();
         (state.queries.len() as u64, state.begun)
     }
 
     pub(crate) fn kill(&self, id: u64) -> Result<(), Error> {
-        let handle = self.lock().queries.get(&id).map(|(.., handle)| handle.clone());
+        let handle = self.0.locked().queries.get(&id).map(|(.., handle)| handle.clone());
         handle
             .map(|handle| handle.abort())
             .ok_or_else(|| Error::statement(format!("no such query id: {id}")))

@@ -5,10 +5,11 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use quorate_client::error::{Certainty, Code};
+use quorate_memory::MutexExt;
 
 use crate::{Command, Statement, error::Error, source::Done};
 
@@ -52,7 +53,7 @@ pub struct WriteCounter(Arc<Mutex<Written>>);
 
 impl WriteCounter {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Written> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 
     /// Counts the write of a batch with so many rows.

@@ -18,10 +18,11 @@
 mod state;
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, ShardId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +49,7 @@ impl Backlog {
 
     fn with<T>(&self, act: impl FnOnce(&mut BacklogState) -> T) -> T {
         // Only a failed allocation can have poisoned the lock, so the state is still valid.
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut self.state.locked())
     }
 
     /// Registers a new part with its share of the budget.

@@ -6,13 +6,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::message::ReadTimes;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
@@ -32,16 +33,10 @@ pub(super) struct ClockCheck {
     spools: Mutex<Vec<Weak<Store>>>,
 }
 
-impl ClockCheck {
-    fn spools(&self) -> MutexGuard<'_, Vec<Weak<Store>>> {
-        self.spools.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Core {
     /// Puts the records of a spool before all writes that begin from now on, whatever their versions are.
     pub(crate) fn attach_spool(&self, mut store: Store, found: &Found) -> Arc<Store> {
-        let mut spools = self.clock_check.spools();
+        let mut spools = self.clock_check.spools.locked();
         let first_ticket = self.versions.inherit(found.versions.clone(), found.count());
         store.number_from(first_ticket, found);
         let store = Arc::new(store);
@@ -92,7 +87,7 @@ impl Core {
         }
         check.is_renewing.store(true, Ordering::SeqCst);
         let (renewal, spools) = {
-            let spools = check.spools();
+            let spools = check.spools.locked();
             (self.versions.renew(), spools.iter().filter_map(Weak::upgrade).collect::<Vec<_>>())
         };
         if let Some(renewal) = renewal {

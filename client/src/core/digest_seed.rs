@@ -3,11 +3,9 @@
 //! Invariant: a seed is random and lasts at most an hour, so no stored values collide for good. It lasts that long because nodes
 //! can use the windows that they remember only for the same seed.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_transport::env::Env;
 use tokio::time::Instant;
 
@@ -19,7 +17,7 @@ pub(crate) struct DigestSeed(Mutex<Option<(u64, Instant)>>);
 
 impl DigestSeed {
     pub(crate) fn current(&self, env: &Env) -> u64 {
-        let mut seed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seed = self.0.locked();
         seed.take_if(|(_, drawn)| drawn.elapsed() >= LIFETIME);
         seed.get_or_insert_with(|| (env.entropy.next_u64(), Instant::now())).0
     }

@@ -7,11 +7,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{id::Version, schema::FieldType};
 use tokio::sync::watch;
 
@@ -40,10 +41,6 @@ pub(crate) struct Claim<'a> {
 }
 
 impl FieldClaims {
-    fn lock(&self) -> MutexGuard<'_, Claims> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn claim(
         &self,
         (ticket, version): (Option<u64>, Version),
@@ -53,7 +50,7 @@ impl FieldClaims {
         let (over, end) = watch::channel(());
         let entries =
             fields.iter().map(|(field, kind)| ((field.clone(), *kind, turn), end.clone()));
-        self.lock().extend(entries);
+        self.claims.locked().extend(entries);
         Claim { all: self, turn, fields, _over: over }
     }
 }
@@ -72,7 +69,7 @@ impl Claim<'_> {
     }
 
     fn rival(&self, field: &MissingItem, own: FieldType) -> Option<watch::Receiver<()>> {
-        let claims = self.all.lock();
+        let claims = self.all.claims.locked();
         let mut others = (0..=u8::MAX).map_while(FieldType::from_u8).filter(|kind| *kind != own);
         others.find_map(|kind| {
             let key = |turn: Turn| (field.clone(), kind, turn);
@@ -84,7 +81,7 @@ impl Claim<'_> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        let mut claims = self.all.lock();
+        let mut claims = self.all.claims.locked();
         for (field, kind) in self.fields.drain(..) {
             claims.remove(&(field, kind, self.turn));
         }
@@ -115,6 +112,6 @@ mod tests {
         drop(first);
         assert!(is_free(&late));
         drop((other, late));
-        assert!(all.lock().is_empty());
+        assert!(all.claims.locked().is_empty());
     }
 }

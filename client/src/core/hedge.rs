@@ -4,11 +4,12 @@
 //! has overtaken are doubted. Only calls that may be repeated come here.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::NodeId;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -65,7 +66,7 @@ impl Core {
         // Only this task takes the lock. It lets the attempts share the state, and still be `Send`.
         let state = Mutex::new((None, failed));
         let judge = |ended| {
-            let (answer, failed) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+            let (answer, failed) = &mut *state.locked();
             match ended {
                 Ok(success) => {
                     *answer = Some(success);
@@ -81,7 +82,7 @@ impl Core {
             }
         };
         self.hedge(asking, &|connection| attempt(connection).map(&judge).boxed()).await;
-        state.into_inner().unwrap_or_else(PoisonError::into_inner).0
+        ignore_poison(state.into_inner()).0
     }
 
     /// Makes attempts until one ends the call, or none is left. This is not generic, so all requests share its code.

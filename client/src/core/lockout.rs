@@ -3,11 +3,9 @@
 //! Invariant: a lockout needs refusals from at least half of the nodes and no connection to any, so one misconfigured
 //! node does not cause it. The client keeps dialling meanwhile.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::code::Close;
 use quorate_transport::{
     connection::{ConnectError, Dialer, Lost},
@@ -52,7 +50,7 @@ impl Core {
     /// Whether the refusals may be those of an earlier certificate. The nodes are then dialled again at once.
     fn is_renewed(&self) -> bool {
         let (own, now) = (certificate(self.pool.dialer()), Instant::now());
-        let mut last = self.lockout.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.lockout.0.locked();
         if last.0 != own {
             *last = (own, now + RENEWAL);
             self.pool.nudge_all();

@@ -4,12 +4,10 @@
 //! Invariants: no two registered requests ask for the same item at a time. A request ends when its write has the answer
 //! or is dropped, so no write waits for an abandoned request.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::PolicyId;
 use tokio::sync::watch;
 
@@ -39,16 +37,12 @@ pub(crate) struct OwnRequest<'a> {
 pub(crate) struct OtherRequest(watch::Receiver<()>);
 
 impl MetadataRequests {
-    fn under_way(&self) -> MutexGuard<'_, BTreeMap<MissingItem, watch::Receiver<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a request for these items.
     ///
     /// # Errors
     /// Another write is already requesting some of them.
     pub(crate) fn begin(&self, items: Vec<MissingItem>) -> Result<OwnRequest<'_>, OtherRequest> {
-        let mut under_way = self.under_way();
+        let mut under_way = self.0.locked();
         if let Some(asked) = items.iter().find_map(|lack| under_way.get(lack)) {
             return Err(OtherRequest(asked.clone()));
         }
@@ -60,7 +54,7 @@ impl MetadataRequests {
 
 impl Drop for OwnRequest<'_> {
     fn drop(&mut self) {
-        let mut under_way = self.requests.under_way();
+        let mut under_way = self.requests.0.locked();
         for lack in &self.items {
             under_way.remove(lack);
         }
@@ -98,6 +92,6 @@ mod tests {
         assert!(waits.as_mut().poll(&mut context).is_pending());
         drop(first);
         waits.await;
-        assert!(requests.under_way().is_empty());
+        assert!(requests.0.locked().is_empty());
     }
 }

@@ -5,12 +5,13 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
@@ -46,7 +47,7 @@ pub(super) struct Probes {
 
 impl Probes {
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut Ranking) -> T) -> T {
-        let mut ranking = self.ranking.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ranking = self.ranking.locked();
         let result = act(&mut ranking);
         if !ranking.wanted.is_empty() {
             self.wanted.notify_one();

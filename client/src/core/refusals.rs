@@ -2,12 +2,9 @@
 //!
 //! Invariant: there is at most one entry per node, and it stops counting by itself.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{code::Code, id::NodeId};
 use tokio::time::Instant;
 
@@ -22,15 +19,11 @@ impl Refusals {
     /// Records why a node has not stored a copy.
     pub(crate) fn note(&self, node: NodeId, code: Code) {
         if matches!(code, Code::DiskFull | Code::Poisoned) {
-            self.lock().insert(node, Instant::now());
+            self.0.locked().insert(node, Instant::now());
         }
     }
 
     pub(crate) fn has(&self, node: NodeId) -> bool {
-        self.lock().get(&node).is_some_and(|at| at.elapsed() < REMEMBERED)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().get(&node).is_some_and(|at| at.elapsed() < REMEMBERED)
     }
 }

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::message::Ping;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::DropGuard;
@@ -49,7 +50,7 @@ impl Core {
     /// Pings all live nodes until the guard is dropped. The transport closes the connection to a node that does not answer.
     /// That includes nodes without followed shards, because one of them may be the client's source of maps.
     pub(crate) fn keep_pinging(self: &Arc<Self>, pause: Duration) -> Arc<DropGuard> {
-        let mut pingers = self.subscribers.pingers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pingers = self.subscribers.pingers.locked();
         if let Some(running) = pingers.get(&pause).and_then(Weak::upgrade) {
             return running;
         }

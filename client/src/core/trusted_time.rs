@@ -4,11 +4,12 @@
 //! points never asks.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::message::{ReadClock, ReadTimes};
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
@@ -28,30 +29,24 @@ pub(super) struct TrustedTime {
     reading: Mutex<Option<(u64, u64)>>,
 }
 
-impl TrustedTime {
-    fn reading(&self) -> MutexGuard<'_, Option<(u64, u64)>> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Core {
     /// The trusted time in ns since the Unix epoch. Returns `None` if no node has ever told it.
     pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
         let deadline = deadline.min(Instant::now() + TIMEOUT);
         // Without an answer, the last reading stays in use. The box keeps the future of every write small.
         let _ = timeout_at(deadline, Box::pin(self.renew_trusted_time(deadline))).await;
-        let (time, asked) = (*self.trusted_time.reading())?;
+        let (time, asked) = (*self.trusted_time.reading.locked())?;
         Some(time.saturating_add(self.env.clock.steady_ns().saturating_sub(asked)))
     }
 
     /// Makes the next use ask again, because the time was confirmed.
     pub(crate) fn forget_trusted_time(&self) {
-        *self.trusted_time.reading() = None;
+        *self.trusted_time.reading.locked() = None;
     }
 
     async fn renew_trusted_time(&self, deadline: Instant) {
         let _turn = self.trusted_time.turn.lock().await;
-        let (now, last) = (self.env.clock.steady_ns(), *self.trusted_time.reading());
+        let (now, last) = (self.env.clock.steady_ns(), *self.trusted_time.reading.locked());
         if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LASTS) {
             return;
         }
@@ -63,7 +58,7 @@ impl Core {
             time.filter(|time| *time > 0).map(|time| (time, asked)).ok_or(())
         };
         if let Some(reading) = self.first_answer(asking, attempt, |()| true).await {
-            *self.trusted_time.reading() = Some(reading);
+            *self.trusted_time.reading.locked() = Some(reading);
         }
     }
 

@@ -24,12 +24,13 @@ mod resends;
 use std::{
     ops::RangeInclusive,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::{Class, Code},
     id::{ShardId, Version},
@@ -100,24 +101,24 @@ impl Ticket {
 
     /// The version that the write gets if it is sent now.
     pub(crate) fn version(&self) -> Version {
-        self.versions.order().version(self.number, None)
+        self.versions.order.locked().version(self.number, None)
     }
 
     /// Returns the version with which the write is sent.
     pub(crate) fn send(&self) -> Version {
-        self.versions.order().send(self.number)
+        self.versions.order.locked().send(self.number)
     }
 
     /// Whether a writer's batch may take another point. It may not once a write outside the writers has begun, because
     /// that write belongs between the two points.
     pub(crate) fn takes_more(&self) -> bool {
-        self.versions.order().takes_more(self.number)
+        self.versions.order.locked().takes_more(self.number)
     }
 
     /// Moves a writer's batch to the end of the order, because it takes a point that must win over all earlier writes.
     pub(crate) fn refresh(&mut self) {
         let wall = self.versions.at(self.versions.wall.wall_ns());
-        self.number = self.versions.order().refresh(self.number, wall);
+        self.number = self.versions.order.locked().refresh(self.number, wall);
     }
 
     /// Returns the final version of the rows in one shard, which have reached their level with the version `sent`. If it
@@ -127,7 +128,7 @@ impl Ticket {
         let mut earlier = Version(reported.ahead.load(Ordering::Relaxed));
         let highest = Version(reported.highest.load(Ordering::Relaxed));
         let (is_ahead, limit) = (versions.is_ahead(highest), versions.cluster_time());
-        let mut order = versions.order();
+        let mut order = versions.order.locked();
         // Nothing tells whether such a node's highest version is of an earlier write or of a concurrent one. A client
         // that hears from the nodes all the time has adopted the earlier ones, and must not send everything twice.
         if is_ahead || highest > sent && order.was_idle(self.number) {
@@ -139,7 +140,7 @@ impl Ticket {
     /// Returns the final version of rows that leave the live write, for a spool or a resend. `None` stands for rows whose
     /// shard is not known.
     pub(crate) fn hand_over(&self, shard: Option<ShardId>) -> Version {
-        self.versions.order().finish(self.number, shard)
+        self.versions.order.locked().finish(self.number, shard)
     }
 
     /// Records that a deletion covers some of the failed rows, and that nobody knows which.
@@ -163,7 +164,7 @@ impl Ticket {
     /// The versions for a resend, if one version does not do. The lowest one would lose against the earlier writes that
     /// were raised in the other shards, and so would the first one that covered rows keep.
     pub(crate) fn versions_for_resend(&self, error: &WriteError) -> Option<ResendVersions> {
-        let order = self.versions.order();
+        let order = self.versions.order.locked();
         if self.has_covered_rows() {
             return order.versions(self.number).map(ResendVersions::IfUncovered);
         }
@@ -177,7 +178,7 @@ fn may_rise(error: &WriteError) -> bool {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.versions.order().end(self.number);
+        self.versions.order.locked().end(self.number);
     }
 }
 
@@ -195,17 +196,9 @@ impl Versions {
         }
     }
 
-    fn order(&self) -> MutexGuard<'_, Order> {
-        self.order.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn reading(&self) -> MutexGuard<'_, Option<Reading>> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The last reading with its age in ns.
     fn last_reading(&self) -> Option<(Reading, u64)> {
-        let reading = (*self.reading())?;
+        let reading = (*self.reading.locked())?;
         Some((reading, self.wall.steady_ns().saturating_sub(reading.asked)))
     }
 
@@ -233,11 +226,11 @@ impl Versions {
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
         let reading = Reading::ask(connection, &*self.wall, deadline).await?;
         let (Reading { median, floor, asked, .. }, wall) = (reading, self.wall.wall_ns());
-        *self.reading() = Some(reading);
+        *self.reading.locked() = Some(reading);
         let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
         self.floor_origin.store(origin, Ordering::Relaxed);
         if self.was_refused.swap(false, Ordering::Relaxed) && floor > 0 {
-            self.order().unbind(wall.max(reading.time(0)));
+            self.order.locked().unbind(wall.max(reading.time(0)));
         }
         Some(median)
     }
@@ -259,7 +252,7 @@ impl Versions {
     /// Whether the last version is too far ahead of the wall clock, and no recent reading of the cluster's time explains it.
     pub(super) fn is_in_doubt(&self) -> bool {
         let wall = self.wall.wall_ns();
-        let is_beyond = |time| self.order().is_out_of_reach(time);
+        let is_beyond = |time| self.order.locked().is_out_of_reach(time);
         (is_beyond(wall) || self.was_refused.load(Ordering::Relaxed))
             && self.read_time(READING_LASTS).is_none_or(is_beyond)
     }
@@ -267,12 +260,12 @@ impl Versions {
     /// Takes back the versions that are too far ahead of both the wall clock and the cluster's time.
     pub(super) fn renew(&self) -> Option<Renewal> {
         let (wall, cluster) = (self.wall.wall_ns(), self.read_time(u64::MAX)?);
-        self.order().renew(wall.max(cluster), self.at(wall.min(cluster)))
+        self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
 
     /// Counts the `count` places of a spool as writes that have just begun. Returns the ticket of the first place.
     pub(super) fn inherit(&self, versions: RangeInclusive<Version>, count: u64) -> u64 {
-        self.order().inherit(versions, count)
+        self.order.locked().inherit(versions, count)
     }
 
     /// Registers a write that begins now.
@@ -287,7 +280,7 @@ impl Versions {
 
     fn ticket(self: &Arc<Self>, is_batch: bool) -> Ticket {
         let wall = self.at(self.wall.wall_ns());
-        let number = self.order().begin(wall, is_batch);
+        let number = self.order.locked().begin(wall, is_batch);
         Ticket { versions: Arc::clone(self), number, has_covered_rows: AtomicBool::new(false) }
     }
 
@@ -304,7 +297,7 @@ impl Versions {
     /// Records a version that was written elsewhere. Returns whether later versions will be higher.
     pub(crate) fn observe(&self, version: Version) -> bool {
         let wall = self.cluster_time();
-        self.order().observe(version, wall)
+        self.order.locked().observe(version, wall)
     }
 
     /// Records a version from the answer to a write. If it is far ahead, the client must know the floor before it settles
@@ -341,6 +334,6 @@ impl Versions {
             }
         }
         let wall = self.cluster_time();
-        self.order().raise_unsent(accepted, wall);
+        self.order.locked().raise_unsent(accepted, wall);
     }
 }

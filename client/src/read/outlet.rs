@@ -9,7 +9,7 @@ use std::{
     future::poll_fn,
     mem::take,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker, ready},
     time::Duration,
     vec,
@@ -17,6 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
+use quorate_memory::ignore_poison;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::yield_now,
@@ -102,12 +103,7 @@ impl<T> Items<T> {
 
     fn poll_merge(&mut self, context: &mut Context<'_>) {
         self.merge.take_if(|Driven(merge)| {
-            merge
-                .get_mut()
-                .unwrap_or_else(PoisonError::into_inner)
-                .as_mut()
-                .poll(context)
-                .is_ready()
+            ignore_poison(merge.get_mut()).as_mut().poll(context).is_ready()
         });
     }
 

@@ -6,13 +6,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use futures_core::future::BoxFuture;
+use quorate_memory::MutexExt;
 use quorate_protocol::{code::Code, id::NodeId};
 use tokio::time::{Instant, sleep_until};
 use tracing::{Level, Span, field::Empty};
@@ -111,7 +112,7 @@ pub struct Wait(Deadline, u64);
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        self.0.waits().open.remove(&self.1);
+        self.0.0.waits.locked().open.remove(&self.1);
     }
 }
 
@@ -144,7 +145,7 @@ impl Deadline {
 
     fn explain(&self) -> String {
         let late = format!("the query has not ended within its timeout of {:?}", self.0.timeout);
-        let oldest = self.waits().open.values().next().cloned();
+        let oldest = self.0.waits.locked().open.values().next().cloned();
         let Some((what, since)) = oldest else {
             return format!(
                 "{late}; it was waiting for the application to take its results, or was computing or writing them"
@@ -160,12 +161,8 @@ impl Deadline {
         }
     }
 
-    fn waits(&self) -> MutexGuard<'_, Waits> {
-        self.0.waits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wait(&self, what: String) -> Wait {
-        let mut waits = self.waits();
+        let mut waits = self.0.waits.locked();
         waits.begun += 1;
         let number = waits.begun;
         waits.open.insert(number, (what, Instant::now()));

@@ -263,12 +263,9 @@ impl<R: Reader> Merge<R> {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::VecDeque,
-        future::poll_fn,
-        sync::{Mutex, PoisonError},
-    };
+    use std::{collections::VecDeque, future::poll_fn, sync::Mutex};
 
+    use quorate_memory::MutexExt;
     use quorate_protocol::{code::Code, id::Version, rows::Rows, select::Content};
     use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -298,7 +295,7 @@ mod tests {
             }
             self.early = Arc::clone(&self.headroom).try_acquire_owned().ok();
             if self.early.is_some() {
-                self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(self.shard);
+                self.asked.locked().push(self.shard);
             }
             self.early.is_some()
         }
@@ -378,7 +375,7 @@ mod tests {
         while let Some(Ok((key, _))) = poll_fn(|context| items.poll_next(context)).await {
             keys.push(String::from_utf8_lossy(&key).into_owned());
         }
-        let asked = asked.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let asked = asked.locked().clone();
         (keys, whole, asked)
     }
 

@@ -7,12 +7,13 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc, RwLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
 };
 
 use metrics::{Key, Label};
+use quorate_memory::ignore_poison;
 
 use super::series::Series;
 use crate::{Point, error::PushError};
@@ -73,7 +74,7 @@ impl Registry {
 
     /// Returns the series for `key`, or `None` if it is new and the registry is full.
     pub(super) fn series(&self, key: &Key) -> Option<Arc<Series>> {
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        let index = ignore_poison(self.index.read());
         if let Some(series) = index.by_key.get(key) {
             return Some(Arc::clone(series));
         }
@@ -88,7 +89,7 @@ impl Registry {
     }
 
     fn insert(&self, key: &Key) -> Option<Arc<Series>> {
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = ignore_poison(self.index.write());
         if index.by_key.len() >= self.max_series {
             // Another thread has taken the last slot, possibly for the same key.
             return index.by_key.get(key).cloned();
@@ -112,7 +113,7 @@ impl Registry {
 
     /// Returns the points of a report at `now` (nanoseconds since the Unix epoch), and resets the histograms.
     pub(super) fn take_points(&self, now: i64) -> Vec<Result<Point, PushError>> {
-        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        let index = ignore_poison(self.index.read());
         let all: Vec<Arc<Series>> = index.by_tags.values().cloned().collect();
         drop(index);
         let time = self.report_time(now);

@@ -3,9 +3,10 @@
 //! Invariants: a series takes bounded memory, however many samples it gets. Each sample of a histogram goes into exactly
 //! one point. Each kind of metric has its own field names, so a name that is used for two kinds causes no type conflict.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering};
+use std::sync::{Arc, Mutex, OnceLock, atomic::Ordering};
 
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, atomics::AtomicU64};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     point::{Point, Value},
@@ -70,13 +71,9 @@ fn float(name: &'static str, value: f64) -> Option<(&'static str, Value)> {
 struct Samples(Mutex<DDSketch>);
 
 impl Samples {
-    fn lock(&self) -> MutexGuard<'_, DDSketch> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the summary of the samples as fields, and starts a new interval.
     fn take(&self) -> Vec<(&'static str, Value)> {
-        let sketch = std::mem::take(&mut *self.lock());
+        let sketch = std::mem::take(&mut *self.0.locked());
         let (Some(min), Some(max), Some(sum)) = (sketch.min(), sketch.max(), sketch.sum()) else {
             return Vec::new();
         };
@@ -93,7 +90,7 @@ impl Samples {
 impl HistogramFn for Samples {
     fn record(&self, value: f64) {
         if value.is_finite() {
-            self.lock().add(value);
+            self.0.locked().add(value);
         }
     }
 }

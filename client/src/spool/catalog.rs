@@ -6,9 +6,10 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use quorate_memory::MutexExt;
 use quorate_segment::{
     Damage, Found, Header, Reader,
     disk::{DiskFile, Open},
@@ -121,24 +122,20 @@ impl Catalog {
         Self { state: Mutex::new(state), more: Notify::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, Contents> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Bytes of all files, with a mark behind the records of each segment.
     pub(super) fn bytes(&self) -> u64 {
-        let state = self.state();
+        let state = self.state.locked();
         state.aside + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
     }
 
     /// Bytes of the segments.
     pub(super) fn used(&self) -> u64 {
-        self.state().segments.iter().map(|segment| segment.end).sum()
+        self.state.locked().segments.iter().map(|segment| segment.end).sum()
     }
 
     pub(super) fn stats(&self) -> SpoolStats {
         let bytes = self.bytes();
-        let state = self.state();
+        let state = self.state.locked();
         SpoolStats {
             points: state.points.saturating_sub(state.read) + state.out,
             bytes,
@@ -149,7 +146,11 @@ impl Catalog {
 
     /// Adds the segment that takes the next records.
     pub(super) fn add(&self, header: Header) {
-        self.state().segments.push_back(Segment { header, end: header::LENGTH, damaged: false });
+        self.state.locked().segments.push_back(Segment {
+            header,
+            end: header::LENGTH,
+            damaged: false,
+        });
     }
 
     /// Records that the last segment is synced up to `end`.
@@ -160,7 +161,7 @@ impl Catalog {
         sum: Totals,
         in_flight: impl Iterator<Item = (u64, Written)>,
     ) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if let Some(last) = state.segments.back_mut() {
             last.end = end;
         }
@@ -173,7 +174,7 @@ impl Catalog {
 
     /// Takes out the segments whose records all lie before `floor`. Returns them, and the first remaining segment.
     pub(super) fn release(&self, floor: u64) -> (Vec<Segment>, Option<Segment>) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let mut gone = Vec::new();
         while state.sequences_end(0).is_some_and(|end| end <= floor) {
             gone.extend(state.segments.pop_front());
@@ -183,22 +184,22 @@ impl Catalog {
 
     /// Counts a new damaged or refused file of this length.
     pub(super) fn kept(&self, bytes: u64) {
-        self.state().aside += bytes;
+        self.state.locked().aside += bytes;
     }
 
     /// Sets the measured size of damaged and refused files.
     pub(super) fn set_aside(&self, bytes: u64) {
-        self.state().aside = bytes;
+        self.state.locked().aside = bytes;
     }
 
     /// Takes the receiver for the result of the writer's direct attempt, if this record has one.
     pub(super) fn in_flight(&self, sequence: u64) -> Option<Written> {
-        self.state().in_flight.remove(&sequence)
+        self.state.locked().in_flight.remove(&sequence)
     }
 
     /// Records that a record with `points` points is finished, of which `refused` were refused.
     pub(super) fn ended(&self, points: u32, refused: u32) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.out = state.out.saturating_sub(u64::from(points));
         state.refused += u64::from(refused);
     }
@@ -213,7 +214,7 @@ impl Catalog {
         let (mut stored, mut bytes) = (Vec::new(), 0);
         while bytes < limit {
             let found = {
-                let state = self.state();
+                let state = self.state.locked();
                 let index =
                     state.segments.partition_point(|segment| segment.header.number < cursor.number);
                 state
@@ -271,7 +272,7 @@ impl Catalog {
             let number = segment.header.number + 1;
             *cursor = Cursor { number, offset: header::LENGTH, failures: 0, ..*cursor };
         }
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.segments.is_empty() || cursor.sequence >= state.next_sequence {
             // This also covers the points of final records that were unreadable.
             state.read = state.points;
@@ -316,7 +317,7 @@ impl Catalog {
                 continue;
             };
             let has_ended = sequence < cursor.floor;
-            let mut state = self.state();
+            let mut state = self.state.locked();
             state.read = before.with(&entry).points;
             state.out += if has_ended { 0 } else { u64::from(entry.points) };
             drop(state);
@@ -331,7 +332,7 @@ impl Catalog {
         let number = segment.header.number;
         tracing::error!(segment = number, records, "damaged records of a spool are passed over");
         metrics::counter!("quorate_client_spool_damaged_records_total").increment(records);
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.damaged += records;
         let segments = state.segments.iter_mut();
         segments.filter(|of| of.header.number == number).for_each(|of| of.damaged = true);

@@ -5,10 +5,11 @@
 
 use std::{
     ops::{Range, RangeInclusive},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::Version;
 use quorate_segment::commit::{Committer, Limits};
 use tokio::time::timeout;
@@ -149,20 +150,16 @@ impl Store {
         self.origin.1.saturating_add(ticket.saturating_sub(self.origin.0))
     }
 
-    fn renewals(&self) -> MutexGuard<'_, Renewals> {
-        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The version with which a record is sent now.
     pub(super) fn version(&self, stored: &StoredEntry) -> Version {
-        self.renewals().version(stored.place, stored.entry.version)
+        self.renewals.locked().version(stored.place, stored.entry.version)
     }
 
     /// Gives new versions to the records that a renewal of the client covers, and returns when that is synced.
     pub(crate) async fn renew(&self, renewal: Renewal) {
         let is_empty = self.stats().points == 0;
         let all = {
-            let mut all = self.renewals();
+            let mut all = self.renewals.locked();
             all.add(Renewal { end: self.place(renewal.end), ..renewal }, is_empty);
             all.clone()
         };

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::NodeId,
@@ -41,7 +42,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         let before = last.replace((history, map.index, planned.clone()));
         let reloaded = before.filter(|(known, ..)| *known != history);
         if reloaded.as_ref().is_some_and(|(_, index, old)| map.index < *index || *old != planned) {
-            shared.shards().restart();
+            shared.shards.locked().restart();
         }
         let (mut wanted, again) = match plan(shared, &map) {
             Ok(plan) => plan,
@@ -77,7 +78,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
         };
         // No event signals that a pending name has timed out, so check periodically while there is one.
         let lag_check = async {
-            if !shared.shards().has_pending() {
+            if !shared.shards.locked().has_pending() {
                 shared.named.notified().await;
             }
             sleep(shared.options.patience.max(MIN_LAG_TIMEOUT) / 4).await;
@@ -120,5 +121,5 @@ type Plan = (BTreeMap<NodeId, Wanted>, Option<Instant>);
 
 fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
     let shards = shards_of(shared, map)?.map(|shard| (shard.id, &shard.owners[..]));
-    Ok(shared.shards().plan(shards, |node| shared.core.is_live(node), Instant::now()))
+    Ok(shared.shards.locked().plan(shards, |node| shared.core.is_live(node), Instant::now()))
 }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId, Sequence, ShardId},
@@ -51,7 +52,9 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
     let up = |node| shared.core.is_live(node);
     while !ends.is_empty() {
         sleep(POLL).await;
-        ends.retain(|id, ends| !ends.is_empty() && !shared.shards().has_reached(*id, ends, up));
+        ends.retain(|id, ends| {
+            !ends.is_empty() && !shared.shards.locked().has_reached(*id, ends, up)
+        });
     }
     match silent {
         Some(id) => {

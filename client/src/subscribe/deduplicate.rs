@@ -6,9 +6,10 @@
 
 use std::{
     collections::{HashSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::BatchId,
     message::{BatchName, Followed},
@@ -61,7 +62,7 @@ impl Seen {
 
     /// The view of another subscription, which has seen nothing.
     pub(super) fn join(&self) -> Self {
-        let mut set = self.set();
+        let mut set = self.set.locked();
         set.members = (set.members + 1) % ALL;
         Self { set: Arc::clone(&self.set), member: set.members }
     }
@@ -71,13 +72,9 @@ impl Seen {
         Self { set: Arc::clone(&self.set), member: ALL }
     }
 
-    fn set(&self) -> MutexGuard<'_, Set> {
-        self.set.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: Name) -> bool {
-        let (mut set, name) = (self.set(), Name { member: self.member, ..name });
+        let (mut set, name) = (self.set.locked(), Name { member: self.member, ..name });
         if set.names.contains(&Name { member: ALL, ..name }) || !set.names.insert(name) {
             return false;
         }
@@ -91,7 +88,7 @@ impl Seen {
     }
 
     pub(super) fn contains(&self, name: &Name) -> bool {
-        let set = self.set();
+        let set = self.set.locked();
         [self.member, ALL].into_iter().any(|member| set.names.contains(&Name { member, ..*name }))
     }
 }
@@ -123,9 +120,9 @@ mod tests {
         assert!(seen.insert(name(3, 1)) && !seen.contains(&name(1, 1)));
         assert!(seen.contains(&name(1, 2)) && seen.contains(&name(2, 1)));
         assert!(seen.insert(name(1, 1)));
-        assert_eq!(seen.set().order.len(), 3);
+        assert_eq!(seen.set.locked().order.len(), 3);
         let mut other = seen.join();
         assert!(!other.contains(&name(1, 1)) && other.insert(name(1, 1)));
-        assert_eq!(seen.set().names.len(), 3);
+        assert_eq!(seen.set.locked().names.len(), 3);
     }
 }

@@ -8,6 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
     id::NodeId,
@@ -61,8 +62,8 @@ impl Subscription {
     #[doc(hidden)]
     #[must_use]
     pub fn position(&self) -> (Position, usize) {
-        let shards = self.shared.shards();
-        (shards.position(), self.shared.events().count())
+        let shards = self.shared.shards.locked();
+        (shards.position(), self.shared.events.locked().count())
     }
 }
 
@@ -73,7 +74,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
 
 async fn release_in_time(shared: &Shared) {
     loop {
-        let next = shared.shards().next_release();
+        let next = shared.shards.locked().next_release();
         match next {
             Some(at) => sleep_until(at.max(Instant::now() + POLL)).await,
             None => shared.held.notified().await,
@@ -84,10 +85,10 @@ async fn release_in_time(shared: &Shared) {
 
 /// Turns the batches whose turn has come into events. At most half of the buffer stays held.
 pub(super) fn release(shared: &Shared) {
-    let mut shards = shared.shards();
+    let mut shards = shared.shards.locked();
     let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);
     if !batches.is_empty() {
-        let mut events = shared.events();
+        let mut events = shared.events.locked();
         batches.into_iter().filter(StoredBatch::is_wanted).for_each(|batch| events.batch(batch));
         drop((events, shards));
         shared.wake_consumer();
@@ -96,8 +97,8 @@ pub(super) fn release(shared: &Shared) {
 
 /// Waits until the consumer has taken most of the buffer.
 pub(super) async fn wait_for_consumer(shared: &Shared) {
-    while shared.is_forwarding && shared.events().bytes() > shared.options.buffer_bytes / 4 {
-        shared.shards().pause(Instant::now());
+    while shared.is_forwarding && shared.events.locked().bytes() > shared.options.buffer_bytes / 4 {
+        shared.shards.locked().pause(Instant::now());
         sleep(POLL).await;
     }
 }
@@ -107,9 +108,9 @@ async fn watch_owners(shared: &Arc<Shared>) {
         sleep(PROOFS.0).await;
         let has_unproven = {
             // No position may be taken between a gap and its event.
-            let mut shards = shared.shards();
+            let mut shards = shared.shards.locked();
             for gap in shards.gaps() {
-                shared.events().gap(gap, times_of(shared, gap.shard));
+                shared.events.locked().gap(gap, times_of(shared, gap.shard));
                 shared.wake_consumer();
             }
             shards.begin_proof()
@@ -117,7 +118,7 @@ async fn watch_owners(shared: &Arc<Shared>) {
         if has_unproven
             && catch_up::run(Arc::clone(shared), Instant::now() + PROOFS.1).await.is_ok()
         {
-            shared.shards().end_proof();
+            shared.shards.locked().end_proof();
         }
     }
 }

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::select_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
@@ -43,7 +44,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             let Err(why) = follow_node(&shared, node, &now).await else { return };
             tracing::debug!(node = shared.core.name_of(node), %why, "its shards are followed elsewhere");
             let reason = why.of(&shared.core.name_of(node));
-            let until = shared.shards().failed(node, why.code(), reason, Instant::now());
+            let until = shared.shards.locked().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
             // The next plan moves this node's shards to other owners, unless it comes after the pause.
@@ -69,7 +70,7 @@ async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
         };
         let (shards, index) = (Vec::from_iter(shards.iter().map(names)), core.topology.map().index);
         for (shard, end) in positions(shared, node, index, &shards, deadline).await {
-            shared.shards().check_end(shard, end);
+            shared.shards.locked().check_end(shard, end);
             has_answered = true;
         }
     }
@@ -121,7 +122,7 @@ async fn follow_node(
     let core = &shared.core;
     let connection = core.connection(node).ok_or(FollowError::Down)?;
     let meta_index = core.topology.map().index;
-    let shards = shared.shards().request(node, wanted);
+    let shards = shared.shards.locked().request(node, wanted);
     let calls = shards.chunks(MAX_FOLLOWED).map(|shards| {
         Box::pin(listen(shared, &connection, node, Follow { meta_index, shards: shards.to_vec() }))
     });
@@ -172,9 +173,9 @@ fn take(
         // Copy the body, so that a buffered batch does not keep the whole receive buffer alive.
         false => Some(parse(shared, node, notice, Bytes::copy_from_slice(body))?),
     };
-    let mut shards = shared.shards();
+    let mut shards = shared.shards.locked();
     // Queue the events under the lock of `shards`, so that batches from two nodes keep the order of their acceptance.
-    let mut events = shared.events();
+    let mut events = shared.events.locked();
     let is_full = events.bytes() + shards.held_bytes() > shared.options.buffer_bytes;
     if shared.is_forwarding && batch.is_some() && is_full {
         return Ok(true);

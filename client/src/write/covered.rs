@@ -10,10 +10,11 @@
 use std::{
     collections::{BTreeSet, HashSet},
     mem,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{DecodedBatch, DecodedMeasurement, EncodedBatch},
     code::Code,
@@ -57,7 +58,7 @@ impl Coverage {
     /// Records the payload of a node's answer, and the index of that node's map.
     pub(super) fn add(&self, payload: &[u8], index: MetaIndex) {
         if !payload.is_empty() {
-            let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.0.locked();
             known.0.add(payload);
             known.1 = known.1.max(index);
         }
@@ -65,7 +66,7 @@ impl Coverage {
 
     /// The answers so far about the part with these bytes, or `None` if they name no row.
     pub(super) fn take(&self, part: &Bytes) -> Option<Covered> {
-        let (rows, index) = mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (rows, index) = mem::take(&mut *self.0.locked());
         (!rows.is_empty()).then(|| Covered { part: part.clone(), rows, index })
     }
 }

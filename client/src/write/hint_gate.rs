@@ -5,7 +5,9 @@
 //! passes the gate before it places a hint. The collector closes the gate before it reports a definite failure, and
 //! when another attempt takes the part over.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use quorate_memory::MutexExt;
 
 #[derive(Debug, Default)]
 struct GateState {
@@ -25,13 +27,9 @@ pub(crate) struct Gate(Arc<Mutex<GateState>>);
 pub(crate) struct HintInFlight(Gate);
 
 impl Gate {
-    fn state(&self) -> MutexGuard<'_, GateState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns permission to place a hint, or `None` if the gate is closed.
     pub(crate) fn enter(&self) -> Option<HintInFlight> {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         if state.closed {
             return None;
         }
@@ -41,19 +39,19 @@ impl Gate {
 
     /// Closes the gate unless a hint exists or is in flight. Returns whether the gate is closed.
     pub(crate) fn close(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         state.closed |= state.under_way == 0 && !state.placed;
         state.closed
     }
 
     /// Closes the gate regardless of existing hints, because another attempt now handles every owner's copy.
     pub(crate) fn hand_over(&self) {
-        self.state().closed = true;
+        self.0.locked().closed = true;
     }
 
     /// Whether the gate is closed to new hints.
     pub(crate) fn closed(&self) -> bool {
-        self.state().closed
+        self.0.locked().closed
     }
 }
 
@@ -61,13 +59,13 @@ impl HintInFlight {
     /// Records that the hint is durable, or may be. Call this before reporting the hint's result; otherwise the gate
     /// could close in between.
     pub(crate) fn placed(&self) {
-        self.0.state().placed = true;
+        self.0.0.locked().placed = true;
     }
 }
 
 impl Drop for HintInFlight {
     fn drop(&mut self) {
-        self.0.state().under_way -= 1;
+        self.0.0.locked().under_way -= 1;
     }
 }
 

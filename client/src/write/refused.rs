@@ -10,10 +10,11 @@
 use std::{
     collections::{BTreeMap, HashSet},
     mem,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{EncodedBatch, MeasurementBuilder},
     code::Code,
@@ -65,7 +66,7 @@ impl Part {
         {
             let named;
             (covered, named) = RefusedRows::from_payload(payload, part.header().rows);
-            self.refusals.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node, named);
+            self.refusals.0.locked().insert(node, named);
         }
         self.coverage.add(covered, written.meta_index);
     }
@@ -75,7 +76,7 @@ impl Part {
         if !RefusedRows::explain(code) {
             return None;
         }
-        let nodes = mem::take(&mut *self.refusals.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let nodes = mem::take(&mut *self.refusals.0.locked());
         let spare = self.owners.len().saturating_sub(level.required(self.owners.len()));
         let decisive = nodes.len().clamp(1, spare + 1);
         let named = nodes.into_iter().filter_map(|(node, rows)| Some((node, rows?))).collect();

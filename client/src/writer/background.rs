@@ -2,6 +2,8 @@
 //!
 //! Invariant: however a writer is closed, each feed pushes its last points before the writer refuses pushes.
 
+use quorate_memory::MutexExt;
+
 use super::Writer;
 
 impl Writer {
@@ -14,7 +16,7 @@ impl Writer {
     ) {
         let stop = self.shared.core.cancel.child_token();
         let running = stop.clone().drop_guard();
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.locked();
         if state.closed {
             return;
         }

@@ -6,8 +6,9 @@
 //!
 //! [`Client::close`]: crate::Client::close
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::boxed;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
@@ -50,7 +51,7 @@ impl Writer {
         match stats.failed + stats.given_up {
             0 => Ok(()),
             points => {
-                let last = self.shared.lock().last_failure.clone();
+                let last = self.shared.state.locked().last_failure.clone();
                 let last = last.unwrap_or_else(PushError::runtime_stopped);
                 Err(GivenUp { points, pushed: stats.pushed, last })
             }
@@ -67,9 +68,9 @@ impl Writer {
     }
 
     fn refuse_pushes(&self) {
-        let hooks = std::mem::take(&mut self.shared.lock().before_close);
+        let hooks = std::mem::take(&mut self.shared.state.locked().before_close);
         hooks.into_iter().for_each(|hook| hook(self));
-        self.shared.lock().closed = true;
+        self.shared.state.locked().closed = true;
         self.shared.budget.close();
     }
 }
@@ -87,22 +88,18 @@ impl Writers {
         Self { core, alive, all: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Shared>>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn add(&self, writer: &Arc<Shared>) {
-        let mut all = self.lock();
+        let mut all = self.all.locked();
         all.retain(|writer| writer.strong_count() > 0);
         all.push(Arc::downgrade(writer));
     }
 
     /// Makes every writer refuse further points and send its queued points.
     pub(crate) fn close(&self) -> Closing {
-        let alive = self.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
+        let alive = self.all.locked().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let writers: Vec<Writer> = alive.into_iter().map(|shared| Writer { shared }).collect();
         for writer in &writers {
-            writer.shared.lock().closed_with_client = true;
+            writer.shared.state.locked().closed_with_client = true;
             writer.refuse_pushes();
             writer.send_all();
         }

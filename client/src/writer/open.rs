@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -16,7 +17,7 @@ pub(super) struct Opening(pub(super) Arc<Shared>);
 
 impl Drop for Opening {
     fn drop(&mut self) {
-        if self.0.lock().opened != Opened::Yes {
+        if self.0.state.locked().opened != Opened::Yes {
             self.0.give_up(0);
         }
     }
@@ -36,7 +37,7 @@ pub(super) async fn open(opening: Opening) {
         if core.first_dials(deadline).await {
             return;
         }
-        let (map, shards) = (core.topology.map(), shared.lock().shards());
+        let (map, shards) = (core.topology.map(), shared.state.locked().shards());
         let owners =
             shards.iter().filter_map(|shard| Some(map.shard(*shard)?.shard.owners.clone()));
         core.heard(&owners.collect::<Vec<_>>(), deadline).await;
@@ -47,7 +48,7 @@ pub(super) async fn open(opening: Opening) {
         () = heard => {}
     }
     let jobs = {
-        let mut state = shared.lock();
+        let mut state = shared.state.locked();
         state.opened = Opened::Yes;
         state.send_ready(shared)
     };
@@ -63,7 +64,7 @@ pub(super) async fn linger(shared: Arc<Shared>, key: Key, number: u64, end: Canc
         () = sleep(shared.config.linger) => {}
     }
     let jobs = {
-        let mut state = shared.lock();
+        let mut state = shared.state.locked();
         state.due(key, number);
         state.send(&shared, key)
     };

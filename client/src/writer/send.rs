@@ -7,6 +7,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{batch::Batch, code::Class, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
@@ -72,7 +73,7 @@ impl Slot {
 
     pub(super) fn end(mut self) {
         self.ended = true;
-        let jobs = self.shared.lock().sent(&self.shared, self.key, self.number);
+        let jobs = self.shared.state.locked().sent(&self.shared, self.key, self.number);
         self.shared.start(jobs);
     }
 }
@@ -225,7 +226,7 @@ pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
     let lost = failed.len() as u64;
     let Some((_, last)) = failed.last() else { return };
     let is_closed = {
-        let mut state = shared.lock();
+        let mut state = shared.state.locked();
         state.last_failure = Some(last.clone());
         state.closed_with_client
     };

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, hash::series_hash, point::Point};
 use tokio::{
     sync::{Semaphore, oneshot},
@@ -25,7 +26,7 @@ impl Writer {
         let shares = timeout_at(begun + shared.config.options.timeout, wanted).await;
         let mut shares = shares.map_err(|_| full())?.map_err(|_| PushError::closed())?;
 
-        let mut state = shared.lock();
+        let mut state = shared.state.locked();
         if state.closed {
             return Err(PushError::closed());
         }

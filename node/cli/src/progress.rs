@@ -3,11 +3,12 @@
 //! Invariant: a bar appears only on a terminal. A log gets a line now and then.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use indicatif::{HumanCount, ProgressBar, ProgressState, ProgressStyle};
+use quorate_memory::MutexExt;
 
 /// How often a bar is redrawn without progress, so that a stall does not look like a dead process.
 const TICK: Duration = Duration::from_millis(200);
@@ -44,8 +45,7 @@ impl Throttle {
 
     /// Whether a line may be written now. If so, the next one has to wait.
     pub(crate) fn allows(&self) -> bool {
-        let (mut next, now) =
-            (self.next.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut next, now) = (self.next.locked(), Instant::now());
         let is_due = *next <= now;
         if is_due {
             *next = now + self.gap;

@@ -4,11 +4,12 @@
 //! deadline whatever its other threads wait for, unless the kernel cannot end one of them.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, mpsc},
+    sync::{Arc, Mutex, mpsc},
     thread,
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::{fail::Fail, signals::stop_signal};
@@ -52,7 +53,7 @@ impl Stop {
 
     /// Records what the process is busy with, for the log of a stop that is cut short.
     pub(crate) fn waits_for(&self, what: &'static str) {
-        *self.awaited.lock().unwrap_or_else(PoisonError::into_inner) = what;
+        *self.awaited.locked() = what;
     }
 
     fn wait_for_signal(&self, with_stdin: bool, handled: impl FnOnce()) -> Result<(), Fail> {
@@ -70,7 +71,7 @@ impl Stop {
 
     fn cut_short_after(&self, limit: Duration) {
         thread::sleep(limit);
-        let awaited = *self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
+        let awaited = *self.awaited.locked();
         // The log may be what hangs.
         let _ = thread::Builder::new().spawn(move || {
             tracing::error!(

@@ -77,12 +77,13 @@ mod vectors;
 
 use std::{
     path::Path,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
 use bytes::Bytes;
 use openraft::{BasicNode, error::Fatal};
+use quorate_memory::MutexExt;
 use quorate_node_base::{disk_watch, lmdb, ticks::Ticks};
 use quorate_protocol::{
     boxed,
@@ -549,7 +550,7 @@ impl Meta {
     }
 
     fn lock_store(&self) -> std::sync::MutexGuard<'_, Option<Store>> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+        self.store.locked()
     }
 }
 

@@ -10,10 +10,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 
@@ -47,61 +48,57 @@ impl State {
 }
 
 impl Links {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a member has a connection to this node now.
     pub fn note_incoming(&self, member: NodeId) {
         let now = Instant::now();
         let since = self.incoming_for(member).map_or(now, |age| now - age);
-        self.state().incoming.insert(member, (since, now));
+        self.0.locked().incoming.insert(member, (since, now));
     }
 
     /// For how long a member has been connected to this node, if it is.
     pub fn incoming_for(&self, member: NodeId) -> Option<Duration> {
-        let (since, latest) = *self.state().incoming.get(&member)?;
+        let (since, latest) = *self.0.locked().incoming.get(&member)?;
         (latest.elapsed() < FRESH).then(|| since.elapsed())
     }
 
     /// Records the nodes that a member reaches.
     pub fn note_reach(&self, member: NodeId, nodes: BTreeSet<NodeId>) {
-        self.state().reaches.insert(member, nodes);
+        self.0.locked().reaches.insert(member, nodes);
     }
 
     /// Whether a member has reported that it reaches a node.
     pub fn reaches(&self, member: NodeId, node: NodeId) -> bool {
-        self.state().reaches.get(&member).is_some_and(|nodes| nodes.contains(&node))
+        self.0.locked().reaches.get(&member).is_some_and(|nodes| nodes.contains(&node))
     }
 
     /// Records that a member has answered an append directly.
     pub(super) fn note_answer(&self, member: NodeId) {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         state.answered.insert(member, Instant::now());
         state.refused.remove(&member);
     }
 
     /// Records that a member has refused an append.
     pub(super) fn note_refusal(&self, member: NodeId) {
-        self.state().refused.insert(member, Instant::now());
+        self.0.locked().refused.insert(member, Instant::now());
     }
 
     /// Whether a member has lately refused this node's appends.
     pub fn is_refused_by(&self, member: NodeId) -> bool {
-        self.state().refused.get(&member).is_some_and(|at| at.elapsed() < AVOIDED)
+        self.0.locked().refused.get(&member).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
     /// Allows relays if the members that answer directly are `enough`.
     pub fn allow_relays(&self, enough: impl FnOnce(Vec<NodeId>) -> bool) {
-        let followers = self.state().followers().collect();
+        let followers = self.0.locked().followers().collect();
         let may_relay = enough(followers);
-        self.state().may_relay = may_relay;
+        self.0.locked().may_relay = may_relay;
     }
 
     /// Chooses the follower that passes the next message on to a node. A follower keeps that job for as long as
     /// [`Self::note_relayed`] confirms it.
     pub(super) fn relay_to(&self, to: NodeId, is_able: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         let reaches = |via: &NodeId| state.reaches.get(via).is_some_and(|it| it.contains(&to));
         let able = state.followers().filter(|via| state.may_relay && reaches(via) && is_able(*via));
         let able: Vec<NodeId> = able.collect();
@@ -114,6 +111,6 @@ impl Links {
 
     /// Records that a follower has passed a message on, and has brought the answer back.
     pub(super) fn note_relayed(&self, to: NodeId, via: NodeId) {
-        self.state().relays.insert(to, (via, true));
+        self.0.locked().relays.insert(to, (via, true));
     }
 }

@@ -8,10 +8,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::MetaIndex,
     map::{ClusterMap, MapChange, MapDelta, MapUpdate},
@@ -122,14 +123,14 @@ impl MapHistory {
 
     /// Publishes a map to which no known steps lead, such as one from the disk or from another node.
     pub(super) fn replace(&self, map: &Arc<ClusterMap>) {
-        *self.lock() = Recent { map: Arc::clone(map), ..Recent::default() };
+        *self.recent.locked() = Recent { map: Arc::clone(map), ..Recent::default() };
         self.map.send_replace(Arc::clone(map));
     }
 
     /// Publishes the map that these steps have made of the previous one.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>) {
         // The steps are stored first, because a watcher that sees the map may ask for them at once.
-        self.lock().extend(map, steps, self.limit);
+        self.recent.locked().extend(map, steps, self.limit);
         self.map.send_replace(Arc::clone(map));
     }
 
@@ -140,7 +141,7 @@ impl MapHistory {
 
     /// Like [`Self::since`], for a watcher that speaks this minor version.
     pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
-        let mut recent = self.lock();
+        let mut recent = self.recent.locked();
         let (map, has_schemas) = (Arc::clone(&recent.map), minor >= SCHEMAS_MINOR);
         let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
@@ -158,10 +159,6 @@ impl MapHistory {
             _ => news.updates.push((news.index, recent.whole(has_schemas))),
         }
         news
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -286,11 +283,11 @@ mod tests {
 
     #[test]
     fn steps_take_a_bounded_number_of_bytes() {
-        let step = map_history(1 << 20, &[1, 2]).lock().steps[1].encoded.len();
+        let step = map_history(1 << 20, &[1, 2]).recent.locked().steps[1].encoded.len();
         let map_history = map_history(3 * step, &[1, 2, 3, 4, 5, 6, 7]);
         assert_eq!(follow(&map_history, 4), (3, MetaIndex(7)));
         assert_eq!(follow(&map_history, 3), (1, MetaIndex(7)), "the whole map");
-        assert_eq!(map_history.lock().bytes, 3 * step);
+        assert_eq!(map_history.recent.locked().bytes, 3 * step);
     }
 
     #[test]

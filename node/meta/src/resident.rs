@@ -3,9 +3,10 @@
 //! A read of LMDB waits for the disk if its page is not in memory, or while the file is opened again after a failed sync.
 //! Invariant: the copies here are renewed before a commit is reported, so they cover all that the node has acknowledged.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
+use quorate_memory::MutexExt;
 
 use super::{
     command::LogId,
@@ -41,7 +42,7 @@ impl Resident {
 
     /// Reads the records again. This call blocks. Raft's own reads report a store that cannot be read.
     pub(super) fn renew(&self, store: &Store) {
-        let _turn = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.renewal.locked();
         let old = self.get();
         self.records.store(Arc::new(Records {
             gaps: store.get(GAPS).map_or_else(|_| old.gaps.clone(), Option::unwrap_or_default),

@@ -8,11 +8,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicU16, Ordering},
     },
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     growth::is_left_to_grow,
@@ -60,12 +61,12 @@ impl Gate {
 
     /// Whether this version differs from the one recorded for the node.
     pub(super) fn is_news(&self, node: NodeId, minor: u16) -> bool {
-        self.lock().get(&node) != Some(&minor)
+        self.spoken.locked().get(&node) != Some(&minor)
     }
 
     /// The minor version that a node has said, now or before.
     pub(super) fn said(&self, node: NodeId) -> Option<u16> {
-        self.lock().get(&node).copied()
+        self.spoken.locked().get(&node).copied()
     }
 
     /// Records the minor version that a node speaks, on disk first.
@@ -76,13 +77,13 @@ impl Gate {
         minor: u16,
     ) -> Result<(), StoreError> {
         let _writing = self.writing.lock().await;
-        let mut spoken = self.lock().clone();
+        let mut spoken = self.spoken.locked().clone();
         spoken.insert(node, minor);
         let spoken: Vec<(NodeId, u16)> = spoken.into_iter().collect();
         let written =
             store.run(move |store| store.write(|store, txn| store.put(txn, SPOKEN, &spoken)));
         written.await?;
-        self.lock().insert(node, minor);
+        self.spoken.locked().insert(node, minor);
         self.changes.send_replace(());
         Ok(())
     }
@@ -137,7 +138,7 @@ impl Gate {
         if minor <= self.level() {
             return Ok(());
         }
-        let spoken = self.lock();
+        let spoken = self.spoken.locked();
         let said = |node: &&Node| spoken.get(&node.id).copied();
         let members = || map.active_nodes().filter(|node| Some(node.id) != lost);
         let names = |nodes: Vec<&Node>| {
@@ -153,10 +154,6 @@ impl Gate {
             return Err(MetaError::Unheard { nodes: names(silent) });
         }
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, u16>> {
-        self.spoken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

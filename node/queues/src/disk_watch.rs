@@ -16,10 +16,11 @@ mod threads;
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::boxed;
 use tokio::{
     sync::Notify,
@@ -120,7 +121,7 @@ pub struct Running<'a> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let mut state = self.watch.state();
+        let mut state = self.watch.0.state.locked();
         let Some(entry) = state.running.remove(&self.key) else { return };
         let took = entry.began.elapsed();
         // A simulated sync waits first, and its real call then takes no time.
@@ -134,17 +135,13 @@ impl Drop for Running<'_> {
 }
 
 impl DiskWatch {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a call. Reads and bulk work must stay on this thread, and age only while it sleeps.
     pub fn begin(&self, call: Call) -> Running<'_> {
         self.begin_on(call, matches!(call, Call::Read | Call::Bulk).then(Thread::current))
     }
 
     fn begin_on(&self, call: Call, thread: Option<Thread>) -> Running<'_> {
-        let mut state = self.state();
+        let mut state = self.0.state.locked();
         state.next += 1;
         let key = (call, state.next);
         self.insert(&mut state, key, thread);
@@ -193,7 +190,7 @@ impl DiskWatch {
 
     /// The times as of the last look.
     pub fn times(&self) -> Times {
-        let state = self.state();
+        let state = self.0.state.locked();
         let (mut times, mut behind) = (Times::default(), Duration::ZERO);
         for ((call, _), entry) in &state.running {
             let longest = match call {
@@ -236,14 +233,14 @@ impl DiskWatch {
         let step = |entry: &Entry| passed.min(LONGEST_STEP).min(entry.began.elapsed());
         let mut threads = Vec::new();
         for call in [Call::Bulk, Call::Read] {
-            let state = self.state();
+            let state = self.0.state.locked();
             let oldest = state.running.range((call, 0)..=(call, u64::MAX)).take(INSPECTED);
             let long = oldest.filter(|(_, entry)| entry.began.elapsed() >= LOOK / 2);
             threads.extend(long.filter_map(|(key, entry)| Some((*key, entry.thread.clone()?))));
         }
         for (key, thread) in threads {
             let Some((activity, progress)) = thread.inspect() else { continue };
-            let mut state = self.state();
+            let mut state = self.0.state.locked();
             let Some(entry) = state.running.get_mut(&key) else { continue };
             let has_advanced = entry.progress.replace(progress).is_some_and(|it| it != progress);
             let is_behind = activity == Activity::WaitsForThread;
@@ -253,7 +250,7 @@ impl DiskWatch {
                 entry.waited += step(entry);
             }
         }
-        let mut state = self.state();
+        let mut state = self.0.state.locked();
         for entry in state.running.values_mut().filter(|entry| entry.thread.is_none()) {
             entry.waited += step(entry);
         }

@@ -22,9 +22,10 @@ mod trim;
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
     id::{Sequence, ShardId},
@@ -343,7 +344,7 @@ impl Journal {
     /// Live figures.
     #[must_use]
     pub fn stats(&self) -> JournalStats {
-        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stats.locked()
     }
 
     /// Commits what was submitted and stops; later appends fail with [`JournalError::Closed`].

@@ -16,7 +16,7 @@ mod page;
 use std::{
     path::{Path, PathBuf},
     sync::{
-        PoisonError, RwLock, RwLockWriteGuard,
+        RwLock, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
@@ -25,6 +25,7 @@ use heed::{
     CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls,
     types::Bytes,
 };
+use quorate_memory::ignore_poison;
 
 pub use self::error::EnvError;
 pub use self::{
@@ -301,13 +302,13 @@ impl<const N: usize> Environment<N> {
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is closed.
     fn with<T>(&self, work: impl FnOnce(&Opened<N>) -> Result<T, EnvError>) -> Result<T, EnvError> {
         loop {
-            let opened = self.opened.read().unwrap_or_else(PoisonError::into_inner);
+            let opened = ignore_poison(self.opened.read());
             if let Some(opened) = &*opened {
                 return work(opened);
             }
             drop(opened);
             // No long read needs waiting for while the environment is closed, and this thread may be one.
-            let mut exclusive = self.opened.write().unwrap_or_else(PoisonError::into_inner);
+            let mut exclusive = ignore_poison(self.opened.write());
             if exclusive.is_none() {
                 *exclusive = Some(self.open_again()?);
             }
@@ -315,8 +316,8 @@ impl<const N: usize> Environment<N> {
     }
 
     fn exclusive(&self) -> RwLockWriteGuard<'_, Option<Opened<N>>> {
-        let _no_long_reads = self.long_reads.write().unwrap_or_else(PoisonError::into_inner);
-        self.opened.write().unwrap_or_else(PoisonError::into_inner)
+        let _no_long_reads = ignore_poison(self.long_reads.write());
+        ignore_poison(self.opened.write())
     }
 
     /// Closes the environment and opens it again at its last commit, because LMDB takes no more writes after
@@ -393,13 +394,13 @@ impl<const N: usize> Environment<N> {
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
-        let _long = self.long_reads.read().unwrap_or_else(PoisonError::into_inner);
+        let _long = ignore_poison(self.long_reads.read());
         self.read(body)
     }
 
     /// Audits the open file. Writes wait only while the free list is read; a snapshot keeps the other pages in place.
     pub fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
-        let _long = self.long_reads.read().unwrap_or_else(PoisonError::into_inner);
+        let _long = ignore_poison(self.long_reads.read());
         self.with(|Opened { env, .. }| {
             let no_commits = self.is_writable().then(|| env.write_txn()).transpose();
             let no_commits = no_commits.map_err(|error| self.wrap(error))?;

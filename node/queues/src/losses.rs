@@ -5,9 +5,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, ShardId};
 use tokio::sync::Notify;
 
@@ -51,24 +52,20 @@ impl Losses {
 
     /// Notes that the files of a shard may be damaged. The shard uses no stored digests until it is verified.
     pub fn suspect(&self, shard: ShardId) {
-        *self.suspects().entry(shard).or_default() += 1;
+        *self.0.suspects.locked().entry(shard).or_default() += 1;
     }
 
     /// How often a shard was suspected since it was last verified; `None` if it was not.
     pub fn suspicion(&self, shard: ShardId) -> Option<u64> {
-        self.suspects().get(&shard).copied()
+        self.0.suspects.locked().get(&shard).copied()
     }
 
     /// A verification has found the shard intact. It stays suspect if it was reported again since `suspicion` was read.
     pub fn clear_suspicion(&self, shard: ShardId, suspicion: u64) {
-        let mut suspects = self.suspects();
+        let mut suspects = self.0.suspects.locked();
         if suspects.get(&shard) == Some(&suspicion) {
             suspects.remove(&shard);
         }
-    }
-
-    fn suspects(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
-        self.0.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until a loss was noted since the last call.
@@ -78,7 +75,7 @@ impl Losses {
 
     /// The losses that have no mark yet.
     pub fn waiting(&self) -> MutexGuard<'_, BTreeMap<(Owner, Option<ShardId>), Range>> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.locked()
     }
 }
 

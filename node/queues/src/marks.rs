@@ -9,10 +9,11 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
     id::{NodeId, ShardId},
@@ -257,7 +258,7 @@ impl Marks {
     #[boxed]
     pub async fn add(&self, mark: Mark) -> Result<(), HandoffError> {
         {
-            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut live = self.live.locked();
             if live.covers(&mark) {
                 live.add(mark);
                 self.wanted.notify_one();
@@ -271,7 +272,7 @@ impl Marks {
 
     /// A snapshot of all marks, for [`Self::end`].
     pub fn seen(&self) -> Vec<SeenMark> {
-        let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+        let live = self.live.locked();
         let added = |mark: &Mark| live.added.get(&mark.key()).copied().unwrap_or_default();
         let marks = live.marks.values();
         marks.map(|mark| SeenMark { mark: *mark, added: added(mark) }).collect()
@@ -299,13 +300,13 @@ impl Marks {
     /// All marks, by shard, owner and reason.
     #[must_use]
     pub fn list(&self) -> Vec<Mark> {
-        let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+        let live = self.live.locked();
         live.marks.values().copied().collect()
     }
 
     /// One mark, if it exists.
     pub fn get(&self, key: Key) -> Option<Mark> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.get(&key).copied()
+        self.live.locked().marks.get(&key).copied()
     }
 
     /// Commits what was submitted and stops.
@@ -379,7 +380,7 @@ impl MarksLog {
 
     /// Writes a new file with all marks, and those of a group, in the place of the old one.
     fn rewrite(&mut self, group: &[Mark]) -> Result<(), FlushError> {
-        let mut marks = self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.clone();
+        let mut marks = self.live.locked().marks.clone();
         for mark in group {
             widen(&mut marks, *mark);
         }
@@ -395,7 +396,7 @@ impl MarksLog {
     }
 
     fn set_unsure(&self, unsure: bool) {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner).unsure = unsure;
+        self.live.locked().unsure = unsure;
     }
 
     fn write_new(&mut self, marks: &BTreeMap<Key, Mark>) -> io::Result<(Writer, u64)> {
@@ -434,7 +435,7 @@ impl MarksLog {
     fn end(&mut self, seen: SeenMark) -> Result<(), HandoffError> {
         let key = seen.mark.key();
         {
-            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut live = self.live.locked();
             if live.added.get(&key).copied().unwrap_or_default() != seen.added {
                 return Ok(());
             }
@@ -442,7 +443,7 @@ impl MarksLog {
             live.marks.remove(&key);
         }
         self.rewrite(&[]).map_err(|error| {
-            self.live.lock().unwrap_or_else(PoisonError::into_inner).add(seen.mark);
+            self.live.locked().add(seen.mark);
             refused(error)
         })
     }
@@ -492,7 +493,7 @@ impl Log for MarksLog {
         let new: Vec<Mark> = group.iter().filter_map(is_new).collect();
         let stored = if new.is_empty() { Ok(()) } else { self.store(&new).map_err(refused) };
         if stored.is_ok() {
-            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut live = self.live.locked();
             new.into_iter().for_each(|mark| live.add(mark));
         }
         let done = |item: Item| match item {

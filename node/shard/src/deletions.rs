@@ -12,9 +12,10 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     deletion::{Cover, Deletion, Deletions, Reach},
     id::{DeletionId, PolicyId, ShardId, Version},
@@ -124,28 +125,24 @@ impl HeldMark {
 pub(super) struct PurgeMarks(Mutex<BTreeMap<ShardId, HeldMark>>);
 
 impl PurgeMarks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, HeldMark>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get(&self, shard: ShardId) -> Option<HeldMark> {
-        self.lock().get(&shard).copied()
+        self.0.locked().get(&shard).copied()
     }
 
     pub(super) fn set(&self, shard: ShardId, mark: Option<HeldMark>) {
-        put(&mut self.lock(), shard, mark);
+        put(&mut self.0.locked(), shard, mark);
     }
 
     /// The last deletion that the shard is purged of, or 0. A read must ask this before its transaction begins, and while
     /// it has the shard pinned.
     pub(super) fn purged(&self, shard: ShardId, deletions: &ShardDeletions) -> DeletionId {
-        purged(&mut self.lock(), shard, deletions)
+        purged(&mut self.0.locked(), shard, deletions)
     }
 
     /// Whether a deletion is pending for the shard. If none is, the mark passes the deletions of other times and policies,
     /// so that reads need not look at those again.
     pub(super) fn has_pending(&self, shard: ShardId, deletions: &ShardDeletions) -> bool {
-        let mut marks = self.lock();
+        let mut marks = self.0.locked();
         let purged = purged(&mut marks, shard, deletions);
         let has_pending = deletions.pending(purged).next().is_some();
         if !has_pending && purged < deletions.set.newest() {
@@ -215,7 +212,7 @@ impl Inner {
         let shard = slot.id;
         slot.note_begun(latest);
         // The lock comes first, so that no read confirms the mark by a newer map than this one.
-        let mut marks = self.open.marks.lock();
+        let mut marks = self.open.marks.0.locked();
         let deletions = self.deletions(shard).ok().flatten();
         let mark = deletions.as_ref().and_then(|it| it.mark_at(purged(&mut marks, shard, it)));
         put(&mut marks, shard, mark.map(HeldMark::new));

@@ -14,12 +14,13 @@ use std::{
     collections::BTreeMap,
     fs,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicI64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
 use super::{Config, Inner, ShardStore};
@@ -65,7 +66,7 @@ pub struct Claim<'a> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.store.share.claims().retain(|shard, count| {
+        self.store.share.claims.locked().retain(|shard, count| {
             *count -= usize::from(*shard == self.shard);
             *count > 0
         });
@@ -126,12 +127,8 @@ impl Share {
         let _ = self.owed_ns.fetch_update(Relaxed, Relaxed, add);
     }
 
-    fn claims(&self) -> MutexGuard<'_, BTreeMap<ShardId, usize>> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_claimed(&self, shard: ShardId) -> bool {
-        self.claims().contains_key(&shard)
+        self.claims.locked().contains_key(&shard)
     }
 
     /// How long the folds of a shard rest after one that took this long.
@@ -148,7 +145,7 @@ impl ShardStore {
     pub fn claim(&self, shard: ShardId) -> Option<Claim<'_>> {
         let store = &*self.inner;
         store.share.applies().then(|| {
-            *store.share.claims().entry(shard).or_default() += 1;
+            *store.share.claims.locked().entry(shard).or_default() += 1;
             Claim { store, shard }
         })
     }

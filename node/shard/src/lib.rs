@@ -45,13 +45,14 @@ use std::{
     hash::{BuildHasherDefault, DefaultHasher},
     path::PathBuf,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
 use dashmap::DashMap;
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_node_base::{
     disk_watch::{self, Call, DiskWatch},
     lmdb,
@@ -507,11 +508,11 @@ impl Inner {
 
     /// Must follow each change of `slots`, so that a list that was sorted during the change is discarded too.
     fn discard_sorted_slots(&self) {
-        *self.in_order.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.in_order.locked() = None;
     }
 
     fn slots_snapshot(&self) -> Arc<[Arc<Slot>]> {
-        let mut in_order = self.in_order.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_order = self.in_order.locked();
         Arc::clone(in_order.get_or_insert_with(|| self.sorted().into()))
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     cold::ColdSort,
@@ -22,7 +23,7 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
-use super::{AntiEntropy, backlog::Times, is_on, locked, rounds::comparable};
+use super::{AntiEntropy, backlog::Times, is_on, rounds::comparable};
 use crate::{context::peer_health::Condition, notice::notice, repair::hint_limit};
 
 /// For this long after the start, a member whose first dial is still open may be up. A dial whose first packet is lost
@@ -92,7 +93,7 @@ impl AntiEntropy {
         self.shards.hurry_repairs(HURRIED_FOR);
         self.wake.notify_one();
         // The co-owners do the other half of each comparison.
-        let mut told = locked(&self.hurried_co_owners);
+        let mut told = self.hurried_co_owners.locked();
         told.retain(|_, at| at.elapsed() < HURRIED_FOR / 3);
         let connections = self.co_owners(shard).into_iter().filter_map(|it| self.cx.connection(it));
         for connection in connections.filter(|it| it.welcome().minor >= hint_limit::MINOR) {
@@ -210,7 +211,7 @@ impl AntiEntropy {
                 .set(seconds);
         };
         let live: BTreeSet<ShardId> = shards.iter().map(|proof| proof.shard).collect();
-        let mut published = locked(&self.published);
+        let mut published = self.published.locked();
         // The last time of a shard that is no longer compared would raise alerts. NaN ends its line in `/metrics`.
         published.difference(&live).for_each(|shard| set(*shard, f64::NAN));
         shards.iter().for_each(|proof| set(proof.shard, (proof.proved_ms / 1_000) as f64));

@@ -7,9 +7,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     cold::ColdSort,
     id::{NodeId, Version},
@@ -72,7 +73,7 @@ impl Floor {
 
     /// The state, advanced to the present.
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         let now_ns = self.clock.steady_ns();
         if state.floor_ns > 0 {
             let step = (now_ns / 2).saturating_sub(state.at_ns / 2).min(LONGEST_STEP_NS / 2);

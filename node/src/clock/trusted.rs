@@ -3,8 +3,9 @@
 //! Invariants: a node skips a wait only for an operator, or for a time that most of the other members trust. A lost or
 //! outdated file makes the node wait longer. [`super::trust`] has the rule itself.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::cold::ColdSort;
 use quorate_transport::env::Clock;
 
@@ -53,10 +54,6 @@ impl Doubt {
 }
 
 impl Clocks {
-    fn trust(&self) -> MutexGuard<'_, Option<(Trust, u64)>> {
-        self.trusted.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Continues from the saved time, or else from the newest time of the metadata. This call blocks.
     pub(crate) fn resume(&self, data: &DataDir, meta: &Meta) {
         let saved = data.read_json::<Trust>(FILE).unwrap_or_else(|error| {
@@ -74,13 +71,13 @@ impl Clocks {
         if let Ok(mut saved) = self.trusted.saved.try_lock() {
             saved.clone_from(&trust);
         }
-        *self.trust() = trust.map(|trust| (trust, self.own.steady_ns()));
+        *self.trusted.state.locked() = trust.map(|trust| (trust, self.own.steady_ns()));
     }
 
     /// Saves the trusted time if the file is outdated, or in any case if `is_forced`.
     pub(crate) async fn save(&self, data: &Arc<DataDir>, is_forced: bool) -> Result<(), DataError> {
         let mut saved = self.trusted.saved.lock().await;
-        let Some((trust, _)) = self.trust().clone() else { return Ok(()) };
+        let Some((trust, _)) = self.trusted.state.locked().clone() else { return Ok(()) };
         if is_forced || saved.as_ref().is_none_or(|saved| trust.needs_saving(saved)) {
             *saved =
                 Some(data.run(move |data| data.update_json(FILE, &trust).map(|()| trust)).await?);
@@ -96,7 +93,7 @@ impl Clocks {
 
     /// Whether clocks with this median have lost their setting.
     pub(super) fn is_unset(&self, median_ns: u64) -> bool {
-        self.trust().as_ref().is_some_and(|(trust, _)| trust.is_unset(median_ns))
+        self.trusted.state.locked().as_ref().is_some_and(|(trust, _)| trust.is_unset(median_ns))
     }
 
     /// Like [`Self::latest`], but clocks that have lost their setting give way to the time that was trusted before.
@@ -116,13 +113,14 @@ impl Clocks {
     }
 
     fn trusted_up_to(&self, limit: u64) -> Option<u64> {
-        let (time_ns, at_ns) = self.trust().as_ref().map(|(trust, at)| (trust.time_ns(), *at))?;
+        let (time_ns, at_ns) =
+            self.trusted.state.locked().as_ref().map(|(trust, at)| (trust.time_ns(), *at))?;
         Some(limit.min(time_ns.saturating_add(self.own.steady_ns().saturating_sub(at_ns))))
     }
 
     /// The jump that waits, if there is one.
     pub(crate) fn doubt(&self) -> Option<Doubt> {
-        let wait_ns = self.trust().as_ref()?.0.wait_ns()?;
+        let wait_ns = self.trusted.state.locked().as_ref()?.0.wait_ns()?;
         let median_ns = self.earliest()?;
         let trusted_ns = self.trusted_up_to(median_ns)?;
         (trusted_ns < median_ns).then_some(Doubt { median_ns, trusted_ns, wait_ns })
@@ -131,7 +129,7 @@ impl Clocks {
     /// Believes the median, unless it is later than `up_to_ns`.
     pub(crate) fn confirm(&self, up_to_ns: u64) {
         if let Some(median) = self.earliest().filter(|median| *median <= up_to_ns)
-            && let Some((trust, _)) = &mut *self.trust()
+            && let Some((trust, _)) = &mut *self.trusted.state.locked()
         {
             trust.believe(median);
         }
@@ -139,7 +137,7 @@ impl Clocks {
 
     /// Moves the trusted time on by the newest estimate of the median. The cluster has so many `others` besides this node.
     pub(super) fn advance_trust(&self, others: usize) {
-        let mut state = self.trust();
+        let mut state = self.trusted.state.locked();
         let now_ns = self.own.steady_ns();
         let (_, median) = self.median(&self.known.load());
         let bounds = median.earliest.zip(median.latest);
@@ -168,7 +166,7 @@ impl Clocks {
             }
             _ => None,
         };
-        let mut told = Vec::from_iter(self.readings().values().filter_map(time));
+        let mut told = Vec::from_iter(self.readings.locked().values().filter_map(time));
         told.cold_sort();
         told
     }

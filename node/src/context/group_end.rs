@@ -4,11 +4,9 @@
 //! know every write that was acknowledged at quorum, so the end lies after all of those. A silent member may hold later
 //! points of writes at `one` or `any`, so it must run a version that moves them when it returns.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{GroupId, NodeId},
     map::{ClusterMap, Group, Shard},
@@ -34,12 +32,12 @@ pub(crate) struct HeldGroups(Mutex<BTreeMap<Cause, BTreeMap<GroupId, String>>>);
 
 impl HeldGroups {
     pub(crate) fn replace(&self, cause: Cause, texts: BTreeMap<GroupId, String>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(cause, texts);
+        self.0.locked().insert(cause, texts);
     }
 
     pub(crate) fn notice(&self) -> Option<Notice> {
         const NAMED: usize = 3;
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.locked();
         let texts = BTreeMap::from_iter(all.values().rev().flatten());
         let mut parts = Vec::from_iter(texts.values().take(NAMED).map(|it| (*it).clone()));
         if texts.len() > NAMED {

@@ -5,12 +5,9 @@
 //! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly, only if the lead or the members
 //! that are up have changed since. A neighbour of unknown size counts as large. A failure here fails no write.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS},
     growth::{GrownGroup, MOST_WEEKS, WEEK, most_weeks},
@@ -60,12 +57,12 @@ pub(crate) struct Reported {
 
 impl Reported {
     pub(crate) fn replace(&self, weights: Weights) {
-        *self.weights.lock().unwrap_or_else(PoisonError::into_inner) = weights;
+        *self.weights.locked() = weights;
     }
 
     /// The weight of a group's heaviest shard, if all were reported.
     fn of(&self, group: &Group) -> Option<u64> {
-        let weights = self.weights.lock().unwrap_or_else(PoisonError::into_inner);
+        let weights = self.weights.locked();
         group.shards.iter().try_fold(0_u64, |most, shard| Some(most.max(*weights.get(&shard.id)?)))
     }
 }

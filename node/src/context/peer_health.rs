@@ -6,10 +6,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
@@ -43,12 +44,6 @@ pub(crate) enum Condition {
 /// The latest probes of all peers.
 #[derive(Clone, Default)]
 pub(crate) struct PeerHealth(Arc<Mutex<BTreeMap<NodeId, Probes>>>);
-
-impl PeerHealth {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Probes>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// The probes over one connection.
 #[derive(Default)]
@@ -86,7 +81,7 @@ impl Probes {
 impl Context {
     /// The condition of a member as far as it is known. The call begins the probes that are due, so callers ask repeatedly.
     pub(crate) fn condition_of(&self, node: NodeId) -> Condition {
-        let mut all = self.peer_health.lock();
+        let mut all = self.peer_health.0.locked();
         self.probe_peers(&mut all);
         match all.get(&node) {
             Some(peer) if peer.vitals.blocked_read_ms >= HUNG_READ_MS => Condition::Hung,
@@ -140,7 +135,7 @@ impl Context {
 async fn probe(health: PeerHealth, connection: Arc<Connection>) {
     let begun = Instant::now();
     let vitals = vitals_over(&connection, begun + TIMEOUT).await.unwrap_or_default();
-    if let Some(probes) = health.lock().get_mut(&connection.node())
+    if let Some(probes) = health.0.locked().get_mut(&connection.node())
         && probes.connection == connection.stable_id()
     {
         (probes.open_since, probes.ended) = (None, Some(Instant::now()));

@@ -3,8 +3,9 @@
 //! Invariants: once a node serves, its tasks touch these files only within [`DataDir::run`]. Work that has begun ends even if
 //! its task is cancelled, and a stop waits for it. Health checks get the free space from memory.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use quorate_memory::MutexExt;
 use tokio_util::task::TaskTracker;
 
 use super::{DataDir, DataError};
@@ -61,18 +62,18 @@ impl DataDir {
     pub(crate) async fn measure_free_bytes_on(&self, meter: &mut Worker) {
         let (disk, path) = (self.disk(), self.path.clone());
         if let Ok(free) = meter.run(move || disk.available(&path).ok()).await {
-            *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free;
+            *self.background.free_bytes.locked() = free;
         }
     }
 
     /// The result of the last measurement.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.background.free_bytes.locked()
     }
 
     fn note_free_bytes(&self) -> Option<u64> {
         let free = self.disk.available(&self.path).ok();
-        *self.background.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free;
+        *self.background.free_bytes.locked() = free;
         free
     }
 }

@@ -3,12 +3,9 @@
 //! Invariant: a crash leaves the old content or the new one. A file is overwritten in place only if it keeps its length and lies
 //! within one sector, which a disk writes whole. The commits of LMDB rest on that too.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeSet, io, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use serde::Serialize;
 
 use super::{DataDir, DataError, checksummed_json};
@@ -27,7 +24,7 @@ impl DataDir {
         value: &T,
     ) -> Result<(), DataError> {
         let text = checksummed_json::encode(value).map_err(|error| self.failed(error.into()))?;
-        let settled = || self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        let settled = || self.settled.locked();
         let is_settled = settled().remove(name);
         if !is_settled || !self.overwrite(name, &text).map_err(|error| self.failed(error))? {
             self.replace(&self.join(name), &text)?;

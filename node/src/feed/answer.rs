@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
@@ -177,7 +178,7 @@ impl Feeds {
             let Some(joined) = &shard.joined else { return Ok(false) };
             let durable = self.durable();
             let next = {
-                let inner = joined.feed.lock();
+                let inner = joined.feed.inner.locked();
                 let told = std::mem::replace(&mut shard.added, inner.added) == inner.added;
                 told.then(|| {
                     let (missed, entry) = inner.ring.next(&mut shard.cursor, durable);

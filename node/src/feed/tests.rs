@@ -54,7 +54,7 @@ impl World {
 
     fn read(&self, joined: &Joined, cursor: &mut u64) -> Vec<u64> {
         let mut found = Vec::new();
-        let inner = joined.feed.lock();
+        let inner = joined.feed.inner.locked();
         while let (_, Some(entry)) = inner.ring.next(cursor, self.feeds.durable()) {
             found.push(entry.sequence.0);
         }
@@ -119,7 +119,7 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
         assert!(world.feeds.kept_bytes() <= one * total, "{}", world.feeds.kept_bytes());
     }
     assert!(world.feeds.kept_bytes() >= one * total / 8 * 7);
-    let kept = |at: usize| joined[at].feed.lock().ring.bytes() / one;
+    let kept = |at: usize| joined[at].feed.inner.locked().ring.bytes() / one;
     assert_eq!((kept(0), kept(7)), (0, 20), "the oldest batches make room for the newest");
     drop(joined);
     world.feeds.tidy();
@@ -144,7 +144,7 @@ async fn who_follows_a_shard_or_comes_back_to_it_hears_of_rows_without_a_batch()
     world.store(8, 4);
     let joined = world.join(7, None);
     let heard = || {
-        let added = joined.feed.lock().added;
+        let added = joined.feed.inner.locked().added;
         (joined.wake.dirty[0].swap(false, Ordering::Relaxed), added - joined.added)
     };
     world.feeds.added(ShardId(8));

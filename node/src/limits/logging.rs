@@ -3,12 +3,9 @@
 //! Invariant: however many peers are refused or closed, at most about `log_lines` lines appear within [`SPAN`].
 //! The next line says how many were left out.
 
-use std::{
-    fmt,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
 /// The time to which `log_lines` applies.
@@ -44,7 +41,7 @@ impl Seldom {
 
     /// Decides whether a line may be logged. If so, returns the number of lines that were left out before it.
     fn take(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         if state.since.is_none_or(|since| now - since >= SPAN) {
             (state.since, state.lines) = (Some(now), 0);
         }

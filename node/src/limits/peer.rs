@@ -6,9 +6,10 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
+use quorate_memory::MutexExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::rate::Rate;
@@ -102,7 +103,7 @@ impl Shares {
 
     /// Counts one more connection with this certificate's name. Returns `None` if the name has too many.
     pub(super) fn enter(&self, name: &str) -> Option<Arc<Share>> {
-        let mut shares = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.by_name.locked();
         if let Some(share) = shares.get(name).and_then(Weak::upgrade) {
             // The map holds one reference, and each session holds another.
             let connections = Arc::strong_count(&share) - 1;

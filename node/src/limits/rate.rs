@@ -2,11 +2,9 @@
 //!
 //! Invariant: callers pass in the order of asking. Sessions use it for streams and requests.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
@@ -30,7 +28,7 @@ impl Rate {
             return false;
         }
         let (now, rate) = (Instant::now(), self.per_second.into());
-        let due = self.limiter.lock().unwrap_or_else(PoisonError::into_inner).reserve(1, rate, now);
+        let due = self.limiter.locked().reserve(1, rate, now);
         if due > now {
             sleep_until(due).await;
         }

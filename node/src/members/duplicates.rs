@@ -10,13 +10,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Close,
     hello::{INTRODUCED, Introduction},
@@ -65,12 +66,12 @@ impl Duplicates {
     }
 
     pub(crate) fn taken(&self) -> Option<String> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.taken.locked().clone()
     }
 
     fn set_taken(&self, why: Option<String>) -> bool {
         let changed = self.is_taken.swap(why.is_some(), Ordering::Relaxed) != why.is_some();
-        *self.taken.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *self.taken.locked() = why;
         changed
     }
 
@@ -95,7 +96,7 @@ impl Duplicates {
     }
 
     fn note(&self, node: NodeId, why: String) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.locked();
         seen.insert(node, (why, Instant::now()));
     }
 }
@@ -294,7 +295,7 @@ impl Membership {
         if let Some(why) = self.duplicates.taken() {
             return Some(notice("two_processes", true, why));
         }
-        let seen = self.duplicates.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.duplicates.seen.locked();
         let why = seen.values().find(|(_, at)| at.elapsed() < RECENT).map(|(why, _)| why.clone());
         Some(notice("two_processes", false, why?))
     }

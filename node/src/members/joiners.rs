@@ -6,10 +6,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 
@@ -25,14 +26,14 @@ pub(crate) struct Joiners(Mutex<BTreeMap<String, Instant>>);
 impl Joiners {
     /// Records that a node with this name asks to join.
     pub(crate) fn asks(&self, name: &str) {
-        let mut asking = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asking = self.0.locked();
         let now = Instant::now();
         asking.retain(|_, last| now - *last < EXPIRY);
         asking.insert(name.to_owned(), now);
     }
 
     fn now(&self) -> Vec<String> {
-        let asking = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let asking = self.0.locked();
         let fresh = asking.iter().filter(|(_, last)| last.elapsed() < EXPIRY);
         fresh.map(|(name, _)| name.clone()).collect()
     }

@@ -5,12 +5,13 @@
 //! comes from the gateway's own connections, and a host that is about to join is dialled from a new port.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::{Close, Code},
     id::NodeId,
@@ -49,19 +50,19 @@ pub(crate) struct HostedGateway {
 
 impl HostedGateway {
     pub(crate) fn set(&self, peers: Peers) {
-        *self.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+        *self.peers.locked() = Some(peers);
     }
 
     pub(crate) fn set_slow_nodes(&self, slow_nodes: SlowNodes) {
-        *self.slow_nodes.lock().unwrap_or_else(PoisonError::into_inner) = Some(slow_nodes);
+        *self.slow_nodes.locked() = Some(slow_nodes);
     }
 
     fn peers(&self) -> Option<Peers> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.peers.locked().clone()
     }
 
     fn slow_nodes(&self) -> Vec<NodeId> {
-        let ask = self.slow_nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let ask = self.slow_nodes.locked().clone();
         ask.map_or_else(Vec::new, |ask| ask())
     }
 }

@@ -7,11 +7,12 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     hello::Hello,
     id::{MetaIndex, NodeId},
@@ -39,15 +40,11 @@ pub(crate) struct Relatives {
     predecessor: Mutex<Option<SocketAddr>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Membership {
     /// Takes note of the cluster of a node that dials this one. Refuses the node if its cluster is not to be followed.
     pub(crate) fn meet_relative(&self, hello: &Hello, addr: SocketAddr) -> Result<(), String> {
         if self.cx.cluster.kin(hello.cluster) == Kin::Predecessor {
-            *locked(&self.relatives.predecessor) = Some(addr);
+            *self.relatives.predecessor.locked() = Some(addr);
         }
         let map = self.cx.meta.map();
         let Some(Node { name, id, .. }) = map.former_founder(hello.cluster) else { return Ok(()) };
@@ -56,13 +53,13 @@ impl Membership {
              {id}, which was replaced or removed), and this cluster does not follow it; if this stays, export what \
              was written to that node, stop it, empty its data directory, and start it with --join"
         );
-        *locked(&self.relatives.refused) = Some((why.clone(), Instant::now()));
+        *self.relatives.refused.locked() = Some((why.clone(), Instant::now()));
         Err(why)
     }
 
     /// Reports that a refused successor still runs.
     pub(crate) fn disowned_notice(&self) -> Option<Notice> {
-        let (why, at) = locked(&self.relatives.refused).clone()?;
+        let (why, at) = self.relatives.refused.locked().clone()?;
         (at.elapsed() < RECENT).then(|| notice("refused_recovery", false, why))
     }
 }
@@ -71,7 +68,7 @@ impl Membership {
 pub(crate) async fn watch(membership: Arc<Membership>) {
     while !membership.is_outlived() {
         membership.cx.ticks().next(ASK_INTERVAL).await;
-        let Some(addr) = locked(&membership.relatives.predecessor).take() else { continue };
+        let Some(addr) = membership.relatives.predecessor.locked().take() else { continue };
         let Some(map) = map_at(&membership.cx, addr).await else { continue };
         let is_known = map.node(membership.cx.node).is_some();
         if map.former_founder(membership.cx.cluster).is_none()

@@ -5,12 +5,10 @@
 //! node refuses writes until it stops, and a notice says how to move its data. A successor or predecessor of this
 //! cluster does not count ([`quorate_protocol::succession`]).
 
-use std::{
-    net::SocketAddr,
-    sync::{Mutex, PoisonError},
-};
+use std::{net::SocketAddr, sync::Mutex};
 
 use quorate_certs::Identity;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     hello::Hello,
     id::{ClusterId, NodeId},
@@ -46,11 +44,11 @@ impl SecondCluster {
     }
 
     fn met(&self) -> Option<String> {
-        self.met.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.met.locked().clone()
     }
 
     fn meet(&self, addr: String) {
-        *self.met.lock().unwrap_or_else(PoisonError::into_inner) = Some(addr);
+        *self.met.locked() = Some(addr);
     }
 
     fn is_older(&self, cluster: ClusterId, than: ClusterId) -> bool {

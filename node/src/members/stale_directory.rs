@@ -18,12 +18,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{ClusterId, MetaIndex, NodeId, Sequence, ShardId},
@@ -145,10 +146,6 @@ fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usiz
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Freshness {
     /// Reads the file. The extents of another cluster's members are dropped.
     pub(crate) fn open(
@@ -218,7 +215,7 @@ impl Freshness {
     /// Records a member's opinion. Only its first answer is from before this start. That holds for its name too, because a
     /// member that gets a new id keeps its directory, with all that this node has reported to the old id.
     fn record(&self, (member, name): (NodeId, &str), said: &Contacted) {
-        let first = *locked(&self.first_known).entry(name.to_owned()).or_insert(said.known);
+        let first = *self.first_known.locked().entry(name.to_owned()).or_insert(said.known);
         let earlier =
             |(first, known): (Extent, _)| if first.covers(&known) { known } else { first };
         let opinion =
@@ -230,34 +227,34 @@ impl Freshness {
 
     /// Records why the node has no new id yet.
     pub(crate) fn waits_for(&self, why: String) {
-        *locked(&self.waits) = Some(why);
+        *self.waits.locked() = Some(why);
     }
 
     /// Records the extent of another member. Returns the largest extent that was known before.
     pub(crate) fn remember(&self, node: NodeId, extent: Extent) -> Option<Extent> {
-        let mut saved = locked(&self.saved);
+        let mut saved = self.saved.locked();
         let known = saved.members.get(&node).copied();
         let furthest = known.map_or(extent, |known| known.max(extent));
         if known != Some(furthest) {
             saved.members.insert(node, furthest);
-            locked(&self.unwritten).get_or_insert_with(Instant::now);
+            self.unwritten.locked().get_or_insert_with(Instant::now);
         }
         known
     }
 
     /// Further addresses of members: those that this start names, or else those of an earlier start.
     pub(crate) fn places(&self, named: Vec<String>) -> Vec<String> {
-        let mut saved = locked(&self.saved);
+        let mut saved = self.saved.locked();
         if !named.is_empty() && saved.places != named {
             saved.places = named;
-            locked(&self.unwritten).get_or_insert_with(Instant::now);
+            self.unwritten.locked().get_or_insert_with(Instant::now);
         }
         saved.places.clone()
     }
 
     /// Shards with ids below the result may lack points here.
     fn lacking(&self) -> Option<ShardId> {
-        locked(&self.saved).lacks.map(|lacks| lacks.shards)
+        self.saved.locked().lacks.map(|lacks| lacks.shards)
     }
 }
 
@@ -265,7 +262,7 @@ impl Freshness {
 pub(crate) async fn keep_saved(membership: Arc<Membership>) {
     let Freshness { unwritten, urgent, .. } = &membership.freshness;
     loop {
-        let since = *locked(unwritten);
+        let since = *unwritten.locked();
         let due = since.unwrap_or_else(Instant::now) + WRITE_AFTER;
         if timeout_at(due, urgent.notified()).await.is_ok() || since.is_some() {
             membership.save_extents().await;
@@ -276,7 +273,7 @@ pub(crate) async fn keep_saved(membership: Arc<Membership>) {
 impl Membership {
     /// The extent of this node's directory. For an old directory, the journal counts only up to the restore.
     pub(crate) fn extent(&self) -> Extent {
-        let lacks = locked(&self.freshness.saved).lacks;
+        let lacks = self.freshness.saved.locked().lacks;
         let journal = lacks.map_or_else(|| self.feeds.durable(), |lacks| lacks.journal);
         Extent { journal, meta_index: self.cx.meta.map().index }
     }
@@ -284,7 +281,7 @@ impl Membership {
     /// The extent when the directory was opened. Unless the directory is old, no member remembers a larger one from
     /// before.
     fn found_extent(&self) -> Extent {
-        let lacks = locked(&self.freshness.saved).lacks;
+        let lacks = self.freshness.saved.locked().lacks;
         let journal = lacks.map_or(self.freshness.opened, |lacks| lacks.journal);
         Extent { journal, meta_index: self.cx.meta.map().index }
     }
@@ -324,7 +321,7 @@ impl Membership {
         if heard == 0 {
             return;
         }
-        let mut saved = locked(&self.freshness.saved);
+        let mut saved = self.freshness.saved.locked();
         let before = saved.lacks;
         let journal = known.flatten().map(|known| known.journal).max().unwrap_or_default();
         saved.lacks = match before {
@@ -338,7 +335,7 @@ impl Membership {
         let changed = saved.lacks != before;
         drop(saved);
         if changed {
-            locked(&self.freshness.unwritten).get_or_insert_with(Instant::now);
+            self.freshness.unwritten.locked().get_or_insert_with(Instant::now);
             self.freshness.urgent.notify_one();
         }
         let mut was = verdict;
@@ -353,13 +350,13 @@ impl Membership {
 
     /// Writes the file if it is outdated. Calls must not overlap.
     pub(crate) async fn save_extents(&self) {
-        if locked(&self.freshness.unwritten).take().is_none() {
+        if self.freshness.unwritten.locked().take().is_none() {
             return;
         }
-        let saved = locked(&self.freshness.saved).clone();
+        let saved = self.freshness.saved.locked().clone();
         if let Err(error) = self.data.run(move |data| data.update_json(FILE, &saved)).await {
             tracing::warn!(%error, "what is known of other members could not be written down");
-            locked(&self.freshness.unwritten).get_or_insert_with(Instant::now);
+            self.freshness.unwritten.locked().get_or_insert_with(Instant::now);
         }
     }
 
@@ -460,7 +457,7 @@ impl Membership {
         let known = opinions.values().filter_map(|opinion| opinion.known);
         let missing = known.map(|known| known.journal.0).max().unwrap_or(0);
         let missing = missing.saturating_sub(own.journal.0);
-        let next = match &*locked(&self.freshness.waits) {
+        let next = match &*self.freshness.waits.locked() {
             None => "which begins in a moment".to_owned(),
             Some(why) => format!("which waits, since {why}"),
         };
@@ -541,10 +538,10 @@ mod tests {
         let freshness = Freshness::of(NodeId(1), Saved::default());
         let node = NodeId(3);
         assert_eq!(freshness.remember(node, extent(7)), None);
-        assert!(locked(&freshness.unwritten).take().is_some());
+        assert!(freshness.unwritten.locked().take().is_some());
         assert_eq!(freshness.remember(node, extent(7)), Some(extent(7)));
         assert_eq!(freshness.remember(node, extent(4)), Some(extent(7)));
         assert_eq!(freshness.remember(node, extent(7)), Some(extent(7)));
-        assert!(locked(&freshness.unwritten).is_none(), "an idle cluster writes nothing");
+        assert!(freshness.unwritten.locked().is_none(), "an idle cluster writes nothing");
     }
 }

@@ -7,11 +7,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::future::join_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
@@ -50,12 +51,6 @@ struct Progress {
 #[derive(Debug, Default)]
 pub(super) struct Spreads(Mutex<BTreeMap<NodeId, watch::Receiver<Progress>>>);
 
-impl Spreads {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Receiver<Progress>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Repairs {
     /// Returns once other owners have all rows of a node that wants to leave.
     ///
@@ -77,13 +72,13 @@ impl Repairs {
             let detail = format!("{doing}: {shards_done} of {shards} shards are done; ask again");
             return Err((Code::NotReady, detail));
         };
-        self.spreads.lock().remove(&node);
+        self.spreads.0.locked().remove(&node);
         result.map_err(|why| (Code::Invalid, why))
     }
 
     /// Begins the work, unless it is running or has a recent result.
     fn begin_spread(self: &Arc<Self>, node: NodeId) -> watch::Receiver<Progress> {
-        let mut spreads = self.spreads.lock();
+        let mut spreads = self.spreads.0.locked();
         spreads
             .retain(|_, it| it.borrow().end.as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
         let begin = || {

@@ -7,10 +7,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, ShardId};
 use quorate_transport::{connection::Connection, rate_limit::RateLimiter};
 use serde::{Deserialize, Serialize};
@@ -99,17 +100,13 @@ pub(super) struct Claim<'a>(&'a HintLimit, ShardId);
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.0.state().claimed.remove(&self.1);
+        self.0.state.locked().claimed.remove(&self.1);
     }
 }
 
 impl HintLimit {
     pub(crate) fn new(cx: Arc<Context>, intake: Arc<Intake>, deliveries: Arc<Deliveries>) -> Self {
         Self { cx, intake, deliveries, state: Mutex::default() }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The limit of this node's own deliveries.
@@ -128,7 +125,8 @@ impl HintLimit {
         let held = held.or_else(|| self.assumed_limit().map(assumed));
         let held = held.filter(|held| hints > 0 && held.rate_limit > 0);
         let is_long = held.as_ref().is_some_and(|held| held.bytes > held.rate_limit);
-        let (node, own_limit, mut state) = (connection.node(), self.own_limit(), self.state());
+        let (node, own_limit, mut state) =
+            (connection.node(), self.own_limit(), self.state.locked());
         let before = state.reports.get(&node).filter(|it| it.limited.is_some() && !is_long);
         let short_since = before.map(|before| before.short_since.unwrap_or_else(Instant::now));
         let is_ending = short_since.is_some_and(|since| since.elapsed() < LAST_HINTS);
@@ -138,14 +136,14 @@ impl HintLimit {
 
     /// How long the limit made a holder's delivery last, when it last answered.
     pub(crate) fn time_left(&self, holder: NodeId) -> Duration {
-        let state = self.state();
+        let state = self.state.locked();
         let held = state.reports.get(&holder).and_then(|report| report.limited.as_ref());
         held.map_or(Duration::ZERO, |held| time_for(held.bytes, held.rate_limit))
     }
 
     /// Lifts the limit of a shard for a moment, because a read cannot do without this replica.
     pub(crate) fn lift(&self, shard: ShardId) {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.state.locked(), Instant::now());
         state.needed.retain(|_, until| *until > now);
         state.needed.insert(shard, now + NEEDED_FOR);
     }
@@ -165,12 +163,13 @@ impl HintLimit {
     }
 
     fn demand_on_repairs(&self, shard: ShardId) -> Option<Demand> {
-        let is_needed = self.state().needed.get(&shard).is_some_and(|it| *it > Instant::now());
+        let is_needed =
+            self.state.locked().needed.get(&shard).is_some_and(|it| *it > Instant::now());
         self.demand(shard).filter(|_| !is_needed)
     }
 
     fn demand(&self, shard: ShardId) -> Option<Demand> {
-        let (snapshot, state) = (self.cx.routing.current(), self.state());
+        let (snapshot, state) = (self.cx.routing.current(), self.state.locked());
         let others = snapshot.map.active_nodes().filter(|node| node.id != self.cx.node);
         others.filter_map(|node| self.demand_of(node.id, state.reports.get(&node.id), shard)).min()
     }
@@ -199,7 +198,7 @@ impl HintLimit {
         }
         // A repair that a read needs does not wait, because the other one may be pulling from a sick owner.
         while self.demand_on_repairs(shard).is_some() {
-            if self.state().claimed.insert(shard) {
+            if self.state.locked().claimed.insert(shard) {
                 return Some(Claim(self, shard));
             }
             sleep(POLL).await;
@@ -218,7 +217,7 @@ impl HintLimit {
                 Some(Demand::Rate(rate)) if pacing == Pacing::Limited => rate,
                 Some(_) => return Err(AgreeError::Postponed),
             };
-            let wait = self.state().limiter.map_or(Duration::ZERO, |(limiter, used_at)| {
+            let wait = self.state.locked().limiter.map_or(Duration::ZERO, |(limiter, used_at)| {
                 // A limit that has risen counts at once.
                 let now = Instant::now();
                 let left = limiter.due(now).saturating_duration_since(now);
@@ -236,7 +235,7 @@ impl HintLimit {
         if pacing == Pacing::Limited
             && let Some(Demand::Rate(rate)) = self.demand_on_repairs(shard)
         {
-            let (mut state, now) = (self.state(), Instant::now());
+            let (mut state, now) = (self.state.locked(), Instant::now());
             let (limiter, used_at) = state.limiter.get_or_insert((RateLimiter::new(POLL), rate));
             if rate > *used_at {
                 limiter.shorten(*used_at as f64 / rate as f64, now);

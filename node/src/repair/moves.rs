@@ -6,11 +6,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -67,13 +68,9 @@ struct Fill {
 }
 
 impl Fills {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Fill>> {
-        self.by_shard.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `change` with the state of a move, which begins anew with each step.
     fn with<T>(&self, known: &Move, change: impl FnOnce(&mut Fill) -> T) -> T {
-        let mut fills = self.lock();
+        let mut fills = self.by_shard.locked();
         let fill = fills.entry(known.shard).or_default();
         if fill.since_ns != known.since_ns {
             *fill = Fill { since_ns: known.since_ns, ..Fill::default() };
@@ -95,7 +92,7 @@ impl Fills {
 impl Repairs {
     /// How far the moves are that this node drives, or is about to begin as the leader.
     pub(crate) fn move_progress(&self) -> Vec<MoveProgress> {
-        let (snapshot, fills) = (self.cx.routing.current(), self.fills.lock());
+        let (snapshot, fills) = (self.cx.routing.current(), self.fills.by_shard.locked());
         let report = |(shard, fill): (&ShardId, &Fill)| {
             snapshot.map.move_of(*shard).filter(|known| known.since_ns == fill.since_ns)?;
             let copied_bytes = fill.progress.borrow().bytes;
@@ -120,7 +117,7 @@ async fn observe(repairs: &Repairs) {
     let mut maps = repairs.cx.routing.changes();
     loop {
         let map = Arc::clone(&repairs.cx.routing.current().map);
-        repairs.fills.lock().retain(|shard, _| map.move_of(*shard).is_some());
+        repairs.fills.by_shard.locked().retain(|shard, _| map.move_of(*shard).is_some());
         for step in [MoveStep::Filling, MoveStep::Counting, MoveStep::Releasing] {
             let count = map.moves.iter().filter(|known| known.step == step).count();
             metrics::gauge!("quorate_moves", "step" => step.name()).set(count as f64);

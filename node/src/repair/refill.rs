@@ -3,11 +3,9 @@
 //! Invariant: the notice follows the map, so it ends when the map says that the shards are whole, whichever node did
 //! the work. It advises giving up data only by the present map and connections, never by an earlier attempt.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::ClusterMap,
@@ -113,7 +111,7 @@ impl Refill {
 
     /// Sets the number of remaining shards. Earlier progress keeps counting, unless no shard remained in between.
     pub(super) fn left(&self, left: usize) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         if left == 0 {
             *state = None;
             return;
@@ -149,14 +147,14 @@ impl Refill {
     }
 
     fn change(&self, change: impl FnOnce(&mut RefillState)) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.locked();
         if let Some(state) = state.as_mut() {
             change(state);
         }
     }
 
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let state = self.state.locked().clone()?;
         let RefillState { since, shards, done, fetching, stuck } = state;
         // Owners that are just starting are not lost. But if the map has too few sound copies, no wait brings more.
         let stuck = stuck.filter(|it| it.until - it.since >= STUCK_AFTER || it.is_lost(map));

@@ -7,10 +7,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     id::{NodeId, ShardId},
@@ -37,15 +38,9 @@ const IDLE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Kept(Mutex<BTreeMap<ShardId, String>>);
 
-impl Kept {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Repairs {
     pub(crate) fn kept_copy_notice(&self) -> Option<Notice> {
-        let kept = self.kept.lock();
+        let kept = self.kept.0.locked();
         let (shard, why) = kept.first_key_value()?;
         let more =
             if kept.len() > 1 { format!(" (and {} more)", kept.len() - 1) } else { String::new() };
@@ -65,7 +60,7 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
         surplus.retain(|shard| is_surplus(&repairs.cx, *shard));
         metrics::gauge!("quorate_moves_surplus_shards").set(surplus.len() as f64);
         pauses.retain(|shard, _| surplus.binary_search(shard).is_ok());
-        repairs.kept.lock().retain(|shard, _| pauses.contains_key(shard));
+        repairs.kept.0.locked().retain(|shard, _| pauses.contains_key(shard));
         if !surplus.is_empty() && !is_current {
             is_current = catch_up(&repairs.cx).await;
         }
@@ -121,13 +116,13 @@ async fn give_up(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
     let Some(place) = snapshot.shard(shard) else { return Ok(()) };
     let read = repairs.read_copies(shard, &place.owners).await;
     if let Err(why @ Unsound::Damaged(_)) = &read {
-        repairs.kept.lock().insert(shard, why.to_string());
+        repairs.kept.0.locked().insert(shard, why.to_string());
         if let [only] = place.owners[..] {
             own_again(repairs, &snapshot, shard, only).await?;
         }
     }
     read.map_err(|why| why.to_string())?;
-    repairs.kept.lock().remove(&shard);
+    repairs.kept.0.locked().remove(&shard);
     for owner in &place.owners {
         let offered = push_missing(repairs, shard, *owner).await;
         offered.map_err(|error| format!("node {}: {error}", snapshot.map.name_of(*owner)))?;

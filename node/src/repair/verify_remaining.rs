@@ -10,12 +10,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{Epoch, NodeId, ShardId},
@@ -63,7 +64,7 @@ type Key = (ShardId, Epoch, NodeId);
 impl Readings {
     /// The readings that are running or recent.
     fn current(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Receiver<Ended>>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.locked();
         all.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
         all
     }

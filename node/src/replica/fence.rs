@@ -5,8 +5,9 @@
 //! map allowed can follow. A fence never waits for writes that begin after it. Hints do not count: more copies
 //! of acknowledged data do no harm. Used when shards are made whole.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::MetaIndex;
 use tokio::sync::Notify;
 
@@ -64,7 +65,7 @@ pub(crate) struct UnderWay<'f> {
 impl Fences {
     /// Counts a write, which must not have looked at a map yet.
     pub(crate) fn enter(&self) -> UnderWay<'_> {
-        UnderWay { fences: self, side: self.sides().enter() }
+        UnderWay { fences: self, side: self.sides.locked().enter() }
     }
 
     /// Waits until no write that a map before `index` admitted is in progress. `installed` returns the index of the
@@ -77,26 +78,22 @@ impl Fences {
         // This is read before the sides switch, so every write on the new side sees this map.
         let installed = installed();
         let old = loop {
-            if let Some(old) = self.sides().flip() {
+            if let Some(old) = self.sides.locked().flip() {
                 break old;
             }
             // An earlier fence was cancelled, and its side still has writes.
             self.ended.notified().await;
         };
-        while !self.sides().has_ended(old) {
+        while !self.sides.locked().has_ended(old) {
             self.ended.notified().await;
         }
         *passed = installed;
-    }
-
-    fn sides(&self) -> MutexGuard<'_, Sides> {
-        self.sides.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
-        let was_last = self.fences.sides().leave(self.side);
+        let was_last = self.fences.sides.locked().leave(self.side);
         if was_last {
             // The permit is kept for a fence that is about to wait. At most one fence waits.
             self.fences.ended.notify_one();

@@ -3,8 +3,9 @@
 //! Invariant: a session is told of every such version except those of its own writes, which its client keeps in order by
 //! itself. Versions that follow the clocks are left out, because concurrent writes would otherwise be sent twice.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::Version;
 
 /// See the module.
@@ -24,18 +25,14 @@ impl VersionsAhead {
         Self(Mutex::new(Highest { version: highest, session: None, of_others: highest }))
     }
 
-    fn highest(&self) -> MutexGuard<'_, Highest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins again with a lower version, because the highest one is disputed.
     pub(crate) fn reset(&self, version: Version) {
-        *self.highest() = Highest { version, session: None, of_others: version };
+        *self.0.locked() = Highest { version, session: None, of_others: version };
     }
 
     /// Records a version that is ahead.
     pub(crate) fn add(&self, version: Version, session: Option<u64>) {
-        let mut highest = self.highest();
+        let mut highest = self.0.locked();
         if session != highest.session {
             highest.of_others = highest.of_others.max(version.min(highest.version));
         }
@@ -46,7 +43,7 @@ impl VersionsAhead {
 
     /// The version that the writes of a session must exceed.
     pub(crate) fn for_session(&self, session: u64) -> Version {
-        let highest = self.highest();
+        let highest = self.0.locked();
         if highest.session == Some(session) { highest.of_others } else { highest.version }
     }
 }

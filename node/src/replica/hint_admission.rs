@@ -9,13 +9,14 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -96,13 +97,13 @@ impl Intake {
 
     /// Records a message of which some hints were stored.
     pub(crate) fn note_delivery(&self, holder: NodeId, bytes: u32) {
-        let mut deliveries = self.deliveries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deliveries = self.deliveries.locked();
         deliveries.insert(holder, (Instant::now(), bytes));
     }
 
     /// When hints of a holder were last stored, and the bytes of that message.
     pub(crate) fn last_delivery(&self, holder: NodeId) -> Option<(Instant, u32)> {
-        self.deliveries.lock().unwrap_or_else(PoisonError::into_inner).get(&holder).copied()
+        self.deliveries.locked().get(&holder).copied()
     }
 
     /// Reserves room for hints that have arrived. Returns `None` at the limit.

@@ -5,11 +5,12 @@
 //! together, one [`PORTION`] at a time. Otherwise no piece waits or is cut.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
@@ -41,7 +42,7 @@ impl Pace {
     pub(crate) fn portions(&self, piece: Bytes) -> Portions {
         let due = (self.bytes_per_s > 0 && self.intake.is_live()).then(|| {
             let rate = self.bytes_per_s as f64;
-            let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut limiter = self.limiter.locked();
             let begins = limiter.reserve(piece.len(), rate, Instant::now());
             (begins, Duration::from_secs_f64(PORTION as f64 / rate))
         });

@@ -7,12 +7,13 @@
 
 use std::{
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{code::Code, id::Version, message::Failure};
 
 use super::{Replicas, SAVE_INTERVAL, highest_version::VersionsAhead};
@@ -130,7 +131,7 @@ impl Replicas {
 
     /// Notices that the clocks were set back. The median shows that only after the next reading, so this node's clock counts too.
     fn check_on_time(&self) -> MutexGuard<'_, (Version, u64)> {
-        let mut on_time = self.versions.on_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut on_time = self.versions.on_time.locked();
         let wall_ns = self.cx.env.clock.wall_ns();
         let (version, last_wall_ns) = &mut *on_time;
         let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));

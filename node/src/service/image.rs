@@ -6,11 +6,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     growth,
@@ -63,13 +64,9 @@ impl Transfers {
         Self { pieces: Semaphore::new(pieces), uploads: Mutex::default() }
     }
 
-    fn uploads(&self) -> MutexGuard<'_, BTreeMap<ShardId, Upload>> {
-        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The file of an upload, which counts as used now.
     fn find(&self, shard: ShardId, number: u64) -> Option<Arc<Incoming>> {
-        let mut uploads = self.uploads();
+        let mut uploads = self.uploads.locked();
         let upload = uploads.get_mut(&shard).filter(|upload| upload.number == number)?;
         upload.used = Instant::now();
         Some(Arc::clone(&upload.incoming))
@@ -77,7 +74,7 @@ impl Transfers {
 
     /// Forgets an upload if `is_over` holds for it. Returns whether it remains.
     fn end_if(&self, shard: ShardId, number: u64, is_over: impl Fn(&Upload) -> bool) -> bool {
-        let mut uploads = self.uploads();
+        let mut uploads = self.uploads.locked();
         match uploads.get(&shard).filter(|upload| upload.number == number).map(is_over) {
             Some(true) => uploads.remove(&shard).is_none(),
             Some(false) => true,
@@ -147,13 +144,13 @@ impl Core {
         let BeginUpload { shard, meta_index, bytes } = request;
         self.cx.owned(shard, meta_index).await?;
         // The file of an interrupted upload goes first, because the new one needs its room.
-        self.transfers.uploads().remove(&shard);
+        self.transfers.uploads.locked().remove(&shard);
         let Some(incoming) = self.replicas.receive_image(shard, bytes).await? else {
             return Ok((UploadBegun { upload: None }, Bytes::new()));
         };
         // The time differs from the numbers of uploads before a restart.
         let number = self.cx.env.clock.wall_ns();
-        let mut uploads = self.transfers.uploads();
+        let mut uploads = self.transfers.uploads.locked();
         if uploads.len() >= MAX_UPLOADS {
             return Err(self.cx.failure(Code::Busy, format!("{MAX_UPLOADS} uploads are open")));
         }

@@ -3,11 +3,9 @@
 //! Invariant: the number, the length and the age of the reports are bounded. Strangers choose parts of their texts, so no
 //! control character stays in them.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     cold::ColdSort,
     message::{Notice, ReportLoss},
@@ -37,7 +35,7 @@ impl Reports {
         let time = Duration::from_millis(report.for_ms.min(ReportLoss::MAX_MS).into());
         let detail = report.detail.chars().take(ReportLoss::MAX_DETAIL);
         let detail = detail.map(|it| if is_command(it) { ' ' } else { it }).collect();
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.locked();
         all.retain(|it| it.source != source);
         all.push(Report { source, until: Instant::now() + time, kind, detail });
         all.cold_sort_by_key(|it| std::cmp::Reverse(it.until));
@@ -45,7 +43,7 @@ impl Reports {
     }
 
     pub(super) fn notices(&self) -> Vec<Notice> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.locked();
         let present = all.iter().filter(|it| it.until > Instant::now());
         let text = |it: &Report| format!("on the gateway {}, {}", it.source.0, it.detail);
         present.map(|it| notice(it.kind, false, text(it))).collect()

@@ -9,11 +9,12 @@
 //! answered one just before it started, so its start counts as a renewal.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -68,10 +69,6 @@ impl Renewals {
         let (at, handover) = (Instant::now(), (saved, Sequence(0)));
         Self(Mutex::new(Heard { runner: 0, at, progress: Vec::new(), handover, asked: None }))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Heard> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Heard {
@@ -98,7 +95,7 @@ fn renewing(map: &ClusterMap) -> Option<u128> {
 impl Core {
     /// The newest map, with the turn and the progress as this node has last heard of them.
     pub(super) fn map_with_renewals(&self) -> ClusterMap {
-        let (mut map, heard) = (ClusterMap::clone(&self.cx.meta.map()), self.renewals.lock());
+        let (mut map, heard) = (ClusterMap::clone(&self.cx.meta.map()), self.renewals.0.locked());
         let mut runs = Runs::clone(&map.runs);
         if let Some(turn) = &mut runs.turn {
             turn.until_ns = heard.until_ns(&map, self.cx.clocks.now());
@@ -116,7 +113,7 @@ impl Core {
         let (progress, handover) = postcard::take_from_bytes(payload)
             .map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
         let (map, now_ns, mut heard) =
-            (self.cx.meta.map(), self.cx.clocks.now(), self.renewals.lock());
+            (self.cx.meta.map(), self.cx.clocks.now(), self.renewals.0.locked());
         let is_in_use = self.cx.meta.all_speak(&map, KeepTurn::MINOR);
         let is_renewed = renewing(&map) == Some(request.runner);
         if is_renewed {
@@ -134,7 +131,7 @@ impl Core {
     }
 
     pub(super) fn read_handover(&self) -> (HandoverRead, Bytes) {
-        let (handover, sequence) = self.renewals.lock().handover.clone();
+        let (handover, sequence) = self.renewals.0.locked().handover.clone();
         (HandoverRead { sequence }, handover)
     }
 
@@ -153,7 +150,7 @@ impl Core {
     /// Refuses the turn to a gateway of an earlier version, while a newer one has it or asks for it.
     pub(super) fn check_earlier_runner(&self, change: &Change) -> Result<(), String> {
         let Change::Run { for_ns: 1.., .. } = change else { return Ok(()) };
-        let (map, heard) = (self.cx.meta.map(), self.renewals.lock());
+        let (map, heard) = (self.cx.meta.map(), self.renewals.0.locked());
         let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE;
         if is_kept || heard.asked.is_some_and(|at| at.elapsed() < LEASE) {
             return Err("a gateway of a later version takes the turn; upgrade this one".to_owned());
@@ -167,7 +164,7 @@ impl Core {
         let turn = map.runs.turn_at(self.cx.clocks.now())?;
         let is_earlier = renewing(&map).is_none()
             && self.cx.meta.all_speak(&map, KeepTurn::MINOR)
-            && self.renewals.lock().asked.is_none_or(|at| at.elapsed() >= LEASE);
+            && self.renewals.0.locked().asked.is_none_or(|at| at.elapsed() >= LEASE);
         (is_earlier && self.cx.meta.role() == RaftRole::Leader).then(|| {
             let detail = format!(
                 "gateway {} runs the continuous queries with version 0.1.3, which can spoil finished results; upgrade it",

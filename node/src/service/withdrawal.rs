@@ -21,11 +21,12 @@ pub(crate) mod slow_leader;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::future::join_all;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     frame::Message,
@@ -70,17 +71,13 @@ struct Verdict {
 }
 
 impl Withdrawal {
-    fn verdict(&self) -> MutexGuard<'_, Verdict> {
-        self.verdict.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_on(&self) -> bool {
-        self.verdict().is_withdrawn
+        self.verdict.locked().is_withdrawn
     }
 
     /// Whether the disk fails or stalls now.
     pub(super) fn is_sick(&self) -> bool {
-        self.verdict().symptoms.cause().is_some()
+        self.verdict.locked().symptoms.cause().is_some()
     }
 }
 
@@ -102,7 +99,7 @@ impl Core {
 
     /// Refuses a request that this node's disk would hold up, if the other nodes can serve it.
     pub(super) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
-        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
+        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict.locked();
         let cause = symptoms.cause()?;
         // The verdict may be a round old, and the disk may have recovered since.
         let times = self.cx.disk.times();
@@ -137,7 +134,7 @@ impl Core {
 
     /// Reports a withdrawal, or a stall in spite of which the node serves. A failure has the notice of its store too.
     pub(super) fn withdrawal_notice(&self) -> Option<Notice> {
-        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict();
+        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict.locked();
         let path = self.cx.config.data.display();
         let Some(cause) = symptoms.cause() else {
             return self.cx.meta.has_resigned().then(|| {
@@ -165,7 +162,7 @@ impl Core {
 
     /// The cause for which this node is withdrawn, if it is.
     pub(super) fn withdrawn_for(&self) -> Option<&'static str> {
-        let verdict = *self.withdrawal.verdict();
+        let verdict = *self.withdrawal.verdict.locked();
         verdict.symptoms.cause().filter(|_| verdict.is_withdrawn)
     }
 
@@ -183,7 +180,7 @@ impl Core {
         let mut own = map.shards().map(|it| it.shard).filter(|it| it.owners.contains(&cx.node));
         let is_withdrawn =
             is_spared && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
-        *self.withdrawal.verdict() = Verdict { symptoms, is_withdrawn };
+        *self.withdrawal.verdict.locked() = Verdict { symptoms, is_withdrawn };
         let has_led = cx.meta.leads().is_some();
         cx.meta.set_resigned(resigns, is_withdrawn);
         if resigns && has_led {

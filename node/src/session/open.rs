@@ -4,11 +4,12 @@
 //! that reacts to the answer finds room. Shared with the request's [`super::ReplySink`].
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc, Mutex,
     atomic::{AtomicBool, Ordering},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     frame::{Frame, FrameError, Message},
@@ -191,7 +192,7 @@ impl Open {
 
     /// Takes a place among the queries of the peer, or gives it back.
     pub(super) fn set_permit(&self, permit: Option<Held>) {
-        *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+        *self.permit.locked() = permit;
     }
 
     pub(super) fn is_for_client(&self) -> bool {
@@ -206,18 +207,18 @@ impl Open {
     pub(super) fn stay_open(&self, slot: FollowerSlot) {
         self.session.followers.fetch_add(1, Ordering::Relaxed);
         self.close();
-        *self.follower.lock().unwrap_or_else(PoisonError::into_inner) = Some(slot);
+        *self.follower.locked() = Some(slot);
     }
 
     fn close(&self) {
-        if self.follower.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
+        if self.follower.locked().take().is_some() {
             self.session.followers.fetch_sub(1, Ordering::Relaxed);
         }
         if !self.closed.swap(true, Ordering::Relaxed) {
             self.session.open.fetch_sub(1, Ordering::Relaxed);
             self.session.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
             self.session.others.fetch_sub(self.others, Ordering::Relaxed);
-            drop(std::mem::take(&mut *self.held.lock().unwrap_or_else(PoisonError::into_inner)));
+            drop(std::mem::take(&mut *self.held.locked()));
         }
     }
 }

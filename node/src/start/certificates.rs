@@ -4,9 +4,10 @@
 //! ones. [`follow`] watches the directory, and this file applies what it finds. A certificate that the metadata has revoked
 //! is refused from the moment the node serves, whichever files it has.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use quorate_certs::{Credentials, Folder, Revocations, Serial};
+use quorate_memory::MutexExt;
 use quorate_transport::certificates::follow;
 
 use super::Node;
@@ -62,7 +63,7 @@ fn take(cx: &Context, server: &Server, credentials: Credentials) -> Result<(), r
 
 /// Adds the revocations of the metadata to new credentials, or to those in use.
 fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(), rustls::Error> {
-    let _guard = server.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = server.renewal.locked();
     let map = cx.meta.map();
     let revoked =
         map.definitions.iter().filter_map(|it| it.as_certificate().filter(|it| it.is_revoked));

@@ -4,11 +4,11 @@
 //! most [`STEP`] bytes are granted.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
-use crate::{Limit, Purpose};
+use crate::{Limit, MutexExt, Purpose};
 
 /// Bytes that may be granted without a new measurement.
 const STEP: u64 = 1 << 20;
@@ -44,7 +44,7 @@ impl Gauge {
         let fits = |used: u64| used.saturating_add(bytes) <= purpose.threshold(self.limit.bytes);
         let now = Instant::now();
         let is_old = |then: Option<Instant>| then.is_none_or(|then| now - then >= PERIOD);
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.locked();
         last.asked = last.asked.saturating_add(bytes);
         if last.asked >= STEP || is_old(last.measured) {
             (last.used, last.asked, last.measured) = (measure().unwrap_or(0), 0, Some(now));
@@ -61,7 +61,7 @@ impl Gauge {
     }
 
     pub(crate) fn is_tight(&self, measure: impl Fn() -> Option<u64>) -> bool {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.locked();
         // Whatever takes much memory measures by itself, so an older measurement will do.
         if last.measured.is_none_or(|then| then.elapsed() >= 100 * PERIOD) {
             (last.used, last.asked, last.measured) =

@@ -10,9 +10,12 @@ use std::sync::OnceLock;
 
 mod counter;
 mod gauge;
+mod locks;
 mod machine;
 
 use self::gauge::Gauge;
+#[doc(hidden)]
+pub use self::locks::{MutexExt, ignore_poison};
 pub use self::{
     counter::{Counter, Share},
     machine::{Machine, used},

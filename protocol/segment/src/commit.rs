@@ -12,10 +12,11 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Instant;
 
+use quorate_memory::{MutexExt, ignore_poison};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
@@ -249,7 +250,7 @@ impl<L: Log> Committer<L> {
     pub async fn close(&self) {
         match &self.way {
             Way::Inline(log) => {
-                let log = log.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let log = log.locked().take();
                 if let Some(mut log) = log {
                     log.close();
                 }
@@ -264,7 +265,7 @@ impl<L: Log> Committer<L> {
 }
 
 fn inline<L: Log>(log: &Mutex<Option<L>>, item: L::Item) -> Result<L::Output, SubmitError> {
-    let mut log = log.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut log = log.locked();
     let log = log.as_mut().ok_or(SubmitError::Closed)?;
     let output = log.commit(vec![item]).pop();
     log.prove();
@@ -292,7 +293,7 @@ impl<L: Log> Front<L> {
 
     fn stop(&self) {
         self.room.close();
-        self.shared.lock().stopping = true;
+        self.shared.state.locked().stopping = true;
         self.shared.wanted.notify_one();
     }
 }
@@ -307,13 +308,9 @@ impl<L: Log> Drop for Committer<L> {
 }
 
 impl<L: Log> Shared<L> {
-    fn lock(&self) -> MutexGuard<'_, CommitState<L>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
     fn enqueue(&self, job: Job<L>) -> Result<Option<Round<'_, L>>, SubmitError> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if state.died {
             return Err(SubmitError::Died);
         }
@@ -347,7 +344,7 @@ impl<L: Log> Shared<L> {
 
     /// The thread's loop: commits queued items whenever no caller is committing.
     fn work(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         loop {
             if state.died {
                 return;
@@ -360,22 +357,21 @@ impl<L: Log> Shared<L> {
             {
                 drop(state);
                 Round { shared: self, log: Some(log), jobs: Vec::new() }.prove();
-                state = self.lock();
+                state = self.state.locked();
             } else if let Some(round) = self.round(&mut state) {
                 drop(state);
                 round.commit();
-                state = self.lock();
+                state = self.state.locked();
             } else if state.stopping
                 && let Some(mut log) = state.log.take()
             {
                 drop(state);
                 return log.close();
             } else if let Some(left) = left {
-                (state, _) =
-                    self.wanted.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+                (state, _) = ignore_poison(self.wanted.wait_timeout(state, left));
             } else {
                 state.is_asleep = true;
-                state = self.wanted.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state = ignore_poison(self.wanted.wait(state));
                 state.is_asleep = false;
             }
         }
@@ -419,7 +415,7 @@ impl<L: Log> Round<'_, L> {
 
 impl<L: Log> Drop for Round<'_, L> {
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.locked();
         match self.log.take() {
             Some(log) => {
                 let needs_timer = state.is_asleep && log.proof_due().is_some();

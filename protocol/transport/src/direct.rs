@@ -14,12 +14,13 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use quinn::ConnectionError;
+use quorate_memory::MutexExt;
 use tokio::sync::mpsc;
 
 use self::{
@@ -44,12 +45,6 @@ type Halves = (FrameWriter, FrameReader);
 /// The diallers of one process that wait for `Welcome`.
 #[derive(Default)]
 pub struct Neighbours(Mutex<BTreeMap<Secret, mpsc::Receiver<Pipes>>>);
-
-impl Neighbours {
-    fn offers(&self) -> MutexGuard<'_, BTreeMap<Secret, mpsc::Receiver<Pipes>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl fmt::Debug for Neighbours {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,18 +74,18 @@ pub(crate) struct Offer {
 impl Offer {
     pub(crate) fn new(neighbours: Arc<Neighbours>, quic: &quinn::Connection) -> Option<Self> {
         let (secret, (streams, opened)) = (secret(quic)?, mpsc::channel(BACKLOG));
-        neighbours.offers().insert(secret, opened);
+        neighbours.0.locked().insert(secret, opened);
         Some(Self { neighbours, secret, streams })
     }
 
     fn is_accepted(&self) -> bool {
-        !self.neighbours.offers().contains_key(&self.secret)
+        !self.neighbours.0.locked().contains_key(&self.secret)
     }
 }
 
 impl Drop for Offer {
     fn drop(&mut self) {
-        self.neighbours.offers().remove(&self.secret);
+        self.neighbours.0.locked().remove(&self.secret);
     }
 }
 
@@ -169,7 +164,7 @@ impl Acceptor {
     #[must_use]
     pub fn new(quic: quinn::Connection, neighbours: Option<Arc<Neighbours>>) -> Self {
         let offered = neighbours.and_then(|neighbours| Some((neighbours, secret(&quic)?)));
-        let direct = offered.as_ref().and_then(|(all, secret)| all.offers().remove(secret));
+        let direct = offered.as_ref().and_then(|(all, secret)| all.0.locked().remove(secret));
         Self { quic, direct }
     }
 

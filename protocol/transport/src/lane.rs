@@ -14,10 +14,11 @@ mod table;
 use std::{
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::Poll,
 };
 
+use quorate_memory::MutexExt;
 pub use quorate_protocol::message::nature::{Class, is_credited as credited};
 use quorate_protocol::{frame::Frame, message::Cancel};
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
@@ -95,7 +96,7 @@ impl Lane {
 
     fn with<T>(&self, act: impl FnOnce(&mut Table) -> T) -> T {
         // The table stays valid if the lock is poisoned: only a failed allocation can panic under it.
-        act(&mut self.table.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut self.table.locked())
     }
 
     /// Assigns the frame an id, queues it, and returns the call that receives the answer. Requests leave in call order.

@@ -8,11 +8,12 @@
 use std::{
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     task::Poll,
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -65,7 +66,7 @@ impl Pauses {
     }
 
     fn check(&self, is_tick: bool) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.locked();
         let (now, suspended) = (Instant::now(), self.clock.suspended_ns());
         let gap = (now - seen.0) + Duration::from_nanos(suspended.saturating_sub(seen.1));
         if gap > self.limit {

@@ -19,10 +19,11 @@ mod worker;
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, code::Close, id::NodeId, map::Node};
 use tokio::{
     sync::watch,
@@ -56,11 +57,6 @@ struct Peers {
     /// The seeds that are being dialled.
     seeds: BTreeMap<String, PeerHandle>,
     seeded: Seeds,
-}
-
-fn lock(peers: &Mutex<Peers>) -> MutexGuard<'_, Peers> {
-    // The peers stay valid if the lock is poisoned: only a failed allocation can panic under it.
-    peers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A node that a pool shall keep a connection to.
@@ -113,7 +109,7 @@ impl Pool {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Peers) -> T) -> T {
-        act(&mut lock(&self.peers))
+        act(&mut self.peers.locked())
     }
 
     fn spawn(&self, peer: Member, first: Option<Arc<Connection>>) -> PeerHandle {

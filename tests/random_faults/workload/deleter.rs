@@ -12,6 +12,7 @@ use std::{
 };
 
 use quorate_client::{Batch, Client, Error, Point, Query, Value, admin::DeleteQuery};
+use quorate_memory::MutexExt;
 use quorate_tests::harness::{dice::Dice, load::EPOCH, observe::export_query};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -168,7 +169,7 @@ async fn write(client: &Client, checker: &Checker, dice: &Dice, writes_floats: b
         });
         Step::Write(cells.collect())
     };
-    let (number, mut batch) = (checker.models().deletions.begun(), Batch::new());
+    let (number, mut batch) = (checker.models.locked().deletions.begun(), Batch::new());
     let value = number as i64;
     let second = if writes_floats { Value::Float(value as f64) } else { value.into() };
     for (series, time) in &places {
@@ -176,29 +177,29 @@ async fn write(client: &Client, checker: &Checker, dice: &Dice, writes_floats: b
         let point = point.field(FIELDS[0], value).field(FIELDS[1], second.clone());
         batch.push(&point.at(*time).unwrap());
     }
-    checker.models().deletions.steps.push(step(&[]));
+    checker.models.locked().deletions.steps.push(step(&[]));
     let result = client.write(DATABASE, &batch, client.options()).await;
     tracing::info!("step {number} writes {places:?}: {result:?}");
     let failed: Vec<u32> =
         result.map_or_else(|error| error.rows().map(|it| it.row).collect(), |_| Vec::new());
-    let model = &mut checker.models().deletions;
+    let model = &mut checker.models.locked().deletions;
     model.steps[number] = step(&failed);
     model.ended += 1;
 }
 
 /// Sends the pending deletion, if there is one.
 pub(super) async fn remove(client: &Client, checker: &Checker) -> Result<(), Error> {
-    let Some(removal) = checker.models().deletions.pending() else { return Ok(()) };
+    let Some(removal) = checker.models.locked().deletions.pending() else { return Ok(()) };
     let result = removal.send(client).await;
-    tracing::info!("step {} is {removal:?}: {result:?}", checker.models().deletions.ended);
-    result.map(|()| checker.models().deletions.ended += 1)
+    tracing::info!("step {} is {removal:?}: {result:?}", checker.models.locked().deletions.ended);
+    result.map(|()| checker.models.locked().deletions.ended += 1)
 }
 
 /// Reads the measurement at quorum between two steps, when the model allows the least.
 async fn read(client: &Client, checker: &Checker) {
     let query = Query { measurement: Some(MEASUREMENT.into()), ..Query::all(DATABASE) };
     if let (Ok(lines), window) = checker.during(export_query(client, query)).await {
-        let faults = checker.models().deletions.faults(window.steps, &lines);
+        let faults = checker.models.locked().deletions.faults(window.steps, &lines);
         let began = window.began - checker.start;
         checker.report(&format!("the deleter's read, which began at {began:.3?}"), &faults);
     }
@@ -214,7 +215,7 @@ pub(super) async fn run(
 ) {
     let mut writes_floats = false;
     while !stop.is_cancelled() {
-        let is_deleting = checker.models().deletions.pending().is_some();
+        let is_deleting = checker.models.locked().deletions.pending().is_some();
         if !is_deleting {
             write(&writer, &checker, &dice, writes_floats).await;
         }
@@ -222,7 +223,7 @@ pub(super) async fn run(
         if !is_deleting && dice.below(3) == 0 {
             let removal = Removal::draw(&dice);
             writes_floats ^= !matches!(removal, Removal::Points(..));
-            checker.models().deletions.steps.push(Step::Remove(removal));
+            checker.models.locked().deletions.steps.push(Step::Remove(removal));
         }
         if remove(&admin, &checker).await.is_ok() && reads {
             read(&admin, &checker).await;

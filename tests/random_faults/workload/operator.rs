@@ -12,6 +12,7 @@ use std::{
 
 use quorate_backup::{BackupOptions, Error, Restore, RestoreOptions, Transfer, backup};
 use quorate_client::Client;
+use quorate_memory::MutexExt;
 use quorate_protocol::{change::Change, map::Wish};
 use quorate_tests::harness::{
     dice::Dice,
@@ -89,7 +90,7 @@ impl Operator {
 
     /// Draws a truncation of all groups, or of the one that the writers of registers are in.
     pub(crate) fn draw_truncation(&self) -> Chore {
-        let writers = self.desk.checker.models().registers.time();
+        let writers = self.desk.checker.models.locked().registers.time();
         Chore::Truncate(if self.dice.below(2) == 0 { deleter::TIMES[0] + 1 } else { writers })
     }
 

@@ -15,6 +15,7 @@ use std::{
 
 use futures_util::future::join;
 use quorate_client::{Batch, Client, Point};
+use quorate_memory::MutexExt;
 use quorate_tests::harness::{dice::Dice, load::EPOCH};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -251,14 +252,14 @@ impl Writer {
 
     async fn write(&self, source: Source, checker: &Checker, dice: &Dice) {
         let (registers, value) = {
-            let model = &mut checker.models().registers;
+            let model = &mut checker.models.locked().registers;
             let follows = self.follows && !model.newest.is_empty();
             let registers = if follows { model.newest.clone() } else { model.draw(dice) };
             let value = model.begin(source, &registers, Instant::now());
             (registers, value)
         };
         let outcome = self.route.send(&registers, value).await;
-        let model = &mut checker.models().registers;
+        let model = &mut checker.models.locked().registers;
         if outcome.is_ok() {
             model.acknowledge(value, &registers, Instant::now());
         }

@@ -13,12 +13,13 @@ use std::{
     collections::{HashMap, HashSet, VecDeque},
     hash::Hash,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
 use quorate_client::{Client, TokenHash, token_hash};
+use quorate_memory::MutexExt;
 use quorate_protocol::id::MetaIndex;
 use tokio::{
     sync::{OnceCell, Semaphore, watch},
@@ -138,7 +139,7 @@ impl Passwords {
         let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
         let claim = Claim { key: std::array::from_fn(|at| hash[at]), since: user.since };
         let (mut answer, is_first) = {
-            let mut state = self.judge.state();
+            let mut state = self.judge.state.locked();
             if let Some(is_right) = state.answer_at_once(address, claim)? {
                 return Ok(is_right);
             }
@@ -149,7 +150,7 @@ impl Passwords {
             tokio::spawn(self.end.clone().run_until_cancelled_owned(judging).map(drop).boxed());
         }
         if timeout(PATIENCE, answer.changed()).await.is_err()
-            && self.judge.state().is_at_node(address, claim)
+            && self.judge.state.locked().is_at_node(address, claim)
         {
             let _ = timeout(SLOW_HASH, answer.changed()).await;
         }
@@ -177,23 +178,19 @@ async fn ask(client: Client, login: Login, index: MetaIndex) -> Checked {
 }
 
 impl Judge {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Answers the logins of an address in their order, until none is left.
     async fn judge_all(self: Arc<Self>, address: IpAddr) {
-        let mut next = self.state().address(address).queue.front().cloned();
+        let mut next = self.state.locked().address(address).queue.front().cloned();
         while let Some(waiting) = next {
             let answer = self.judge(address, &waiting).await;
-            next = self.state().dequeue(address, waiting.claim, &answer);
+            next = self.state.locked().dequeue(address, waiting.claim, &answer);
             waiting.answer.send_replace(Some(answer));
         }
     }
 
     async fn judge(&self, address: IpAddr, waiting: &Waiting) -> Answer {
         let check = {
-            let mut state = self.state();
+            let mut state = self.state.locked();
             state.address(address).check_limit()?;
             if let Some(is_right) = state.checked.get((), waiting.claim) {
                 return Ok(is_right);
@@ -211,7 +208,7 @@ impl Judge {
 
     async fn have_checked(&self, Waiting { claim, login, stamp, .. }: &Waiting) -> Answer {
         let _place = self.at_nodes.acquire().await;
-        self.state().sent.insert(*claim);
+        self.state.locked().sent.insert(*claim);
         let answer = match (self.nodes)(login.clone(), claim.since).await {
             Ok(Some(found)) if found != *stamp => {
                 Err(Refusal::passing("the password has just changed; send it again"))
@@ -219,7 +216,7 @@ impl Judge {
             Ok(found) => Ok(found.is_some()),
             Err(why) => Err(Refusal::passing(format!("no node could check the password: {why}"))),
         };
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.checks.remove(claim);
         state.sent.remove(claim);
         answer.inspect(|is_right| state.checked.put((), *claim, *is_right))

@@ -3,12 +3,9 @@
 //! Invariant: there are at most [`MAX_TOKENS`] names and two other labels, so the metric has a bounded number of series.
 //! A token appears only by its name.
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::cold::ColdSort;
 
 /// The number of tokens that are counted by name.
@@ -27,7 +24,7 @@ impl Senders {
         if points == 0 {
             return;
         }
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.locked();
         let label = match token {
             None => NO_TOKEN,
             Some(name) if counts.len() < MAX_TOKENS || counts.contains_key(name) => name,
@@ -41,7 +38,7 @@ impl Senders {
 
     /// The labels with their points, the most points first.
     pub(crate) fn points(&self) -> Vec<(String, u64)> {
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let counts = self.0.locked().clone();
         let mut points = Vec::from_iter(counts);
         points.cold_sort_by_key(|(_, points)| Reverse(*points));
         points

@@ -12,7 +12,7 @@ use std::{
     mem::MaybeUninit,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
@@ -20,6 +20,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use quorate_memory::MutexExt;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Instant, sleep},
@@ -94,16 +95,16 @@ impl Pace {
     }
 
     fn set(&self, phase: Phase) {
-        *self.phase.lock().unwrap_or_else(PoisonError::into_inner) = (phase, Instant::now());
+        *self.phase.locked() = (phase, Instant::now());
     }
 
     fn get(&self) -> (Phase, Instant) {
-        *self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.phase.locked()
     }
 
     /// Enters the phase that `next` returns for the present one, if it returns any.
     fn change(&self, next: impl FnOnce(Phase) -> Option<Phase>) {
-        let mut state = self.phase.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.phase.locked();
         if let Some(phase) = next(state.0) {
             *state = (phase, Instant::now());
         }
@@ -226,12 +227,8 @@ impl<S> Watched<S> {
     /// Puts bytes back in front of those that have not been read.
     pub(crate) fn unread(&self, bytes: Bytes) {
         if !bytes.is_empty() {
-            self.line().early.push_front(bytes);
+            self.line.locked().early.push_front(bytes);
         }
-    }
-
-    fn line(&self) -> MutexGuard<'_, Line<S>> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -272,7 +269,7 @@ impl<S: AsyncRead + Unpin> Line<S> {
 impl<S: AsyncRead + Unpin> Watched<S> {
     /// Waits for the next byte. Returns false if the stream has ended instead.
     pub(crate) async fn has_more(&self) -> bool {
-        poll_fn(|context| self.line().poll_more(context)).await
+        poll_fn(|context| self.line.locked().poll_more(context)).await
     }
 
     /// Returns when the client has hung up during a query. Hyper does not notice that, because it reads nothing while it
@@ -288,7 +285,7 @@ impl<S: AsyncRead + Unpin> Watched<S> {
     }
 
     fn poll_hangup(&self, context: &mut Context<'_>) -> Poll<()> {
-        if !self.pace.is_query() || ready!(self.line().poll_more(context)) {
+        if !self.pace.is_query() || ready!(self.line.locked().poll_more(context)) {
             return Poll::Pending;
         }
         Poll::Ready(())
@@ -301,7 +298,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (mut line, before) = (self.line(), buffer.filled().len());
+        let (mut line, before) = (self.line.locked(), buffer.filled().len());
         let read = if buffer.remaining() > self.step {
             let mut part = ReadBuf::new(buffer.initialize_unfilled_to(self.step));
             let read = line.poll_read(context, &mut part);
@@ -331,13 +328,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.pace.wrote(Pin::new(&mut self.line().stream).poll_flush(context)))?;
+        ready!(self.pace.wrote(Pin::new(&mut self.line.locked().stream).poll_flush(context)))?;
         self.pace.change(|phase| (phase == Phase::Sending).then_some(Phase::Sent));
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.line().stream).poll_shutdown(context)
+        Pin::new(&mut self.line.locked().stream).poll_shutdown(context)
     }
 
     fn poll_write_vectored(
@@ -348,11 +345,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         if self.pace.is_between_requests() {
             return Poll::Ready(Ok(pieces.iter().map(|piece| piece.len()).sum()));
         }
-        self.pace.wrote(Pin::new(&mut self.line().stream).poll_write_vectored(context, pieces))
+        self.pace
+            .wrote(Pin::new(&mut self.line.locked().stream).poll_write_vectored(context, pieces))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.line().stream.is_write_vectored()
+        self.line.locked().stream.is_write_vectored()
     }
 }
 

@@ -14,6 +14,7 @@ use quorate_influxql::{
     Error,
     continuous::{Computer, Executor, Outcome, Query, left_alone},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{Backfill, ContinuousQuery, LeftAlone, Progress, QueryState, SkipReason, Tally},
     hlc::MAX_CLOCK_SKEW_NS,
@@ -21,7 +22,7 @@ use quorate_protocol::{
 };
 use tokio::sync::{Notify, watch};
 
-use super::{brief, lock, query::Done, signed};
+use super::{brief, query::Done, signed};
 
 /// The most measurements whose failed windows are kept apart.
 const NAMED: usize = 16;
@@ -149,7 +150,7 @@ impl Job {
             let all = schedule.affected(times);
             all.start.max(self.from)..all.end.min(finished)
         };
-        let mut backlog = lock(&self.backlog);
+        let mut backlog = self.backlog.locked();
         // A log knows that points lie at both ends of a range, and not whether any lie between them.
         let step = schedule.step();
         backlog.urgent.add(windows(times.start..times.start + 1));
@@ -159,7 +160,7 @@ impl Job {
     }
 
     pub(super) fn ask_for_backfill(&self, backfill: Option<Backfill>) {
-        if std::mem::replace(&mut lock(&self.backlog).backfill, backfill) != backfill {
+        if std::mem::replace(&mut self.backlog.locked().backfill, backfill) != backfill {
             self.wake.notify_one();
         }
     }
@@ -172,7 +173,7 @@ impl Job {
         only: Option<&str>,
         outcome: &Result<Outcome, Error>,
     ) -> bool {
-        let mut backlog = lock(&self.backlog);
+        let mut backlog = self.backlog.locked();
         let was_failing = backlog.error().is_some();
         backlog.passing = outcome.as_ref().err().filter(|it| it.may_pass()).map(brief);
         let is_final = backlog.passing.is_none();
@@ -219,7 +220,7 @@ impl Job {
         // A run notes its failures before it counts as ended.
         let (due, history) =
             (self.kept_due.unwrap_or_else(|| *self.done.borrow()), self.executor.history(map));
-        let backlog = lock(&self.backlog);
+        let backlog = self.backlog.locked();
         let failed =
             Vec::from_iter(backlog.failed.iter().map(|(name, it)| (name.clone(), it.0.clone())));
         let first_failed =

@@ -7,10 +7,11 @@ use std::{sync::Mutex, time::Duration};
 
 use quorate_client::Client;
 use quorate_influxql::continuous::Times;
+use quorate_memory::MutexExt;
 use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
 use tokio::time::{Instant, timeout};
 
-use super::{ROUND, lock, signed};
+use super::{ROUND, signed};
 
 #[derive(Default)]
 pub(super) struct Clock {
@@ -37,7 +38,7 @@ impl Clock {
         let error = own_ns.abs_diff(cluster_ns);
         let is_wrong = error > MAX_CLOCK_SKEW_NS;
         let before =
-            lock(&self.median).replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
+            self.median.locked().replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
         if is_wrong && !before.is_some_and(|it| it.is_wrong) {
             tracing::warn!(
                 by = ?Duration::from_secs(error / 1_000_000_000),
@@ -52,24 +53,25 @@ impl Clock {
     pub(super) async fn read_other_times(&self, client: &Client) {
         let _ = timeout(ROUND, client.read_version_floor()).await;
         let trusted = client.admin().trusted_time(ROUND).await;
-        *lock(&self.trusted) = trusted.map(|time| (signed(time), Instant::now()));
+        *self.trusted.locked() = trusted.map(|time| (signed(time), Instant::now()));
     }
 
     /// Both times. Nothing is old until a node has told the trusted one.
     pub(super) fn times(&self) -> Times {
-        let (now, read) = (self.now(), *lock(&self.trusted));
+        let (now, read) = (self.now(), *self.trusted.locked());
         let trusted =
             read.map_or(0, |(time, at)| time.saturating_add(signed(at.elapsed().as_nanos())));
         Times { now, trusted: trusted.min(now) }
     }
 
     pub(super) fn is_wrong(&self) -> bool {
-        lock(&self.median).is_some_and(|it| it.is_wrong)
+        self.median.locked().is_some_and(|it| it.is_wrong)
     }
 
     /// The time in ns since the Unix epoch, or 0 before the first answer.
     pub(super) fn now(&self) -> i64 {
-        lock(&self.median)
+        self.median
+            .locked()
             .map_or(0, |it| it.cluster_ns.saturating_add(signed(it.at.elapsed().as_nanos())))
     }
 }

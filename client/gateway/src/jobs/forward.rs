@@ -26,6 +26,7 @@ use quorate_client::{
     admin::Definitions,
     subscribe::{Group, StoredBatch, SubscribeOptions},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{Progress, Subscription},
     id::PolicyId,
@@ -43,10 +44,7 @@ use self::{
     report::{Incident, Report},
     send::Senders,
 };
-use super::{
-    lock,
-    queue::{Pool, Queue, QueueMemory, Taken},
-};
+use super::queue::{Pool, Queue, QueueMemory, Taken};
 use crate::shared::Shared;
 
 /// The memory of an idle destination, and of the follower of a policy, in bytes.
@@ -88,7 +86,7 @@ impl Outlet {
     }
 
     fn mark(&self, mark: &Arc<Mark>) {
-        lock(&self.marks).add(mark, self.queue.counts());
+        self.marks.locked().add(mark, self.queue.counts());
     }
 }
 
@@ -249,7 +247,7 @@ impl Forwarding {
     /// What a successor must know to go on with the batches that have not left the queues by now.
     pub(super) fn handovers(&self) -> Handovers {
         let reached = |(outlet, _): (&Outlet, _)| {
-            Some((outlet.name, lock(&outlet.marks).reached(outlet.queue.counts().0)?))
+            Some((outlet.name, outlet.marks.locked().reached(outlet.queue.counts().0)?))
         };
         let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
             let (mark, queues) =

@@ -14,6 +14,7 @@ use std::{
 use futures_util::{FutureExt, StreamExt};
 use quorate_client::Client;
 use quorate_influxql::continuous::find;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     cold::ColdSort,
     definition::Cursor,
@@ -23,7 +24,7 @@ use quorate_protocol::{
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{REQUEST, ROUND, backlog::Job, clock::Clock, lock, signed};
+use super::{REQUEST, ROUND, backlog::Job, clock::Clock, signed};
 
 /// Finds late points for as long as it exists.
 pub(super) struct LatePoints {
@@ -57,7 +58,7 @@ impl LatePoints {
         jobs.retain(|job| job.executor.is_repeatable() && self.reader.horizon > 0);
         let start = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.reader).run().boxed()));
         let is_needed = !jobs.is_empty();
-        *lock(&self.reader.jobs) = jobs;
+        *self.reader.jobs.locked() = jobs;
         self.task = is_needed.then(|| self.task.take().unwrap_or_else(start));
     }
 
@@ -70,14 +71,14 @@ impl LatePoints {
 
     /// The cursors, while they move.
     pub(super) fn cursors(&self) -> Option<Vec<Cursor>> {
-        self.task.as_ref().map(|_| lock(&self.reader.cursors).clone())
+        self.task.as_ref().map(|_| self.reader.cursors.locked().clone())
     }
 }
 
 impl Reader {
     async fn run(self: Arc<Self>) {
         loop {
-            let cursors = lock(&self.cursors).clone();
+            let cursors = self.cursors.locked().clone();
             let asked = self.clock.now();
             let mut answers = self.client.admin().arrived_times(&cursors, REQUEST);
             while let Some((node, list, times)) = answers.next().await {
@@ -91,7 +92,7 @@ impl Reader {
 
     /// Marks the windows of what has arrived at a node since the time `read`.
     fn mark(&self, list: ArrivedTimesList, arrived: &[ArrivedTimes], read: i64) {
-        let (map, now, jobs) = (self.client.map(), self.clock.now(), lock(&self.jobs).clone());
+        let (map, now, jobs) = (self.client.map(), self.clock.now(), self.jobs.locked().clone());
         if !list.is_complete {
             return jobs.iter().for_each(|job| self.mark_horizon(job, read));
         }
@@ -121,7 +122,7 @@ impl Reader {
     }
 
     fn advance(&self, node: NodeId, position: u64, at_ns: i64) {
-        let (map, mut cursors) = (self.client.map(), lock(&self.cursors));
+        let (map, mut cursors) = (self.client.map(), self.cursors.locked());
         cursors.retain(|it| it.node != node && map.node(it.node).is_none_or(|it| it.is_member()));
         cursors.push(Cursor { node, position, at_ns });
         cursors.cold_sort_by_key(|it| it.node);

@@ -13,13 +13,14 @@ use quorate_influxql::{
     Error, Limits, Schedule,
     continuous::{Outcome, Purpose, Stride},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::definition::{Backfill, Tally};
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{backlog::Job, clock::Clock, lock};
+use super::{backlog::Job, clock::Clock};
 
 /// A run begins this long after it is due, in ns, so that most of the last points of its window have reached a quorum.
 const DELAY: i64 = 100_000_000;
@@ -217,7 +218,7 @@ impl<'a> Task<'a> {
     /// The next step through the candidates that no run is still to finish. The newest come first, because they are the most
     /// likely to have changed.
     fn late_step(&self, only_urgent: bool) -> Option<Range<i64>> {
-        let (schedule, backlog) = (self.schedule(), lock(&self.job.backlog));
+        let (schedule, backlog) = (self.schedule(), self.job.backlog.locked());
         let finished = schedule.open_before(self.due());
         let all = if only_urgent { &backlog.urgent } else { &backlog.candidates };
         let last = all.within(i64::MIN..finished).next_back()?;
@@ -231,7 +232,7 @@ impl<'a> Task<'a> {
     async fn count_late(&mut self, only_urgent: bool) -> bool {
         let (job, Some(step)) = (self.job, self.late_step(only_urgent)) else { return false };
         {
-            let mut backlog = lock(&job.backlog);
+            let mut backlog = job.backlog.locked();
             backlog.candidates.remove(&step);
             backlog.urgent.remove(&step);
             backlog.working = step.clone();
@@ -242,7 +243,7 @@ impl<'a> Task<'a> {
             false => Ok(Outcome::default()),
         };
         let is_final = self.settle(&windows, None, &outcome).await;
-        let mut backlog = lock(&job.backlog);
+        let mut backlog = job.backlog.locked();
         if !is_final {
             backlog.candidates.add(step);
         }
@@ -253,7 +254,7 @@ impl<'a> Task<'a> {
     /// Tries some failed windows again, if their time has come, and returns whether it had.
     async fn retry_failed(&mut self) -> bool {
         let next = {
-            let (backlog, (name, from)) = (lock(&self.job.backlog), &self.retry.1);
+            let (backlog, (name, from)) = (self.job.backlog.locked(), &self.retry.1);
             let all = backlog
                 .failed
                 .iter()
@@ -293,7 +294,7 @@ impl<'a> Task<'a> {
         // The cluster's time may jump, so it is read again now and then.
         let mut wake =
             Instant::now() + Duration::from_nanos(left.max(0).unsigned_abs()).min(RETRY.1);
-        if !lock(&self.job.backlog).failed.is_empty() {
+        if !self.job.backlog.locked().failed.is_empty() {
             wake = wake.min(self.retry.0);
         }
         let (backfill, slots) = (self.open_backfill(), self.slots);
@@ -314,7 +315,7 @@ impl<'a> Task<'a> {
 
     /// The times that the backfill has left, with its id and what it has done.
     fn open_backfill(&self) -> Option<(u64, Range<i64>, Tally)> {
-        let backlog = lock(&self.job.backlog);
+        let backlog = self.job.backlog.locked();
         let Backfill { id, from, to } = backlog.backfill?;
         let (_, done, tally) =
             backlog.backfilled.filter(|it| it.0 == id).unwrap_or((id, from, Tally::default()));
@@ -330,7 +331,7 @@ impl<'a> Task<'a> {
         let step = slots.read(job.executor.next_step(&mut self.stride.1, (times, due))).await;
         let windows = step.windows.clone();
         // The user may just have removed the cause of a failure, and must not be told of it again.
-        let failed = lock(&self.job.backlog).failed.clone();
+        let failed = self.job.backlog.locked().failed.clone();
         for (name, (all, _)) in &failed {
             for windows in all.within(windows.clone()) {
                 let part = step.within(self.schedule(), windows.clone());
@@ -352,7 +353,7 @@ impl<'a> Task<'a> {
         // Nothing is left to do where the source has no shard group, or after the runs that have ended.
         let end = self.job.executor.query.first_window(&self.client.map(), windows.end);
         let end = if end >= due { i64::MAX } else { end };
-        lock(&self.job.backlog).backfilled = Some((id, end, tally));
+        self.job.backlog.locked().backfilled = Some((id, end, tally));
     }
 
     async fn repeat(

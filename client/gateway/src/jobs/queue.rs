@@ -12,9 +12,9 @@ use std::{
     },
 };
 
+use quorate_memory::MutexExt;
 use tokio::{sync::Notify, time::Instant};
 
-use super::lock;
 use crate::http::memory_budget::{MemoryBudget, Share};
 
 /// The most bytes that wait in one queue.
@@ -105,7 +105,7 @@ struct State<T> {
 impl<T: Clone> Queue<T> {
     /// Adds a batch of so many bytes, unless it does not fit. An empty queue may exceed its share.
     pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), Full> {
-        let (bytes, limit, mut state) = (bytes + BATCH_BYTES, self.pool.limit, lock(&self.state));
+        let (bytes, limit, mut state) = (bytes + BATCH_BYTES, self.pool.limit, self.state.locked());
         if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
             return Err(Full::Queue);
         }
@@ -127,23 +127,23 @@ impl<T: Clone> Queue<T> {
 
     /// When a batch last left, if the queue is so long that its sender needs no more for now.
     pub(super) fn busy_since(&self) -> Option<Instant> {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         (state.bytes > ENOUGH_BYTES.min(self.share() / 2)).then_some(state.moved)
     }
 
     /// The batch at this distance from the oldest one.
     pub(super) fn get(&self, at: usize) -> Option<T> {
-        lock(&self.state).batches.get(at).map(|(batch, _)| batch.clone())
+        self.state.locked().batches.get(at).map(|(batch, _)| batch.clone())
     }
 
     /// Something of each batch.
     pub(super) fn map<U>(&self, of: impl Fn(&T) -> U) -> Vec<U> {
-        lock(&self.state).batches.iter().map(|(batch, _)| of(batch)).collect()
+        self.state.locked().batches.iter().map(|(batch, _)| of(batch)).collect()
     }
 
     /// Removes up to so many of the oldest batches, and returns their number.
     pub(super) fn remove(&self, count: usize) -> u64 {
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         let count = count.min(state.batches.len());
         let bytes: usize = state.batches.drain(..count).map(|(_, taken)| taken.bytes).sum();
         state.bytes -= bytes;
@@ -156,12 +156,12 @@ impl<T: Clone> Queue<T> {
 
     /// The numbers of the batches that have ever left, and that have ever come.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         (state.removed, state.removed + state.batches.len() as u64)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.state).batches.is_empty()
+        self.state.locked().batches.is_empty()
     }
 
     /// Waits until the queue has a batch.

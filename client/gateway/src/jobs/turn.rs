@@ -15,6 +15,7 @@ use std::{
 
 use futures_util::StreamExt;
 use quorate_client::{Change, Client, Code, admin::Definitions};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{Checkpoint, Progress, Runs},
     map::NodeState,
@@ -26,7 +27,6 @@ use super::{
     PAUSE, REQUEST, ROUND,
     clock::Clock,
     forward::{Handovers, Inherited},
-    lock,
     records::{Changes, Records},
     runner::Runner,
     signed,
@@ -46,12 +46,12 @@ pub(super) struct Lease(Mutex<Instant>);
 
 impl Lease {
     pub(super) fn lasts(&self) -> bool {
-        Instant::now() < *lock(&self.0)
+        Instant::now() < *self.0.locked()
     }
 
     /// Notes a renewal that was asked for at this time.
     fn renew(&self, asked: Instant) {
-        let mut end = lock(&self.0);
+        let mut end = self.0.locked();
         if Instant::now() < *end {
             *end = asked + OWN_LEASE;
         }

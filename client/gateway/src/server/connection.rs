@@ -12,7 +12,7 @@ use std::{
     future::poll_fn,
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::Poll,
     time::Duration,
 };
@@ -20,6 +20,7 @@ use std::{
 use futures_util::FutureExt;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use quorate_memory::MutexExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
@@ -143,7 +144,7 @@ impl Connection<'_> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let first = Mutex::new(first);
-        let take_first = || first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let take_first = || first.locked().take();
         let service = service_fn(|request| {
             let (answering, sender) = (pace.begins(), (self.peer, pace.clone()));
             let answer = exchange::answer(Arc::clone(self.shared), sender, request, take_first());

@@ -10,10 +10,11 @@ mod tests;
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::{Arc, Mutex, RwLock},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use quorate_memory::{MutexExt, ignore_poison};
 use rustls::{
     ServerConfig, ServerConnection,
     crypto::aws_lc_rs,
@@ -55,13 +56,13 @@ struct Presented(RwLock<Arc<CertifiedKey>>);
 
 impl Presented {
     fn set(&self, new: Arc<CertifiedKey>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *ignore_poison(self.0.write()) = new;
     }
 }
 
 impl ResolvesServerCert for Presented {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner)))
+        Some(Arc::clone(&*ignore_poison(self.0.read())))
     }
 }
 
@@ -108,7 +109,7 @@ impl Tls {
             Err(_) => ("slow", "it took longer than head_timeout_ms".to_owned()),
         };
         metrics::counter!("quorate_gateway_tls_failures_total", "reason" => reason).increment(1);
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = self.told.locked();
         if told.is_none_or(|at| at.elapsed() >= TELL_FAILURES_EVERY) {
             *told = Some(Instant::now());
             tracing::warn!(%peer, "a sender could not connect by TLS: {why}");

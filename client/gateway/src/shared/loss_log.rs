@@ -4,13 +4,11 @@
 //! and a last line when the gateway stops. Each kind is a notice of its own, so that a frequent loss hides no other. A
 //! kind is forgotten when its notice ends.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::Client;
+use quorate_memory::MutexExt;
 use quorate_protocol::{message::ReportLoss, text::abridged};
 use tokio::time::{Instant, sleep};
 
@@ -66,20 +64,16 @@ impl<W: Wording> LossLog<W> {
         Self { wording, client, entries: Mutex::new(Vec::new()) }
     }
 
-    fn entries(&self) -> MutexGuard<'_, Vec<Entry<W>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether this kind is known, or fewer than `most` kinds are.
     pub(crate) fn has_room(&self, kind: &W::Kind, most: usize) -> bool {
-        let entries = self.entries();
+        let entries = self.entries.locked();
         entries.len() < most || entries.iter().any(|it| it.latest.kind == *kind)
     }
 
     /// Notes `count` losses. The first of a kind is logged at once.
     pub(crate) fn note(&self, kind: W::Kind, count: u64, sender: W::Sender, why: &str) {
         let latest = Latest::<W> { kind, sender, why: abridged(why).into_owned() };
-        let (mut entries, at) = (self.entries(), Instant::now());
+        let (mut entries, at) = (self.entries.locked(), Instant::now());
         if let Some(entry) = entries.iter_mut().find(|it| it.latest.kind == latest.kind) {
             entry.latest = latest;
             entry.at = at;
@@ -110,7 +104,7 @@ impl<W: Wording> LossLog<W> {
     /// Writes the log lines that are due, forgets the kinds that have ended, and returns the reports about the others.
     fn review(&self, quiet: Duration) -> Vec<ReportLoss> {
         let mut reports = Vec::new();
-        self.entries().retain_mut(|entry| {
+        self.entries.locked().retain_mut(|entry| {
             if entry.unlogged > 0 && entry.logged.elapsed() >= quiet {
                 self.wording.log(&entry.latest, entry.unlogged);
                 (entry.logged, entry.unlogged) = (Instant::now(), 0);

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, SystemTime},
 };
 
@@ -13,6 +13,7 @@ use quorate_client::{
     Client,
     admin::{Database, DatabaseId},
 };
+use quorate_memory::MutexExt;
 use quorate_status::usage::{describe, gaps};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -67,8 +68,7 @@ impl Usages {
 
     /// The results that may still be used.
     fn current(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
-        let (mut kept, now) =
-            (self.kept.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut kept, now) = (self.kept.locked(), Instant::now());
         kept.retain(|_, (until, _)| *until > now);
         kept
     }

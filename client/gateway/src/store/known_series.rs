@@ -6,13 +6,10 @@
 //! batch only until its rows are encoded, so few batches serve many requests. A large request waits a moment for a free batch,
 //! because without one it would parse all labels and then discard the result.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    thread::available_parallelism,
-    time::Duration,
-};
+use std::{sync::Mutex, thread::available_parallelism, time::Duration};
 
 use quorate_client::Batch;
+use quorate_memory::MutexExt;
 use quorate_protocol::batch::{ColumnRef, Interner, SeriesRef};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -150,10 +147,6 @@ impl KnownSeries {
         Self { allowance, batches, kept: Mutex::default(), permits: Semaphore::new(batches) }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Maximum bytes of each batch.
     fn share(&self) -> usize {
         self.allowance.most() / self.batches
@@ -166,7 +159,7 @@ impl KnownSeries {
         }
         if self.share() == 0 {
             // The other cache makes room when it learns that this one is in use.
-            self.kept().asked = Some(Instant::now());
+            self.kept.locked().asked = Some(Instant::now());
             self.allowance.claim(0);
             return None;
         }
@@ -180,12 +173,16 @@ impl KnownSeries {
 
     /// The number of measurements in the batch that [`Self::take`] returns next.
     fn next_measurements(&self) -> usize {
-        self.kept().batches.last().map_or(0, |(cached, ..)| cached.batch.measurements().len())
+        self.kept
+            .locked()
+            .batches
+            .last()
+            .map_or(0, |(cached, ..)| cached.batch.measurements().len())
     }
 
     /// A cached batch, or an empty batch if there is none.
     pub(crate) fn take(&self) -> CachedBatch {
-        let mut kept = self.kept();
+        let mut kept = self.kept.locked();
         kept.asked = Some(Instant::now());
         let mut cached = kept.batches.pop().map(|(cached, ..)| cached).unwrap_or_default();
         cached.known.max_bytes = self.share();
@@ -194,7 +191,7 @@ impl KnownSeries {
 
     /// Returns a batch to the cache, unless it has outgrown its share.
     pub(crate) fn keep(&self, cached: CachedBatch) {
-        let (bytes, mut kept) = (cached.known.bytes(&cached.batch), self.kept());
+        let (bytes, mut kept) = (cached.known.bytes(&cached.batch), self.kept.locked());
         if cached.known.is_on() && bytes <= self.share() {
             kept.batches.push((cached, bytes, Instant::now()));
         }
@@ -205,7 +202,7 @@ impl KnownSeries {
 
     /// Drops the batches that no request has used for a while.
     pub(crate) fn free_unused(&self) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.locked();
         let old = kept.batches.partition_point(|(.., used)| used.elapsed() >= UNUSED_FOR);
         let _dropped: Vec<_> = kept.batches.drain(..old).collect();
         if kept.batches.is_empty() && kept.asked.is_none_or(|at| at.elapsed() >= UNUSED_FOR) {

@@ -2,10 +2,9 @@
 //!
 //! Invariant: a destination has an entry exactly while it has such a write, also if a request is cancelled.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Mutex};
+
+use quorate_memory::MutexExt;
 
 use super::Destination;
 
@@ -22,12 +21,8 @@ pub(super) struct SmallWrite<'a> {
 }
 
 impl SmallWrites {
-    fn counts(&self) -> MutexGuard<'_, HashMap<Destination, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn begin<'a>(&'a self, to: &'a Destination) -> SmallWrite<'a> {
-        let mut counts = self.counts();
+        let mut counts = self.0.locked();
         let is_lone = match counts.get_mut(to) {
             Some(count) => {
                 *count += 1;
@@ -41,7 +36,7 @@ impl SmallWrites {
 
 impl Drop for SmallWrite<'_> {
     fn drop(&mut self) {
-        let mut counts = self.all.counts();
+        let mut counts = self.all.0.locked();
         match counts.get_mut(self.to) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {
@@ -70,6 +65,6 @@ mod tests {
         drop(first);
         assert!(!writes.begin(&one).is_lone);
         drop(second);
-        assert!(writes.counts().is_empty());
+        assert!(writes.0.locked().is_empty());
     }
 }

@@ -8,10 +8,11 @@
 use std::{
     collections::VecDeque,
     mem::take,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use quorate_client::Batch;
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
 use super::{
@@ -73,13 +74,9 @@ impl SpareBatches {
         Self { allowance: Arc::new(allowance.into()), state: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Drops the batches that no request has used for a while.
     pub(crate) fn free_unused(&self) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let is_old = |at: Instant| at.elapsed() >= UNUSED_FOR;
         let old = state.spare.partition_point(|(_, it, _)| it.given_back.is_some_and(is_old));
         let dropped: Vec<_> = state.spare.drain(..old).collect();
@@ -93,7 +90,7 @@ impl SpareBatches {
 
     /// A batch without rows, unless batches are not kept at present.
     pub(crate) fn lend(&self, database: &str) -> Option<(Batch, Loan)> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.is_in_use = true;
         self.allowance.claim(state.bytes);
         if self.allowance.most() == 0 || state.resting > 0 {
@@ -129,7 +126,7 @@ impl Loan {
         history.uses += 1;
         // Large batches are freed after the lock.
         let mut dropped = Vec::new();
-        let mut state = self.from.state();
+        let mut state = self.from.state.locked();
         state.bytes = state.bytes - take(&mut self.bytes) + bytes;
         history.given_back = Some(Instant::now());
         state.spare.push_back((batch, history, bytes));
@@ -149,7 +146,7 @@ impl Loan {
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.from.state().bytes -= self.bytes;
+        self.from.state.locked().bytes -= self.bytes;
     }
 }
 
@@ -181,7 +178,7 @@ mod tests {
             [Some(10), Some(20)]
         );
         drop([spare.lend("a"), spare.lend("b")]);
-        assert_eq!(spare.state().bytes, 0);
+        assert_eq!(spare.state.locked().bytes, 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -193,10 +190,10 @@ mod tests {
             tokio::time::sleep(UNUSED_FOR / 2).await;
             spare.free_unused();
         }
-        assert_eq!(spare.state().spare.len(), 1);
+        assert_eq!(spare.state.locked().spare.len(), 1);
         tokio::time::sleep(UNUSED_FOR).await;
         spare.free_unused();
-        assert_eq!(spare.state().bytes, 0);
+        assert_eq!(spare.state.locked().bytes, 0);
     }
 
     #[test]
@@ -214,7 +211,7 @@ mod tests {
         let (spare, mut lent) = (SpareBatches::new(32 << 10), 0);
         for at in 0..500 {
             lent += request(&spare, "a", at * 100..at * 100 + 100).iter().count();
-            assert!(spare.state().bytes <= 32 << 10);
+            assert!(spare.state.locked().bytes <= 32 << 10);
         }
         assert!((1..=500 / 16).contains(&lent), "{lent}");
     }

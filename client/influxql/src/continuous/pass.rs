@@ -13,13 +13,14 @@ mod running;
 use std::{
     collections::{BTreeMap, HashSet},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, ClusterMap, admin::Definitions};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
     definition::{self, History, Tally},
@@ -47,10 +48,6 @@ use crate::{
 const NAMED: usize = 16;
 /// How long a node may take to list the users.
 const LISTING: Duration = Duration::from_secs(5);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// How often the client had reloaded its map, and the index of that map.
 type AsOf = (u64, MetaIndex);
@@ -115,14 +112,14 @@ impl Computer {
         let (mut all, as_of) = (Recorded::new(), (self.client.admin().map_reloads(), map.index));
         for (name, _) in query.sources().chain([&query.target]) {
             let Some(database) = map.database_named(name) else { continue };
-            let known = lock(&self.deletions).get(name).cloned();
+            let known = self.deletions.locked().get(name).cloned();
             let set = match known.filter(|(_, set)| set.database() == database.id) {
                 Some((cached, set)) if cached >= as_of => set,
                 known => {
                     // A reloaded map may be that of a recovered cluster, which has other records.
                     let known = known.filter(|(cached, _)| cached.0 == as_of.0).map(|(_, set)| set);
                     let set = Box::pin(self.client.admin().deletion_set(database, known)).await?;
-                    let mut cache = lock(&self.deletions);
+                    let mut cache = self.deletions.locked();
                     cache.insert(name.clone(), (as_of, Arc::clone(&set)));
                     if cache.len() > map.databases.len() {
                         cache.retain(|name, _| map.database_named(name).is_some());
@@ -206,28 +203,28 @@ impl Executor {
 
     /// Says how the query stands to the others.
     pub fn relate(&self, relations: Relations) {
-        *lock(&self.relations) = relations;
+        *self.relations.locked() = relations;
     }
 
     /// Whether its windows can be computed twice.
     pub fn is_repeatable(&self) -> bool {
-        lock(&self.relations).unrepeatable.is_none()
+        self.relations.locked().unrepeatable.is_none()
     }
 
     /// Whether computing a window again gives results in the same places, whatever has been written meanwhile.
     fn keeps_places(&self) -> bool {
-        let relations = lock(&self.relations);
+        let relations = self.relations.locked();
         relations.unrepeatable.is_none_or(|why| why == FORECASTS && !relations.reads_itself)
     }
 
     /// Whether it reads the results of a query.
     pub fn is_fed(&self) -> bool {
-        !lock(&self.relations).upstream.is_empty()
+        !self.relations.locked().upstream.is_empty()
     }
 
     /// Its history, with what this map shows.
     pub fn history(&self, map: &ClusterMap) -> History {
-        let mut history = lock(&self.history);
+        let mut history = self.history.locked();
         if let Ok(times) = self.computer.times() {
             self.query.observe(&mut history, map, times, times.now);
         }
@@ -252,7 +249,7 @@ impl Executor {
         let outcome = self.pass(Pass::new(self, purpose, kept), &[run], &[]).await?;
         let now = self.computer.times()?.now;
         if outcome.tally.incomplete == 0 && !is_ahead(now, newest.end) {
-            history::reach(&mut lock(&self.history), &newest, now);
+            history::reach(&mut self.history.locked(), &newest, now);
         }
         Ok(outcome)
     }
@@ -373,7 +370,7 @@ impl Executor {
             self.execute(Arc::new(source), &statement, schedule.now_of(run)).await?;
         }
         Box::pin(gathered::run(&pass, parts, !floors.is_empty())).await?;
-        Ok(lock(&pass.outcome).clone())
+        Ok(pass.outcome.locked().clone())
     }
 
     /// The statements of some runs, each with the floor of its look-back. Of two with a result in one place, the first one
@@ -439,11 +436,11 @@ impl Executor {
     fn version_above(&self, other: Version) -> Result<Version, Error> {
         let Version(now) = self.computer.version_at(self.computer.times()?.now);
         let other = {
-            let mut history = lock(&self.history);
+            let mut history = self.history.locked();
             history::limit_versions(&mut history, Version(now));
             other.max(history.latest_version())
         };
-        let mut last = lock(&self.version);
+        let mut last = self.version.locked();
         // A version that no node would accept was taken while the cluster's clock was ahead.
         let own = Some(*last).filter(|last| last.0 <= now.saturating_add(MAX_CLOCK_SKEW_NS));
         let above = other.max(own.unwrap_or_default()).0.saturating_add(1);
@@ -480,7 +477,7 @@ impl Pass {
     }
 
     fn fail(&self, measurement: Option<&[u8]>, why: &dyn std::fmt::Display) {
-        let failures = &mut lock(&self.outcome).failures;
+        let failures = &mut self.outcome.locked().failures;
         let name = measurement.map(String::from_utf8_lossy).unwrap_or_default();
         let text =
             if name.is_empty() { why.to_string() } else { format!("measurement {name:?}: {why}") };
@@ -504,7 +501,7 @@ impl Pass {
             all.entry(point.key().clone()).or_default().extend(cells);
         }
         if let Some(decided) = &self.decided {
-            let (known, held) = &mut *lock(decided);
+            let (known, held) = &mut *decided.locked();
             let count = known.len() + all.values().map(Cells::len).sum::<usize>();
             held.set(3 * size_of::<u64>() * count)?;
             all.retain(|key, cells| {

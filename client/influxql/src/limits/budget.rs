@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::{
     task::{spawn_blocking, yield_now},
     time::{Instant, sleep},
@@ -19,7 +20,6 @@ use tokio::{
 use super::{
     Limits,
     account::{Account, Phase},
-    lock,
     pool::{Class, Pools},
 };
 use crate::error::{Error, Limit};
@@ -161,7 +161,7 @@ impl Budget {
     }
 
     pub(super) fn account(&self) -> MutexGuard<'_, Account> {
-        lock(&self.0.account)
+        self.0.account.locked()
     }
 }
 

@@ -16,6 +16,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
+use quorate_memory::MutexExt;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinHandle,
@@ -25,7 +26,6 @@ use tokio::{
 use super::{
     Budget, Limits, Scheduler,
     account::{Account, Need, Phase},
-    lock,
     pool::{Class, Pools},
     scheduler::{LEASE, Lease, YOUNG},
 };
@@ -137,8 +137,8 @@ impl Shared {
         let watched = Arc::clone(&query);
         let watchdog = tokio::spawn(async move {
             sleep(Duration::from_millis(limits.timeout_ms)).await;
-            let late = limits.exceeded(*lock(&awaited));
-            if let query @ Query::Open { .. } = &mut *lock(&watched) {
+            let late = limits.exceeded(*awaited.locked());
+            if let query @ Query::Open { .. } = &mut *watched.locked() {
                 *query = Query::Ended(Some(late));
             }
         });
@@ -157,7 +157,7 @@ impl Shared {
         loop {
             let account = Account::admitted(Arc::clone(pools), need, arrival).await;
             let budget = Budget::new(Arc::clone(pools), account);
-            *lock(&awaited) = Limit::Time;
+            *awaited.locked() = Limit::Time;
             let mut attempt = Attempt {
                 items: stream::empty().boxed(),
                 budget: budget.clone(),
@@ -227,7 +227,7 @@ impl<T> Attempt<T> {
 
 impl<T> Drop for Attempt<T> {
     fn drop(&mut self) {
-        *lock(&self.awaited) = Limit::TotalMemory;
+        *self.awaited.locked() = Limit::TotalMemory;
         self.budget.account().close();
     }
 }
@@ -252,7 +252,7 @@ impl<T> Stream for Governed<T> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { query, watchdog } = self.get_mut();
-        let mut query = lock(query);
+        let mut query = query.locked();
         let last = match &mut *query {
             Query::Ended(late) => late.take().map(Err),
             Query::Open { items, .. } => match items.poll_next_unpin(context) {
@@ -273,6 +273,6 @@ impl<T> Stream for Governed<T> {
 impl<T> Drop for Governed<T> {
     fn drop(&mut self) {
         self.watchdog.abort();
-        *lock(&self.query) = Query::Ended(None);
+        *self.query.locked() = Query::Ended(None);
     }
 }

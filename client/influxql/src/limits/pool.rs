@@ -11,9 +11,10 @@ use std::{
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
-use super::{Limits, lock};
+use super::Limits;
 
 /// A query that needs all of a pool lets smaller ones pass that arrive up to this much later.
 const COURTESY: Duration = Duration::from_secs(10);
@@ -197,7 +198,7 @@ impl Pool {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.locked()
     }
 }
 

@@ -20,6 +20,7 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt, stream};
+use quorate_memory::MutexExt;
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, oneshot},
@@ -27,7 +28,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::lock;
 use crate::error::Limit;
 
 /// How long work may compute before cheaper work goes first.
@@ -129,7 +129,7 @@ impl Scheduler {
             if let Some(item) = step.await {
                 return item;
             }
-            (*lock(awaited), lease.keeper) = (Limit::Running, JoinSet::new());
+            (*awaited.locked(), lease.keeper) = (Limit::Running, JoinSet::new());
             // The keeper also waits for the place, because a reader that cancels this call may not poll again for long.
             let (places, (granted, grant)) = (Arc::clone(&self.0.places), oneshot::channel());
             lease.keeper.spawn(async move {
@@ -138,7 +138,7 @@ impl Scheduler {
                 sleep(LEASE).await;
             });
             let _ = grant.await;
-            (*lock(awaited), lease.end) = (Limit::Time, Instant::now() + LEASE);
+            (*awaited.locked(), lease.end) = (Limit::Time, Instant::now() + LEASE);
         }
     }
 }

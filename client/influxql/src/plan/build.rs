@@ -2,13 +2,10 @@
 //!
 //! Invariant: calls that need the same rows share one branch, and therefore one read of the cluster.
 
-use std::{
-    collections::HashSet,
-    ops::Range,
-    sync::{Arc, PoisonError},
-};
+use std::{collections::HashSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{cold::ColdSort, point::Value, schema::FieldType, select::Grid};
 
 use super::{
@@ -55,7 +52,7 @@ struct Need<'a> {
 impl Plan {
     /// The tree that answers the statement for one of its measurements. Its memory is counted until the next call.
     pub(crate) fn tree(&self, measurement: &Bytes) -> Result<Stage, Error> {
-        let mut held = self.tree_held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.tree_held.locked();
         *held = None;
         let (dimensions, conditions) = (Vec::new(), Vec::new());
         let paid = Allowance::new(&self.budget);

@@ -4,11 +4,9 @@
 //! missed a change. A call without company confirms at once. No call waits for more than [`GATHER`] before its confirmation
 //! begins, or depends on another caller being polled.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use tokio::{sync::watch, time::timeout};
 
 use super::current::Unconfirmed;
@@ -34,10 +32,6 @@ pub(super) struct Running<'a>(&'a Confirmations);
 pub(super) struct Next(watch::Sender<Option<Outcome>>);
 
 impl Confirmations {
-    fn waiting(&self) -> MutexGuard<'_, Option<Waiting>> {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn begin(&self) -> Running<'_> {
         self.running.send_modify(|running| *running += 1);
         Running(self)
@@ -51,7 +45,7 @@ impl Confirmations {
         spawn: impl FnOnce(Next),
     ) -> Result<Outcome, Running<'_>> {
         let (mut result, next) = {
-            let mut waiting = self.waiting();
+            let mut waiting = self.next.locked();
             let open = waiting.clone().filter(|(_, result)| result.has_changed().is_ok());
             let is_running = *self.running.borrow() > 0;
             match open {
@@ -78,7 +72,7 @@ impl Confirmations {
         let mut running = self.running.subscribe();
         let _ = timeout(GATHER, running.wait_for(|running| *running == 0)).await;
         let _running = self.begin();
-        *self.waiting() = None;
+        *self.next.locked() = None;
         next.0.send_replace(Some(confirmation.await));
     }
 }

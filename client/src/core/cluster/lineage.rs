@@ -10,12 +10,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     cold::ColdSort,
     id::{MetaIndex, NodeId},
@@ -39,16 +40,12 @@ const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
 pub(crate) struct Lineage(Mutex<BTreeMap<NodeId, u128>>);
 
 impl Lineage {
-    fn processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, u128>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn has(&self, connection: &Connection) -> bool {
-        self.processes().get(&connection.node()) == Some(&process(connection))
+        self.0.locked().get(&connection.node()) == Some(&process(connection))
     }
 
     fn add(&self, connection: &Connection) {
-        self.processes().insert(connection.node(), process(connection));
+        self.0.locked().insert(connection.node(), process(connection));
     }
 }
 
@@ -101,7 +98,7 @@ impl Core {
         }
         let mut known = self.pool.up();
         known.retain(|it| it.node() != connection.node() && self.lineage.has(it));
-        let is_first = !self.lineage.processes().contains_key(&connection.node());
+        let is_first = !self.lineage.0.locked().contains_key(&connection.node());
         let is_witnessed = !self.topology.is_known()
             || is_first && !known.is_empty()
             || self.majority_answers(known).await;

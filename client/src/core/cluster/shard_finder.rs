@@ -2,11 +2,9 @@
 //!
 //! Invariant: the index only says where to look. The map decides, so the answer is right for any map.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::HashMap, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{DatabaseId, PolicyId, ShardId},
     map::{ClusterMap, ShardPlace},
@@ -20,7 +18,7 @@ type Address = (DatabaseId, PolicyId, i64);
 
 impl ShardFinder {
     pub(crate) fn find<'m>(&self, map: &'m ClusterMap, id: ShardId) -> Option<ShardPlace<'m>> {
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.locked();
         if let Some(place) = index.get(&id).and_then(|address| look_at(map, *address, id)) {
             return Some(place);
         }

@@ -4,9 +4,10 @@
 //! if the cluster's history has gone back ([`super::lineage`]). The pool of connections knows every
 //! node of the map.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use quorate_certs::Identity;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::MetaIndex,
     map::{ClusterMap, UpdateError, apply_updates},
@@ -53,13 +54,9 @@ impl Topology {
         }
     }
 
-    fn fetched_by(&self) -> MutexGuard<'_, Option<Identity>> {
-        self.fetched_by.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the map was fetched by this identity, or not at all.
     pub(crate) fn is_own(&self, own: &Identity) -> bool {
-        self.fetched_by().as_ref().is_none_or(|fetched_by| fetched_by == own)
+        self.fetched_by.locked().as_ref().is_none_or(|fetched_by| fetched_by == own)
     }
 
     /// The map, or an empty map if another identity fetched it.
@@ -126,7 +123,7 @@ impl Topology {
             let takes = map.index >= current.index || goes_back == Some(self.reloads());
             if takes {
                 pool.update(map.active_nodes().map(Member::from));
-                *self.fetched_by() = Some(own.clone());
+                *self.fetched_by.locked() = Some(own.clone());
                 // A higher index may be one that only the lost history has.
                 self.wanted.send_replace(map.index);
                 self.reloads.send_modify(|count| *count += 1);
@@ -157,7 +154,7 @@ impl Topology {
                 // The pool is updated first, because a reader of the map may need its nodes at once. That happens under
                 // the lock, so that the older of two concurrent maps cannot overwrite the newer one.
                 pool.update(nodes);
-                *self.fetched_by() = Some(own.clone());
+                *self.fetched_by.locked() = Some(own.clone());
                 *current = map;
             }
             newer

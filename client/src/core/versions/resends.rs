@@ -6,11 +6,9 @@
 //! Invariants: a receipt gets no part for this. The client keeps a bounded number, and a resend whose versions it has
 //! forgotten uses the one of the receipt.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::Version;
 
 use super::ShardVersions;
@@ -38,7 +36,7 @@ impl Resends {
             first.resend = Some(Box::new(versions));
             return;
         }
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.locked();
         kept.insert(receipt.version, versions);
         if kept.len() > MOST {
             kept.pop_first();
@@ -49,7 +47,7 @@ impl Resends {
         if let Some(first) = receipt.parts.first() {
             return first.resend.as_deref().cloned();
         }
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&receipt.version).cloned()
+        self.0.locked().get(&receipt.version).cloned()
     }
 }
 

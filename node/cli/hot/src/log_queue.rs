@@ -7,11 +7,12 @@
 use std::{
     io::{self, Write},
     mem::take,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Condvar, Mutex, MutexGuard},
     thread,
     time::{Duration, Instant},
 };
 
+use quorate_memory::{MutexExt, ignore_poison};
 use tracing::Level;
 
 use crate::journald;
@@ -57,16 +58,12 @@ impl LogQueue {
     /// Starts the thread that writes to `out`.
     pub(crate) fn start(&'static self, out: impl Write + Send + 'static) {
         let thread = thread::Builder::new().name("log".to_owned()).spawn(move || self.drain(out));
-        self.lock().period = thread.ok().map(|_| Instant::now());
+        self.state.locked().period = thread.ok().map(|_| Instant::now());
     }
 
     /// Gives the queued lines a moment before the process ends.
     pub(crate) fn finish(&self) {
-        drop(self.wait_until_written(self.lock(), FLUSH));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        drop(self.wait_until_written(self.state.locked(), FLUSH));
     }
 
     fn wait_until_written<'a>(
@@ -76,13 +73,13 @@ impl LogQueue {
     ) -> MutexGuard<'a, State> {
         let last = state.queued;
         let waited = self.changed.wait_timeout_while(state, limit, |it| it.written < last);
-        waited.unwrap_or_else(PoisonError::into_inner).0
+        ignore_poison(waited).0
     }
 
     fn drain(&self, mut out: impl Write) {
         loop {
-            let state = self.changed.wait_while(self.lock(), |it| it.written == it.queued);
-            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            let state = self.changed.wait_while(self.state.locked(), |it| it.written == it.queued);
+            let mut state = ignore_poison(state);
             let (bytes, dropped, last) =
                 (take(&mut state.bytes), take(&mut state.dropped), state.queued);
             drop(state);
@@ -94,7 +91,7 @@ impl LogQueue {
                 );
                 let _ = out.write_all(&journald::marked(Level::WARN, line.as_bytes()));
             }
-            self.lock().written = last;
+            self.state.locked().written = last;
             self.changed.notify_all();
         }
     }
@@ -103,7 +100,7 @@ impl LogQueue {
 /// Each call of `write` must bring whole lines.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let (mut state, now) = (self.lock(), Instant::now());
+        let (mut state, now) = (self.state.locked(), Instant::now());
         match state.period {
             None => return io::stderr().write_all(line).map(|()| line.len()),
             Some(begun) if now >= begun + PERIOD => {

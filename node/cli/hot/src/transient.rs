@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -18,6 +18,7 @@ use metrics_exporter_prometheus::{
     PrometheusRecorder,
     formatting::{sanitize_description, sanitize_label_value},
 };
+use quorate_memory::MutexExt;
 
 /// The labels that name something which can go.
 const LABELS: [&str; 3] = ["database", "shard", "target"];
@@ -36,20 +37,16 @@ type Lines = BTreeMap<(String, Vec<Label>), (Kind, Arc<AtomicU64>)>;
 pub struct Transient(Arc<Mutex<Lines>>);
 
 impl Transient {
-    fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The value of a line, if the line belongs here.
     fn value(&self, key: &Key, kind: Kind) -> Option<Arc<AtomicU64>> {
         key.labels().find(|label| LABELS.contains(&label.key()))?;
         let key = (key.name().to_owned(), key.labels().cloned().collect());
-        Some(Arc::clone(&self.lines().entry(key).or_insert_with(|| (kind, Arc::default())).1))
+        Some(Arc::clone(&self.0.locked().entry(key).or_insert_with(|| (kind, Arc::default())).1))
     }
 
     /// Forgets the lines that have ended. `is_gone` gets the name and the value of a label.
     pub fn forget(&self, is_gone: &dyn Fn(&str, &str) -> bool) {
-        self.lines().retain(|(_, labels), (kind, value)| {
+        self.0.locked().retain(|(_, labels), (kind, value)| {
             let is_nan =
                 *kind == Kind::Gauge && f64::from_bits(value.load(Ordering::Acquire)).is_nan();
             !is_nan && !labels.iter().any(|label| is_gone(label.key(), label.value()))
@@ -58,7 +55,7 @@ impl Transient {
 
     /// The lines, as Prometheus reads them. `meaning` gives the help text for the name of a metric.
     pub fn page(&self, meaning: fn(&str) -> &'static str) -> String {
-        let lines = self.lines();
+        let lines = self.0.locked();
         let (mut page, mut last) = (String::new(), None);
         for ((name, labels), (kind, value)) in lines.iter() {
             let bits = value.load(Ordering::Acquire);

@@ -15,6 +15,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use quorate_client::{Client, Env, read::Condition};
 use quorate_loader::mend::{Change, Choices, Followers, Job, Mend, Outcome, Preview};
+use quorate_memory::MutexExt;
 use quorate_protocol::name::shell_word;
 use rustix::fs::{Access, access};
 use serde_json::{Value, json};
@@ -181,8 +182,7 @@ impl<'a> Command<'a> {
         self.bar.set_message(step);
         self.bar.set_length(total);
         self.bar.set_position(done);
-        let is_first =
-            !self.choices.dry_run && self.steps.lock().is_ok_and(|mut it| it.insert(step));
+        let is_first = !self.choices.dry_run && self.steps.locked().insert(step);
         if self.bar.is_hidden() && total > 0 && (is_first || self.lines.allows()) {
             tell(&format!("{step}: {} of {} values", grouped(done), grouped(total)));
         }

@@ -5,6 +5,7 @@
 
 use std::{io, time::Duration};
 
+use quorate_memory::MutexExt;
 use tokio::time::timeout;
 
 use super::{Call, DiskWatch};
@@ -28,7 +29,7 @@ const HUNG: u64 = 0;
 impl DiskWatch {
     /// Begins or ends a fault. The calls that wait for the former one go on.
     pub fn set_fault(&self, fault: Option<DiskFault>) {
-        let mut state = self.state();
+        let mut state = self.0.state.locked();
         state.fault = fault;
         state.running.retain(|(_, number), _| *number != HUNG);
         self.0.fault_changed.notify_waiters();
@@ -41,7 +42,7 @@ impl DiskWatch {
 
     /// Takes the time that the fault adds to a call.
     pub async fn simulate(&self, call: Call) {
-        let fault = self.state().fault;
+        let fault = self.0.state.locked().fault;
         if let Some(fault) = fault {
             // The box keeps the futures of real nodes small.
             Box::pin(self.suffer(fault, call)).await;
@@ -56,7 +57,7 @@ impl DiskWatch {
                 let _ = timeout(time, changed).await;
             }
             (DiskFault::HungSyncs, false) | (DiskFault::HungReads, true) => {
-                self.insert(&mut self.state(), (call, HUNG), None);
+                self.insert(&mut self.0.state.locked(), (call, HUNG), None);
                 changed.await;
             }
             _ => {}
@@ -65,7 +66,7 @@ impl DiskWatch {
 
     /// Fails if the fault lets syncs fail.
     pub fn simulate_failure(&self) -> io::Result<()> {
-        match self.state().fault {
+        match self.0.state.locked().fault {
             Some(DiskFault::FailedSyncs) => Err(io::Error::other("a simulated sync has failed")),
             _ => Ok(()),
         }

@@ -84,5 +84,5 @@ async fn one_slow_sync_does_not_count_and_many_are_forgotten_without_writes() {
     assert_eq!(watch.times().sync, SUSPECT);
     sleep(REMEMBERED).await;
     assert_eq!(watch.times(), Times::default());
-    assert!(!watch.state().is_looking);
+    assert!(!watch.0.state.locked().is_looking);
 }

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use tokio::sync::watch;
 
@@ -84,11 +85,11 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn queue(&self, target: NodeId) -> Option<Arc<Queue>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner).get(&target).cloned()
+        self.queues.locked().get(&target).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Queue>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.queues.locked().values().cloned().collect()
     }
 
     pub(super) fn notify(&self) {
@@ -290,7 +291,7 @@ impl HandoffLog {
             self.salt,
             self.config.segment_bytes,
         );
-        let mut queues = self.shared.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.shared.queues.locked();
         queues.insert(target, Arc::clone(&queue));
         drop(queues);
         let tail = Tail {

@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::accounts::Accounts;
@@ -113,12 +114,12 @@ impl Queue {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Takes the right to hand out records and to move the cursor.
     pub(super) fn reading(&self) -> MutexGuard<'_, ()> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reading.locked()
     }
 
     pub(super) fn path(&self, number: u64) -> PathBuf {

@@ -6,11 +6,12 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use metrics::{counter, gauge};
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{Sequence, ShardId};
 
 use tokio::sync::Notify;
@@ -203,7 +204,7 @@ impl JournalLog {
         let (places, records): (Vec<usize>, Vec<Committed>) = pending.drain(..).unzip();
         let failure = match result {
             Ok(()) => {
-                let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut stats = self.stats.locked();
                 stats.syncs += u64::from(sync);
                 stats.records += records.len() as u64;
                 drop(stats);
@@ -274,7 +275,7 @@ impl JournalLog {
         match result {
             Ok(()) => {
                 self.unsynced = 0;
-                self.stats.lock().unwrap_or_else(PoisonError::into_inner).syncs += 1;
+                self.stats.locked().syncs += 1;
                 counter!("quorate_journal_syncs_total").increment(1);
                 // Every pushed record has been flushed at this point.
                 self.note_synced();
@@ -376,7 +377,7 @@ impl JournalLog {
         let active = self.active.as_ref().map_or(0, Writer::allocated);
         let sealed: u64 = self.sealed.iter().map(|segment| segment.bytes).sum();
         let spare = self.spares.count() as u64;
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.locked();
         stats.bytes = active + sealed + spare * self.config.segment_bytes;
         stats.segments = self.sealed.len() as u64 + u64::from(active > 0);
         stats.spare_segments = spare;

@@ -8,7 +8,9 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use quorate_memory::MutexExt;
 
 use crate::disk::{Disk, Open};
 use crate::segment::header::{self, Header};
@@ -31,12 +33,12 @@ pub(super) struct Surplus(Arc<Mutex<Vec<PathBuf>>>);
 impl Surplus {
     /// Whether there are any.
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.0.locked().is_empty()
     }
 
     /// Removes them.
     pub(super) fn remove(&self, disk: &dyn Disk) {
-        let paths = std::mem::take(&mut *self.lock());
+        let paths = std::mem::take(&mut *self.0.locked());
         for path in paths {
             if let Err(error) = disk.remove(&path) {
                 // The next start finds the file again, as a spare.
@@ -44,10 +46,6 @@ impl Surplus {
                 tracing::warn!(%error, %path, "a released journal segment could not be removed");
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -84,7 +82,7 @@ impl Spares {
         if keep && self.paths.len() < self.limit {
             self.paths.push_back(spare);
         } else {
-            self.surplus.lock().push(spare);
+            self.surplus.0.locked().push(spare);
         }
         Ok(())
     }

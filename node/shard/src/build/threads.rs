@@ -5,9 +5,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, PoisonError, mpsc},
+    sync::{Mutex, mpsc},
     thread,
 };
+
+use quorate_memory::MutexExt;
 
 /// Runs `make` for each item on `threads` helpers, and passes the results to `take` until that fails. With one thread,
 /// the caller does everything. Helpers do not wait for `take`, so all results together must fit into memory.
@@ -19,7 +21,7 @@ pub(crate) fn in_order<T: Send, R: Send, E>(
 ) -> Result<(), E> {
     let items = Mutex::new(items.enumerate().fuse());
     let next = || {
-        let (at, item) = items.lock().unwrap_or_else(PoisonError::into_inner).next()?;
+        let (at, item) = items.locked().next()?;
         Some((at, make(item)))
     };
     let helpers = if threads > 1 { threads } else { 0 };

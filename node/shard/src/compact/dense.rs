@@ -11,9 +11,10 @@ mod sort;
 
 use std::{
     ops::Bound,
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, id::ShardId};
 
 use self::series::DraftSeries;
@@ -92,7 +93,7 @@ impl ShardStore {
 
     /// The shards whose dense pass has ended since the last call, ascending.
     pub fn take_finished(&self) -> Vec<ShardId> {
-        let mut finished = self.inner.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut finished = self.inner.finished.locked();
         std::mem::take(&mut *finished).into_iter().collect()
     }
 }
@@ -131,7 +132,7 @@ impl Inner {
         refusals::note(slot, Kind::Dense, &dense);
         let dense = dense?;
         if dense {
-            self.finished.lock().unwrap_or_else(PoisonError::into_inner).insert(slot.id);
+            self.finished.locked().insert(slot.id);
             self.note_changed(slot)?;
             self.close_unwritten(slot);
         }

@@ -16,11 +16,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
@@ -166,7 +167,7 @@ async fn work(pool: Arc<Pool>) {
 async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker) {
     let store = &pool.store;
     loop {
-        let look = pool.plan().next_look();
+        let look = pool.plan.locked().next_look();
         tokio::select! {
             biased;
             () = store.cancel.cancelled() => return,
@@ -210,7 +211,7 @@ async fn watch(pool: Arc<Pool>) {
     let mut watchdog = Watchdog::default();
     while pool.store.cancel.run_until_cancelled(sleep(watchdog::INTERVAL)).await.is_some() {
         let running = {
-            let plan = pool.plan();
+            let plan = pool.plan.locked();
             &plan.folding | &plan.merging
         };
         watchdog.check(&pool.store, &running);
@@ -228,7 +229,7 @@ impl Pool {
         let quiet: Vec<Arc<Slot>> = quiet.map(Arc::clone).collect();
         let unpurged = slots.iter().filter(|slot| self.store.needs_purge(slot));
         let mut unpurged: BTreeMap<_, _> = unpurged.map(|it| (it.id, Arc::clone(it))).collect();
-        let (mut plan, now) = (self.plan(), Instant::now());
+        let (mut plan, now) = (self.plan.locked(), Instant::now());
         plan.resting.retain(|_, until| *until > now);
         plan.refused.retain(|_, until| *until > now);
         unpurged.retain(|id, _| !plan.resting.contains_key(id));
@@ -240,13 +241,9 @@ impl Pool {
         plan.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
     }
 
-    fn plan(&self) -> MutexGuard<'_, Plan> {
-        self.plan.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the most urgent job, if there is one.
     fn next(&self) -> Option<Job> {
-        let plan = &mut *self.plan();
+        let plan = &mut *self.plan.locked();
         let (slots, now) = (self.store.slots_snapshot(), Instant::now());
         plan.resting_folds.retain(|shard, rest| {
             rest.until > now && (!rest.is_for_claim || self.store.share.is_claimed(*shard))
@@ -347,7 +344,7 @@ impl Pool {
             let rest = Rest { until: Instant::now() + length, is_for_claim: for_pruning < length };
             let cause = if rest.is_for_claim { "healing" } else { "pruning" };
             metrics::counter!("quorate_shard_fold_rests_total", "cause" => cause).increment(1);
-            self.plan().resting_folds.insert(slot.id, rest);
+            self.plan.locked().resting_folds.insert(slot.id, rest);
         }
     }
 
@@ -375,7 +372,7 @@ impl Pool {
             Job::Fold(slot) => self.rest_folds(slot, began.elapsed()),
             _ => {}
         }
-        let mut plan = self.plan();
+        let mut plan = self.plan.locked();
         plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
         if more && fresh_bytes > 0 {
             plan.trickles.folded(slot.id, fresh_bytes);

@@ -11,9 +11,10 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::Notify;
 
@@ -43,10 +44,6 @@ pub(crate) struct Findings {
     changed: Notify,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[doc(hidden)]
 impl ShardStore {
     /// Waits until [`Self::take_cleared`] or [`Self::removed_oversized`] may have something new. Only one task may wait.
@@ -58,12 +55,12 @@ impl ShardStore {
     /// The shards that were found intact since the last call, and whose files show no other cause for a repair mark than
     /// oversized blocks.
     pub fn take_cleared(&self) -> BTreeSet<ShardId> {
-        std::mem::take(&mut lock(&self.inner.oversized.cleared))
+        std::mem::take(&mut self.inner.oversized.cleared.locked())
     }
 
     /// The oversized blocks that an earlier release has moved to quarantine, as of the last refresh.
     pub fn removed_oversized(&self) -> BTreeSet<(ShardId, PathBuf)> {
-        lock(&self.inner.oversized.removed).clone()
+        self.inner.oversized.removed.locked().clone()
     }
 
     /// Forgets those that the operator has taken away.
@@ -72,7 +69,7 @@ impl ShardStore {
         let (inner, mut gone) = (Arc::clone(&self.inner), self.removed_oversized());
         let look = move || {
             gone.retain(|(_, path)| !path.exists());
-            lock(&inner.oversized.removed).retain(|one| !gone.contains(one));
+            inner.oversized.removed.locked().retain(|one| !gone.contains(one));
         };
         // It fails only when the node stops.
         let _ = self.inner.executor.run(look).await;
@@ -103,7 +100,7 @@ pub(crate) fn mend(work: Work<'_>) -> Result<(), ShardError> {
         if !runs.is_empty() && verify::is_intact(work)? {
             clear_marks(work)?;
             if others == 0 && !slot.is_lacking() {
-                lock(&store.oversized.cleared).insert(slot.id);
+                store.oversized.cleared.locked().insert(slot.id);
                 store.oversized.changed.notify_one();
             }
         }
@@ -171,7 +168,7 @@ fn sort_copies(work: Work<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> {
             kept.push(path);
         } else {
             others += 1;
-            lock(&store.oversized.removed).insert((slot.id, path));
+            store.oversized.removed.locked().insert((slot.id, path));
             store.oversized.changed.notify_one();
         }
     }

@@ -4,11 +4,9 @@
 //! until repair has fetched everything, also across restarts. It takes writes meanwhile. The caller moves damaged files
 //! away only if it knows that other owners have the shard. Journal records that were not folded go into the new file.
 
-use std::{
-    path::PathBuf,
-    sync::{MutexGuard, PoisonError},
-};
+use std::{path::PathBuf, sync::MutexGuard};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::watch;
 
@@ -110,7 +108,7 @@ impl ShardStore {
 
 impl Inner {
     pub(crate) fn moved_directories(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
-        self.aside.lock().unwrap_or_else(PoisonError::into_inner)
+        self.aside.locked()
     }
 
     /// Stops the shards whose file was removed. Reads of an open shard would never notice that.

@@ -11,7 +11,7 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc, RwLock,
         atomic::{AtomicU64, Ordering},
     },
     thread,
@@ -19,6 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use heed::RoTxn;
+use quorate_memory::ignore_poison;
 use quorate_protocol::{
     boxed,
     hash::series_hash,
@@ -175,7 +176,7 @@ impl Inner {
         expected: u128,
         home: &ImageHome,
     ) -> Result<((i64, i64), Version, u32), ShardError> {
-        let file = incoming.file.write().unwrap_or_else(PoisonError::into_inner).take();
+        let file = ignore_poison(incoming.file.write()).take();
         let file = file.ok_or_else(|| incoming.refuse("its upload has ended"))?;
         let directory = &incoming.directory;
         if checksum(&directory.join(DATA))? != (incoming.bytes, expected) {
@@ -288,7 +289,7 @@ impl Incoming {
     fn write(&self, offset: u64, piece: &[u8], sync: bool) -> Result<(), ShardError> {
         let end = offset.checked_add(piece.len() as u64).filter(|end| *end <= self.bytes);
         let end = end.ok_or_else(|| self.refuse("it is longer than was announced"))?;
-        let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
+        let file = ignore_poison(self.file.read());
         let file = file.as_ref().ok_or_else(|| self.refuse("its upload has ended"))?;
         let mut written = file.write_all_at(piece, offset);
         if sync || offset / SYNC_BYTES != end / SYNC_BYTES {

@@ -10,11 +10,11 @@
 use std::{
     collections::{BTreeMap, HashMap},
     ops::{Bound, Deref, Range},
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use bytes::Bytes;
-use quorate_memory::{Counter, Purpose, Share, can_allocate};
+use quorate_memory::{Counter, MutexExt, Purpose, Share, can_allocate};
 use quorate_protocol::{
     batch::{Column, EncodedMeasurement, Values},
     hash::series_hash,
@@ -174,7 +174,7 @@ struct Indexed {
 impl FreshIndex {
     /// Removes the batches up to a record, which a fold has stored.
     pub(crate) fn forget(&self, through: Sequence) {
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.locked();
         index.folded = index.folded.max(through);
         index.measurements.retain(|_, measurement| measurement.forget(through));
     }
@@ -188,7 +188,7 @@ impl FreshIndex {
         round: &Round,
     ) -> Found {
         let budget = &access.store.reads().indexed;
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.locked();
         let mut measurement = index.measurements.remove(name).unwrap_or_default();
         let mut found = Found { parts: vec![None; measurement.parts.len()], ..Found::default() };
         let large = Entry::large(&access.store.config);

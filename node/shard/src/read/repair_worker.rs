@@ -4,10 +4,11 @@
 //! waits for a repair, or if [`crate::healing`] owes it that.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
 use crate::{
@@ -27,23 +28,15 @@ pub(crate) struct RepairThreads {
 }
 
 impl RepairThreads {
-    fn idle(&self) -> MutexGuard<'_, Vec<(u8, Worker)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn awaited_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.awaited_until.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take(&self, nice: u8) -> Option<Worker> {
-        let mut idle = self.idle();
+        let mut idle = self.idle.locked();
         let at = idle.iter().rposition(|(known, _)| *known == nice)?;
         Some(idle.remove(at).1)
     }
 
     /// Ends the threads that have no job, and waits for them.
     pub(crate) async fn end_idle(&self) {
-        let idle = std::mem::take(&mut *self.idle());
+        let idle = std::mem::take(&mut *self.idle.locked());
         for (_, thread) in idle {
             thread.end().await;
         }
@@ -55,7 +48,7 @@ impl ShardStore {
     /// all shards, since its repair may queue behind those of others.
     #[doc(hidden)]
     pub fn hurry_repairs(&self, time: Duration) {
-        *self.inner.repair_threads.awaited_until() = Some(Instant::now() + time);
+        *self.inner.repair_threads.awaited_until.locked() = Some(Instant::now() + time);
     }
 
     /// Like [`Self::run_repair`], for work that only reads, and that the watch of the disk counts as a read.
@@ -75,7 +68,7 @@ impl ShardStore {
     ) -> Result<T, Stopped> {
         let (store, threads) = (Arc::clone(&self.inner), &self.inner.repair_threads);
         let has_share = store.share.applies();
-        let is_awaited = threads.awaited_until().is_some_and(|until| Instant::now() < until);
+        let is_awaited = threads.awaited_until.locked().is_some_and(|until| Instant::now() < until);
         let is_urgent = is_awaited || has_share && store.share.is_owed();
         let nice = if is_urgent { 0 } else { store.config.repair_nice };
         if has_share {
@@ -88,7 +81,7 @@ impl ShardStore {
             threads.take(nice).unwrap_or_else(|| store.executor.worker("repair", nice));
         let measured = move || if is_measured { store.share.measure(work) } else { work() };
         let done = thread.run(measured).await?;
-        threads.idle().push((nice, thread));
+        threads.idle.locked().push((nice, thread));
         Ok(done)
     }
 }

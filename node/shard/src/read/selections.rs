@@ -5,10 +5,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
 use super::{access::Snapshot, memory::Lease, scope::Scope};
@@ -85,7 +86,7 @@ impl Selections {
 
     /// The selection for a read of the series after `after`.
     pub(super) fn get(&self, question: &Question, after: Option<&Bytes>) -> Option<Arc<Selected>> {
-        let mut entries = self.entries();
+        let mut entries = self.entries.locked();
         let answers = |it: &Entry| it.question == *question && it.after.as_ref() <= after;
         let at = entries.iter().rposition(answers)?;
         let entry = entries.remove(at)?;
@@ -99,7 +100,7 @@ impl Selections {
         if bytes > self.most_bytes {
             return;
         }
-        let mut entries = self.entries();
+        let mut entries = self.entries.locked();
         entries.retain(|it| {
             it.question.shard.0 != question.shard.0 || it.question.runs == question.runs
         });
@@ -115,9 +116,5 @@ impl Selections {
     /// The most bytes of a selection that is remembered.
     pub(super) const fn most_bytes(&self) -> usize {
         self.most_bytes
-    }
-
-    fn entries(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,10 +11,11 @@
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::select::{Grid, Recording, Reduction};
 
 use crate::format::run::BlockKey;
@@ -107,7 +108,7 @@ impl WindowCache {
         }
         let key = Key { block, reduction: Arc::clone(reduction), grid: grid.signature(times) };
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key);
-        let state = &mut *self.state();
+        let state = &mut *self.0.locked();
         if let Some(entry) = state.entries.get_mut(&hash).filter(|entry| entry.key == key) {
             entry.used = state.now;
             return Some(Lookup::Hit(Arc::clone(&entry.recording)));
@@ -127,7 +128,7 @@ impl WindowCache {
     pub(super) fn insert(&self, Vacancy { hash, key, may_evict }: Vacancy, recording: Recording) {
         let bytes =
             ENTRY_BYTES + recording.bytes() + key.reduction.bytes() + 8 * key.grid.capacity();
-        let mut state = self.state();
+        let mut state = self.0.locked();
         let room = state.most_bytes - state.bytes;
         if bytes > room && !(may_evict && bytes <= state.most_bytes / 8) {
             return;
@@ -141,14 +142,14 @@ impl WindowCache {
 
     /// Sets the memory of the cache, and frees what exceeds it.
     pub(super) fn limit(&self, bytes: usize) {
-        let mut state = self.state();
+        let mut state = self.0.locked();
         (state.most_bytes, state.most_misses) = (bytes - bytes / 16, bytes / 16 / MISS_BYTES);
         state.trim();
     }
 
     /// Lets some time pass. The cache reads no clock, so a jump of that does nothing to it.
     pub(crate) fn age(&self, time: Duration) {
-        let state = &mut *self.state();
+        let state = &mut *self.0.locked();
         let now = state.now.saturating_add(time.as_secs() as u32);
         if std::mem::replace(&mut state.now, now) / EXPIRY_INTERVAL < now / EXPIRY_INTERVAL {
             state.misses.retain(|_, missed| now - *missed < LIFETIME);
@@ -157,10 +158,6 @@ impl WindowCache {
         }
         let bytes = state.bytes + state.misses.len() * MISS_BYTES;
         metrics::gauge!("quorate_shard_window_cache_bytes").set(bytes as f64);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,12 +7,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, Weak,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use heed::{RoTxn, RwTxn};
+use quorate_memory::MutexExt;
 
 use super::{outline::Outline, slot::StoredSize, versions::VersionCache};
 use crate::{
@@ -85,12 +86,8 @@ impl RunGuard<'_> {
 
 impl Drop for RunGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.shard.building).remove(&self.run);
+        self.shard.building.locked().remove(&self.run);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn limits(config: &Config) -> EnvLimits {
@@ -177,7 +174,7 @@ impl OpenShard {
 
     /// Makes the marker name at least this format, durably, and returns the one that it names.
     pub(crate) fn raise_format(&self, wanted: u32) -> Result<u32, ShardError> {
-        let mut format = lock(&self.format);
+        let mut format = self.format.locked();
         if *format < wanted && !self.is_draft {
             *format = directory::raise(&self.path, wanted)?;
         }
@@ -257,7 +254,7 @@ impl OpenShard {
 
     /// The outline, if it was made after the last write.
     pub(crate) fn known_outline(&self) -> Option<Arc<Outline>> {
-        let (writes, outline) = lock(&self.outline).clone()?;
+        let (writes, outline) = self.outline.locked().clone()?;
         (writes == self.writes.load(Ordering::Acquire)).then_some(outline)
     }
 
@@ -273,7 +270,7 @@ impl OpenShard {
             let runs = self.state_in(txn, tables)?.runs;
             Outline::of(txn, tables, &runs).map_err(|error| ShardError::from(self.env.wrap(error)))
         })?);
-        *lock(&self.outline) = Some((writes, Arc::clone(&outline)));
+        *self.outline.locked() = Some((writes, Arc::clone(&outline)));
         Ok(outline)
     }
 
@@ -285,18 +282,18 @@ impl OpenShard {
 
     /// Locks the cache of series ids, for a fold.
     pub(crate) fn series_cache(&self) -> MutexGuard<'_, SeriesCache> {
-        lock(&self.series)
+        self.series.locked()
     }
 
     /// Reserves the id of a new run.
     pub(crate) fn begin_run(&self) -> RunGuard<'_> {
         let run = self.next_run.fetch_add(1, Ordering::Relaxed);
-        lock(&self.building).insert(run);
+        self.building.locked().insert(run);
         RunGuard { shard: self, run }
     }
 
     pub(crate) fn is_building(&self, run: u32) -> bool {
-        lock(&self.building).contains(&run)
+        self.building.locked().contains(&run)
     }
 
     /// Whether there are blocks of a dead run, which is neither live nor being written. `among` limits the search to
@@ -350,7 +347,7 @@ impl OpenShard {
         [runs, ..]: &Tables,
         run: u32,
     ) -> heed::Result<Option<VersionTable>> {
-        match lock(&self.versions).get(&run).map(|known| known.as_ref().map(Weak::upgrade)) {
+        match self.versions.locked().get(&run).map(|known| known.as_ref().map(Weak::upgrade)) {
             Some(None) => return Ok(None),
             Some(Some(Some(table))) => return Ok(Some(VersionTable::clone(&table))),
             Some(Some(None)) | None => {}
@@ -359,7 +356,7 @@ impl OpenShard {
         // If the table is damaged, the blocks that need it count as damaged.
         let table = value.and_then(|value| VersionTable::decode(value).ok());
         let shared = table.clone().map(Arc::new);
-        lock(&self.versions).insert(run, shared.as_ref().map(Arc::downgrade));
+        self.versions.locked().insert(run, shared.as_ref().map(Arc::downgrade));
         shared.into_iter().for_each(|shared| self.version_cache.keep(shared));
         Ok(table)
     }
@@ -395,7 +392,7 @@ impl OpenShard {
 
     /// Removes the version tables of runs that are no longer live from the cache.
     pub(crate) fn forget_versions(&self, state: &StateRecord) {
-        lock(&self.versions).retain(|run, _| state.is_live(*run));
+        self.versions.locked().retain(|run, _| state.is_live(*run));
     }
 
     /// The state record.

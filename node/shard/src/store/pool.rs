@@ -9,10 +9,11 @@
 use std::{
     ops::Deref,
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, Condvar, Mutex, MutexGuard, atomic::Ordering},
     time::Duration,
 };
 
+use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
 use super::{
@@ -109,7 +110,7 @@ impl OpenShards {
     }
 
     fn lock(&self) -> Locked<'_> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.locked()
     }
 
     /// Waits while a condition holds, for `limit` at most.
@@ -122,7 +123,7 @@ impl OpenShards {
         if condition(&registry) {
             registry.waiting += 1;
             let waited = self.released.wait_timeout_while(registry, limit, |it| condition(it));
-            registry = waited.unwrap_or_else(PoisonError::into_inner).0;
+            registry = ignore_poison(waited).0;
             registry.waiting -= 1;
         }
         registry

@@ -7,10 +7,11 @@
 //! poisoned until the next start, unless it is reset.
 
 use std::sync::{
-    Arc, Condvar, Mutex, MutexGuard, PoisonError,
+    Arc, Condvar, Mutex, MutexGuard,
     atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering},
 };
 
+use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
 use crate::{
@@ -121,7 +122,7 @@ pub(crate) struct MergeGuard<'a>(&'a Slot);
 
 impl Drop for MergeGuard<'_> {
     fn drop(&mut self) {
-        *self.0.lock_merging() = false;
+        *self.0.merging.locked() = false;
         self.0.merged.notify_all();
     }
 }
@@ -179,7 +180,7 @@ impl Slot {
     }
 
     pub(crate) fn fresh(&self) -> MutexGuard<'_, Fresh> {
-        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fresh.locked()
     }
 
     /// Takes the shard's write lock.
@@ -188,8 +189,8 @@ impl Slot {
     /// The shard was dropped or is poisoned.
     pub(crate) fn lock_writes(&self) -> Result<MutexGuard<'_, ()>, ShardError> {
         let _waiting = self.wait();
-        let _next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
-        let guard = self.folding.lock().unwrap_or_else(PoisonError::into_inner);
+        let _next = self.next.locked();
+        let guard = self.folding.locked();
         self.usable().map(|()| guard)
     }
 
@@ -225,17 +226,13 @@ impl Slot {
         self.poisoned().map_or(Ok(()), Err)
     }
 
-    fn lock_merging(&self) -> MutexGuard<'_, bool> {
-        self.merging.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins a compaction, or returns `None` if one is running. Folds continue meanwhile, because they only add runs.
     ///
     /// # Errors
     /// The shard was dropped or is poisoned.
     pub(crate) fn try_begin_merge(&self) -> Result<Option<MergeGuard<'_>>, ShardError> {
         self.usable()?;
-        let taken = std::mem::replace(&mut *self.lock_merging(), true);
+        let taken = std::mem::replace(&mut *self.merging.locked(), true);
         // Create the guard only on success, because dropping it would release the running compaction's claim.
         Ok(if taken { None } else { Some(MergeGuard(self)) })
     }
@@ -245,9 +242,9 @@ impl Slot {
     /// # Errors
     /// The shard was dropped or poisoned, possibly during the wait.
     pub(crate) fn begin_merge(&self) -> Result<MergeGuard<'_>, ShardError> {
-        let mut taken = self.lock_merging();
+        let mut taken = self.merging.locked();
         while *taken {
-            taken = self.merged.wait(taken).unwrap_or_else(PoisonError::into_inner);
+            taken = ignore_poison(self.merged.wait(taken));
         }
         *taken = true;
         drop(taken);
@@ -257,17 +254,17 @@ impl Slot {
 
     /// Whether a compaction is running.
     pub(crate) fn is_merging(&self) -> bool {
-        *self.lock_merging()
+        *self.merging.locked()
     }
 
     /// Takes the write lock of a shard that is dropped or poisoned, in order to remove its directory.
     pub(crate) fn lock_writes_unchecked(&self) -> MutexGuard<'_, ()> {
-        self.folding.lock().unwrap_or_else(PoisonError::into_inner)
+        self.folding.locked()
     }
 
     /// Poisons the shard, so that it takes no more writes. The first cause is kept.
     pub(crate) fn set_poison(&self, cause: &str) -> ShardError {
-        let mut poison = self.lock_poison();
+        let mut poison = self.poison.locked();
         let cause = Arc::clone(poison.get_or_insert_with(|| cause.into()));
         self.is_poisoned.store(true, Ordering::Release);
         drop(poison);
@@ -280,12 +277,8 @@ impl Slot {
         if !self.is_poisoned.load(Ordering::Acquire) {
             return None;
         }
-        let cause = self.lock_poison().clone()?;
+        let cause = self.poison.locked().clone()?;
         Some(ShardError::Poisoned { shard: self.id, cause })
-    }
-
-    fn lock_poison(&self) -> MutexGuard<'_, Option<Arc<str>>> {
-        self.poison.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that the files are damaged. The shard counts as lacking from now on, so that no read can see it empty
@@ -306,7 +299,7 @@ impl Slot {
         self.set_damaged_blocks(false);
         *self.refusals() = Default::default();
         self.damaged.store(false, Ordering::Release);
-        let mut poison = self.lock_poison();
+        let mut poison = self.poison.locked();
         *poison = None;
         self.is_poisoned.store(false, Ordering::Release);
     }
@@ -418,7 +411,7 @@ impl Slot {
 
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> StoredSize {
-        *self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stored.locked()
     }
 
     /// Records the latest time of a run before it is written.
@@ -434,27 +427,27 @@ impl Slot {
     }
 
     pub(crate) fn proof(&self) -> MutexGuard<'_, Option<Proof>> {
-        self.proof.lock().unwrap_or_else(PoisonError::into_inner)
+        self.proof.locked()
     }
 
     pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {
-        self.on_disk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.on_disk.locked()
     }
 
     pub(crate) fn unpurged(&self) -> Unpurged {
-        *self.unpurged.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.unpurged.locked()
     }
 
     pub(crate) fn set_unpurged(&self, unpurged: Unpurged) {
-        *self.unpurged.lock().unwrap_or_else(PoisonError::into_inner) = unpurged;
+        *self.unpurged.locked() = unpurged;
     }
 
     pub(crate) fn purge_failure(&self) -> MutexGuard<'_, Option<String>> {
-        self.purge_failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.purge_failure.locked()
     }
 
     pub(crate) fn refusals(&self) -> MutexGuard<'_, [Option<String>; 2]> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refusals.locked()
     }
 
     /// The number of live runs that can be merged.
@@ -467,7 +460,7 @@ impl Slot {
     }
 
     pub(crate) fn set_stored(&self, stored: StoredSize) {
-        *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
+        *self.stored.locked() = stored;
         // The shard has a file again, which a purge may leave without runs.
         self.forgotten.store(false, Ordering::Release);
     }

@@ -5,8 +5,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
+
+use quorate_memory::MutexExt;
 
 use crate::format::block::VersionTable;
 
@@ -32,13 +34,9 @@ impl VersionCache {
         Arc::new(Self { limit, kept: Mutex::default() })
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps a table in place of the oldest ones.
     pub(super) fn keep(&self, table: Arc<VersionTable>) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.locked();
         kept.bytes += bytes(&table);
         while kept.bytes > self.limit
             && let Some(oldest) = kept.tables.pop_front()
@@ -49,7 +47,7 @@ impl VersionCache {
     }
 
     pub(super) fn clear(&self) {
-        *self.kept() = Kept::default();
+        *self.kept.locked() = Kept::default();
     }
 }
 

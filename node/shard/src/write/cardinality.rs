@@ -7,9 +7,10 @@
 use std::{
     collections::HashSet,
     hash::{BuildHasherDefault, DefaultHasher},
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{DecodeError, EncodedBatch},
     boxed,
@@ -115,7 +116,7 @@ impl Inner {
 
 /// Updates and returns the hashes of the shard's fresh series. After a fold they are collected again from the start.
 fn unfolded(slot: &Slot) -> MutexGuard<'_, FreshHashes> {
-    let mut known = slot.unfolded.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = slot.unfolded.locked();
     let entries = {
         let fresh = slot.fresh();
         if fresh.applied() != known.applied {

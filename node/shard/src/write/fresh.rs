@@ -7,12 +7,12 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use quorate_memory::{Counter, Purpose, Share};
+use quorate_memory::{Counter, MutexExt, Purpose, Share};
 use quorate_protocol::{
     batch::{EncodedBatch, EncodedMeasurement, KnownSeries},
     id::Sequence,
@@ -155,7 +155,7 @@ impl Entry {
         block: &[u8],
         large: usize,
     ) -> Option<Arc<EncodedMeasurement>> {
-        let mut known = self.large.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.large.locked();
         if let Some(known) = known.iter().find(|it| it.block().as_ptr() == block.as_ptr()) {
             return Some(Arc::clone(known));
         }

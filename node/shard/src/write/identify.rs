@@ -9,12 +9,13 @@ use std::{
     hash::{BuildHasherDefault, Hasher},
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
+use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::{
     batch::{DecodeError, EncodedSeries, SeriesTags},
     hash::series_hash,
@@ -104,10 +105,6 @@ pub(crate) struct Identifier<'a> {
     spent: AtomicUsize,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl<'a> Identifier<'a> {
     /// Begins a run that may take `limit` bytes of memory.
     pub(crate) fn new(cache: &'a SeriesCache, limit: u64) -> Self {
@@ -140,7 +137,7 @@ impl<'a> Identifier<'a> {
             Checked::New { checksum, bytes, tags } => {
                 let names = self.look_up(&tags)?;
                 self.spend(LIST_BYTES);
-                lock(&self.lists).insert(checksum, (bytes, Arc::clone(&names)));
+                self.lists.locked().insert(checksum, (bytes, Arc::clone(&names)));
                 Some(names)
             }
         };
@@ -149,7 +146,7 @@ impl<'a> Identifier<'a> {
 
     fn check(&self, list: EncodedSeries<'a>) -> Result<Checked<'a>, DecodeError> {
         let (bytes, checksum) = (list.bytes(), crc32fast::hash(list.bytes()));
-        let known = lock(&self.lists).get(&checksum).cloned();
+        let known = self.lists.locked().get(&checksum).cloned();
         Ok(match known {
             Some((known, names)) if known == bytes => Checked::Known(names),
             _ => Checked::New { checksum, bytes, tags: list.decode()? },
@@ -160,7 +157,7 @@ impl<'a> Identifier<'a> {
         let prints = self.cache.fingerprints(tags);
         let mut names: Vec<u64> = prints.iter().map(|print| self.cache.get(*print)).collect();
         if names.contains(&0) {
-            let mut unknown = lock(&self.unknown);
+            let mut unknown = self.unknown.locked();
             for (at, name) in names.iter_mut().enumerate().filter(|(_, name)| **name == 0) {
                 if self.left() == 0 {
                     return None;
@@ -191,14 +188,14 @@ impl<'a> Identifier<'a> {
     pub(crate) fn key(&self, key: &[u8]) -> u64 {
         let print = self.cache.fingerprint(key);
         match self.cache.get(print) {
-            0 => self.number(&mut lock(&self.unknown), print, |keys| keys.extend_from_slice(key)),
+            0 => self.number(&mut self.unknown.locked(), print, |keys| keys.extend_from_slice(key)),
             id => id,
         }
     }
 
     /// The series without an id, in the order of their temporary numbers.
     pub(crate) fn into_unknown(self) -> Vec<UnknownSeries> {
-        let unknown = self.unknown.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let unknown = ignore_poison(self.unknown.into_inner());
         let keys = Bytes::from(unknown.keys);
         let series = |(print, range): (Fingerprint, Range<usize>)| {
             let key = keys.slice(range);

@@ -3,7 +3,9 @@
 //! Invariants: all grants together stay within the total. A fold asks for its grant when it has the shard's write lock
 //! and pin, so it needs nothing that a waiting fold holds. Folds get their grants in the order of their arrival.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex};
+
+use quorate_memory::{MutexExt, ignore_poison};
 
 use crate::Config;
 
@@ -42,18 +44,14 @@ impl FoldMemory {
         Self { total, next: Mutex::default(), state, freed: Condvar::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until a quarter is free, and takes all that is. While large folds overlap, each takes at most half, so that
     /// two busy shards can be folded side by side.
     pub(super) fn take(&self) -> Grant<'_> {
-        let _next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = self.state();
+        let _next = self.next.locked();
+        let state = self.state.locked();
         let is_crowded = state.free < self.total / 8 * 7;
         let waited = self.freed.wait_while(state, |state| state.free < self.total / 4);
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = ignore_poison(waited);
         let was_crowded = std::mem::replace(&mut state.was_crowded, is_crowded);
         let most = if is_crowded || was_crowded { self.total / 2 } else { self.total };
         let bytes = state.free.min(most);
@@ -71,7 +69,7 @@ impl Grant<'_> {
     pub(super) fn shrink(&mut self, bytes: u64) {
         let spare = self.bytes.saturating_sub(bytes);
         self.bytes -= spare;
-        self.of.state().free += spare;
+        self.of.state.locked().free += spare;
         self.of.freed.notify_one();
     }
 }

@@ -8,9 +8,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
 use super::fresh::share;
@@ -44,17 +45,13 @@ pub(crate) struct Stalls(Mutex<BTreeMap<ShardId, Stall>>);
 impl Stalls {
     /// Whether the folds of a shard fail or hang.
     pub(crate) fn has(&self, shard: ShardId) -> bool {
-        self.lock().contains_key(&shard)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Stall>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().contains_key(&shard)
     }
 
     /// Replaces the set of shards that are stalled by a job that hangs. A shard whose last fold failed keeps that
     /// cause.
     pub(crate) fn set_hung(&self, shards: &[ShardId], cause: &str) {
-        let (mut stalls, cause) = (self.lock(), Arc::<str>::from(cause));
+        let (mut stalls, cause) = (self.0.locked(), Arc::<str>::from(cause));
         stalls.retain(|_, stall| !stall.is_hung);
         for &shard in shards {
             let cause = Arc::clone(&cause);
@@ -72,13 +69,13 @@ impl Stalls {
         let done = fold();
         match &done {
             Ok(_) | Err(ShardError::Gone(_) | ShardError::Poisoned { .. }) => {
-                drop(self.lock().remove(&shard))
+                drop(self.0.locked().remove(&shard))
             }
             Err(ShardError::Closed) => {}
             Err(error) => {
                 let is_full = matches!(error, ShardError::Env(EnvError::Full { .. }))
                     || matches!(error, ShardError::Io { source, .. } if is_full(source));
-                self.lock().insert(
+                self.0.locked().insert(
                     shard,
                     Stall { shard, cause: error.to_string().into(), is_full, is_hung: false },
                 );
@@ -94,7 +91,7 @@ impl Drop for OnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let (shard, cause) = (self.1, "a fold panicked; restart the node".into());
-            self.0.lock().insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
+            self.0.0.locked().insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
         }
     }
 }
@@ -102,7 +99,7 @@ impl Drop for OnPanic<'_> {
 impl Inner {
     /// The stalled shards, ascending, with the memory of their fresh batches. Poisoned shards have a notice and an error of their own.
     fn stalled(&self) -> Vec<(Stall, u64)> {
-        let stalls: Vec<Stall> = self.stalls.lock().values().cloned().collect();
+        let stalls: Vec<Stall> = self.stalls.0.locked().values().cloned().collect();
         let with_bytes = |stall: Stall| {
             let slot = self.slot(stall.shard).filter(|slot| slot.poisoned().is_none())?;
             let bytes = slot.fresh().memory();
@@ -123,7 +120,7 @@ impl Inner {
         if !self.is_memory_short(bytes) {
             return Ok(());
         }
-        self.stalls.lock().get(&shard).map_or(Ok(()), |stall| Err(stall.refusal()))
+        self.stalls.0.locked().get(&shard).map_or(Ok(()), |stall| Err(stall.refusal()))
     }
 
     /// The error for a write that has found no memory. Waiting does not help if stalled shards hold most of it.

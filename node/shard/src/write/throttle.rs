@@ -10,10 +10,11 @@
 use std::{
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 use tokio::{
     sync::{Notify, Semaphore},
@@ -121,7 +122,7 @@ impl Throttle {
         bytes: u64,
         slow: u64,
     ) -> Result<Admission, Duration> {
-        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = self.schedule.locked();
         let now = Instant::now();
         schedule.folds.sample(now, budget.folded());
         let due = schedule.due(budget, slow);

@@ -3,12 +3,9 @@
 //! Invariant: the rate is the lower of two: that of all samples, and that of the recent ones. So neither a bulk load that
 //! has ended nor the growth between two expiries of old groups looks like a trend for long. Samples live in memory only.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -24,7 +21,7 @@ pub(crate) struct Growth(Mutex<VecDeque<(Instant, u64)>>);
 impl Growth {
     /// Keeps the free bytes, if the last sample is an hour old.
     pub(crate) fn note(&self, now: Instant, free: u64) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.locked();
         if samples.back().is_none_or(|(last, _)| now >= *last + HOUR) {
             samples.push_back((now, free));
         }
@@ -35,7 +32,7 @@ impl Growth {
 
     /// The bytes by which the free space shrinks in a day, if it does and that is known yet.
     pub(super) fn bytes_per_day(&self) -> Option<u64> {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.0.locked();
         let (now, free) = samples.back().filter(|_| samples.len() >= LEAST)?;
         let since = |at: usize| {
             let (then, free_then) = samples.get(at)?;

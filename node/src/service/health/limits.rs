@@ -3,12 +3,9 @@
 //! Invariants: the node measures at most once in [`PAUSE`] however often it is asked, and goes through the names only if the map
 //! or the members' versions have changed. A limit in which nobody can make room is reported only while it is filling.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{hello::MINOR, id::MetaIndex, map::ClusterMap, message::Notice};
 use tokio::time::Instant;
 
@@ -62,7 +59,7 @@ impl Rises {
 impl Core {
     /// One notice for each kind of limit that is nearly full.
     pub(super) fn limit_notices(&self) -> Vec<Notice> {
-        let mut known = self.limit_watch.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.limit_watch.0.locked();
         if known.at.is_none_or(|at| at.elapsed() >= PAUSE) {
             let map = self.cx.meta.map();
             let spoken = (0..=MINOR).rfind(|minor| self.cx.meta.all_speak(&map, *minor));

@@ -4,10 +4,11 @@
 //! runs at a time.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -36,7 +37,7 @@ impl Probe {
     /// Probes when a member begins to compare its disk with this one. A disk without writes would otherwise look well,
     /// although it may be the same store.
     pub(super) fn request_for_peer(&self) {
-        let mut compared = self.compared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut compared = self.compared.locked();
         if compared.replace(Instant::now()).is_none_or(|last| last.elapsed() >= COMPARISON) {
             self.request();
         }

@@ -5,7 +5,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use quorate_memory::MutexExt;
 
 use super::{Disk, DiskFile, Entry, Open};
 
@@ -50,10 +52,6 @@ struct FaultFile {
 
 fn failed(what: &str) -> io::Error {
     io::Error::other(format!("injected {what} failure"))
-}
-
-fn lock(plan: &Mutex<FaultPlan>) -> MutexGuard<'_, FaultPlan> {
-    plan.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl FaultPlan {
@@ -132,49 +130,49 @@ impl FaultDisk {
 
     /// Limits every fault to paths that contain `part`; files opened from now on.
     pub fn only(&self, part: &str) {
-        lock(&self.plan).only = Some(part.to_owned());
+        self.plan.locked().only = Some(part.to_owned());
     }
 
     /// The `nth` sync from now (1 is the next), of a file or directory, fails with an I/O error.
     pub fn fail_sync(&self, nth: u64) {
-        lock(&self.plan).syncs_until_failure = Some(nth);
+        self.plan.locked().syncs_until_failure = Some(nth);
     }
 
     /// The `nth` write from now (1 is the next) writes `kept` bytes, then fails with an I/O error.
     pub fn fail_write(&self, nth: u64, kept: usize) {
-        lock(&self.plan).writes_until_failure = Some((nth, kept));
+        self.plan.locked().writes_until_failure = Some((nth, kept));
     }
 
     /// After `bytes` more written bytes the disk is full; `None` gives the room back.
     pub fn set_room(&self, bytes: Option<u64>) {
-        lock(&self.plan).room = bytes;
+        self.plan.locked().room = bytes;
     }
 
     /// After so many more mutating operations every operation fails, the first write among them
     /// after half of its bytes: the process is dead from there on.
     pub fn stop_after(&self, operations: u64) {
-        lock(&self.plan).operations_until_stop = Some(operations);
+        self.plan.locked().operations_until_stop = Some(operations);
     }
 
     /// Mutating operations seen so far.
     #[must_use]
     pub fn operations(&self) -> u64 {
-        lock(&self.plan).operations
+        self.plan.locked().operations
     }
 
     /// Which faults have happened.
     #[must_use]
     pub fn injected(&self) -> Injected {
-        lock(&self.plan).injected
+        self.plan.locked().injected
     }
 
     fn planned(&self, path: &Path) -> bool {
-        let plan = lock(&self.plan);
+        let plan = self.plan.locked();
         plan.only.as_ref().is_none_or(|part| path.to_string_lossy().contains(part.as_str()))
     }
 
     fn step(&self, path: &Path) -> io::Result<()> {
-        if self.planned(path) { lock(&self.plan).step() } else { Ok(()) }
+        if self.planned(path) { self.plan.locked().step() } else { Ok(()) }
     }
 }
 
@@ -182,7 +180,7 @@ impl Disk for FaultDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let planned = self.planned(path);
         if planned && matches!(how, Open::Create | Open::CreateNew) {
-            lock(&self.plan).grow()?;
+            self.plan.locked().grow()?;
         }
         let inner = self.inner.open(path, how)?;
         Ok(Arc::new(FaultFile { inner, plan: Arc::clone(&self.plan), planned }))
@@ -209,13 +207,13 @@ impl Disk for FaultDisk {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         if self.planned(path) {
-            lock(&self.plan).sync()?;
+            self.plan.locked().sync()?;
         }
         self.inner.sync_directory(path)
     }
 
     fn available(&self, path: &Path) -> io::Result<u64> {
-        let room = lock(&self.plan).room;
+        let room = self.plan.locked().room;
         Ok(self.inner.available(path)?.min(room.unwrap_or(u64::MAX)))
     }
 }
@@ -225,7 +223,7 @@ impl DiskFile for FaultFile {
         if !self.planned {
             return self.inner.write_at(offset, bytes);
         }
-        let (count, result) = lock(&self.plan).write(bytes.len());
+        let (count, result) = self.plan.locked().write(bytes.len());
         if let Some(part) = bytes.get(..count).filter(|part| !part.is_empty()) {
             self.inner.write_at(offset, part)?;
         }
@@ -238,7 +236,7 @@ impl DiskFile for FaultFile {
 
     fn sync_data(&self) -> io::Result<()> {
         if self.planned {
-            lock(&self.plan).sync()?;
+            self.plan.locked().sync()?;
         }
         self.inner.sync_data()
     }
@@ -249,14 +247,14 @@ impl DiskFile for FaultFile {
 
     fn set_length(&self, length: u64) -> io::Result<()> {
         if self.planned {
-            lock(&self.plan).step()?;
+            self.plan.locked().step()?;
         }
         self.inner.set_length(length)
     }
 
     fn allocate(&self, length: u64) -> io::Result<()> {
         if self.planned && self.inner.length()? < length {
-            lock(&self.plan).grow()?;
+            self.plan.locked().grow()?;
         }
         self.inner.allocate(length)
     }

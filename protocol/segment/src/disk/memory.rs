@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use quorate_memory::MutexExt;
 
 use super::{Disk, DiskFile, Entry, Open};
 
@@ -147,10 +149,6 @@ impl Change {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl MemoryDisk {
     /// An empty disk.
     #[must_use]
@@ -162,14 +160,14 @@ impl MemoryDisk {
     #[must_use]
     pub fn crash(&self, keep: Keep) -> Self {
         let after = Self::new();
-        let tree = lock(&self.tree);
+        let tree = self.tree.locked();
         let mut dice = if let Keep::Sectors(seed) = keep { Some(Dice::new(seed)) } else { None };
         let has_names = dice.as_mut().map_or(keep != Keep::Synced, Dice::keeps);
         let names = if has_names { &tree.live } else { &tree.synced };
         let mut pending: Vec<(u64, PathBuf, Change)> = Vec::new();
         let mut images = BTreeMap::new();
         for (path, file) in names {
-            let content = lock(&file.content);
+            let content = file.content.locked();
             if let Some(dice) = &mut dice {
                 images.insert(path.clone(), dice.cut(&content));
                 continue;
@@ -197,7 +195,7 @@ impl MemoryDisk {
             position += size;
         }
         {
-            let mut fresh = lock(&after.tree);
+            let mut fresh = after.tree.locked();
             fresh.directories.clone_from(&tree.directories);
             for (path, image) in images {
                 let content = Content { live: image.clone(), synced: image, pending: Vec::new() };
@@ -217,10 +215,10 @@ impl MemoryDisk {
     pub fn kill(&self) -> Self {
         let after = Self::new();
         {
-            let (tree, mut fresh) = (lock(&self.tree), lock(&after.tree));
+            let (tree, mut fresh) = (self.tree.locked(), after.tree.locked());
             fresh.directories.clone_from(&tree.directories);
             let copy = |file: &Arc<MemoryFile>| {
-                let content = Content { pending: Vec::new(), ..lock(&file.content).clone() };
+                let content = Content { pending: Vec::new(), ..file.content.locked().clone() };
                 Arc::new(MemoryFile {
                     content: Mutex::new(content),
                     clock: Arc::clone(&after.clock),
@@ -242,7 +240,7 @@ impl MemoryDisk {
     /// The bytes of a file as a reader sees them now.
     #[must_use]
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
-        lock(&self.tree).live.get(path).map(|file| lock(&file.content).live.clone())
+        self.tree.locked().live.get(path).map(|file| file.content.locked().live.clone())
     }
 
     /// Replaces a file, durably: the way a test damages one.
@@ -250,7 +248,7 @@ impl MemoryDisk {
         let content = Content { live: bytes.clone(), synced: bytes, pending: Vec::new() };
         let file = MemoryFile { content: Mutex::new(content), clock: Arc::clone(&self.clock) };
         let file = Arc::new(file);
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.locked();
         tree.live.insert(path.to_owned(), Arc::clone(&file));
         tree.synced.insert(path.to_owned(), file);
     }
@@ -258,7 +256,7 @@ impl MemoryDisk {
     /// All paths, sorted.
     #[must_use]
     pub fn paths(&self) -> Vec<PathBuf> {
-        lock(&self.tree).live.keys().cloned().collect()
+        self.tree.locked().live.keys().cloned().collect()
     }
 }
 
@@ -268,7 +266,7 @@ fn missing(path: &Path) -> io::Error {
 
 impl Disk for MemoryDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.locked();
         if let Some(file) = tree.live.get(path) {
             if how == Open::CreateNew {
                 return Err(io::ErrorKind::AlreadyExists.into());
@@ -287,13 +285,13 @@ impl Disk for MemoryDisk {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.locked();
         tree.directories.extend(path.ancestors().map(Path::to_owned));
         Ok(())
     }
 
     fn read_directory(&self, path: &Path) -> io::Result<Vec<Entry>> {
-        let tree = lock(&self.tree);
+        let tree = self.tree.locked();
         if !tree.directories.contains(path) {
             return Err(missing(path));
         }
@@ -312,18 +310,18 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        lock(&self.tree).live.remove(path).map(drop).ok_or_else(|| missing(path))
+        self.tree.locked().live.remove(path).map(drop).ok_or_else(|| missing(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.locked();
         let file = tree.live.remove(from).ok_or_else(|| missing(from))?;
         tree.live.insert(to.to_owned(), file);
         Ok(())
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let mut tree = lock(&self.tree);
+        let mut tree = self.tree.locked();
         let Tree { live, synced, .. } = &mut *tree;
         synced.retain(|child, _| child.parent() != Some(path));
         let inside = live.iter().filter(|(child, _)| child.parent() == Some(path));
@@ -338,7 +336,7 @@ impl Disk for MemoryDisk {
 
 impl MemoryFile {
     fn change(&self, change: Change) {
-        let mut content = lock(&self.content);
+        let mut content = self.content.locked();
         change.apply(&mut content.live);
         content.pending.push((self.clock.fetch_add(1, Ordering::Relaxed), change));
     }
@@ -351,7 +349,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let content = lock(&self.content);
+        let content = self.content.locked();
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(content.live.len());
         let rest = content.live.get(from..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
@@ -362,14 +360,14 @@ impl DiskFile for MemoryFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut content = lock(&self.content);
+        let mut content = self.content.locked();
         let Content { synced, pending, .. } = &mut *content;
         pending.drain(..).for_each(|(_, change)| change.apply(synced));
         Ok(())
     }
 
     fn length(&self) -> io::Result<u64> {
-        Ok(lock(&self.content).live.len() as u64)
+        Ok(self.content.locked().live.len() as u64)
     }
 
     fn set_length(&self, length: u64) -> io::Result<()> {

@@ -9,7 +9,7 @@ mod attempts;
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -17,6 +17,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quinn::crypto::rustls::QuicClientConfig;
 use quorate_certs::{Credentials, Identity, PeerError, SERVER_NAME};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,
     code::Close,
@@ -352,11 +353,11 @@ impl Dialer {
     /// The shortest time in which any node has answered a dial, or zero before the first answer.
     #[must_use]
     pub fn quickest_answer(&self) -> Duration {
-        self.quickest_answer.lock().unwrap_or_else(PoisonError::into_inner).unwrap_or_default()
+        self.quickest_answer.locked().unwrap_or_default()
     }
 
     fn answered_within(&self, took: Duration) {
-        let mut quickest = self.quickest_answer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quickest = self.quickest_answer.locked();
         *quickest = Some(quickest.map_or(took, |before| before.min(took)));
     }
 

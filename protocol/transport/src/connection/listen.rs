@@ -6,10 +6,11 @@
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     frame::Frame,
     message::{Cancel, Follow, Request},
@@ -66,7 +67,7 @@ struct Guard<'a>(&'a Calls, u64);
 
 impl Drop for Guard<'_> {
     fn drop(&mut self) {
-        let caller = self.0.cancel(&mut self.0.table(), self.1);
+        let caller = self.0.cancel(&mut self.0.table.locked(), self.1);
         drop(caller);
     }
 }
@@ -94,7 +95,7 @@ impl Connection {
         });
         let (calls, (end, ended)) = (&self.calls, oneshot::channel());
         let (_guard, had_stream) = {
-            let mut table = calls.table();
+            let mut table = calls.table.locked();
             table.last_id += 1;
             frame.id = table.last_id;
             table.open.insert(frame.id, Open { caller: Some((listener, end)), slots });
@@ -150,10 +151,6 @@ impl Calls {
         self.is_apart
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Tells the peer to end a call, and returns its caller, unless that has happened before.
     fn cancel(&self, table: &mut Table, id: u64) -> Option<(Listener, oneshot::Sender<Outcome>)> {
         let caller = table.open.get_mut(&id)?.caller.take()?;
@@ -179,7 +176,7 @@ impl Calls {
             other => Lost::Transport(other.to_string()),
         };
         let open = {
-            let mut table = self.table();
+            let mut table = self.table.locked();
             (table.has_stream, table.unsent) = (false, Vec::new());
             std::mem::take(&mut table.open)
         };
@@ -191,7 +188,7 @@ impl Calls {
     async fn write(&self, mut writer: FrameWriter) -> StreamError {
         writer.set_priority(Class::Read.priority());
         loop {
-            let frames = std::mem::take(&mut self.table().unsent);
+            let frames = std::mem::take(&mut self.table.locked().unsent);
             if frames.is_empty() {
                 self.queued.notified().await;
             } else if let Err(error) = writer.write(&frames).await {
@@ -214,7 +211,7 @@ impl Calls {
 
     /// Calls the listener of a frame. That happens under the lock, so it cannot overlap with the drop of the call.
     fn hand_over(&self, frame: &Frame) {
-        let mut table = self.table();
+        let mut table = self.table.locked();
         let Some(open) = table.open.get_mut(&frame.id) else { return };
         if self.is_apart {
             open.slots = None;

@@ -8,7 +8,7 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -16,6 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use quinn::Written;
+use quorate_memory::MutexExt;
 
 use crate::lane::framed::{StreamError, cancelled};
 
@@ -62,16 +63,12 @@ impl Pipe {
         Arc::new(Self { state: Mutex::new(State { room: window, ..State::default() }), carried })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Ends the stream from the side that has `quic`. A finished stream can still be given up.
     fn end(&self, quic: &quinn::Connection, end: End) {
         if quic.close_reason().is_some() {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if end == End::GivenUp {
             state.chunks.clear();
         } else if state.end.is_some() {
@@ -88,7 +85,7 @@ impl Pipe {
         context: &Context<'_>,
         chunks: &mut [Bytes],
     ) -> Poll<Result<Written, StreamError>> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         match state.end {
             Some(End::GivenUp) => return Poll::Ready(Err(StreamError::GivenUp(cancelled()))),
             Some(End::Finished) => return Poll::Ready(Err(StreamError::Ended)),
@@ -121,7 +118,7 @@ impl Pipe {
         context: &Context<'_>,
         chunks: &mut [Bytes],
     ) -> Poll<Result<Option<usize>, StreamError>> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.chunks.is_empty() {
             return match state.end {
                 Some(End::GivenUp) => Poll::Ready(Err(StreamError::GivenUp(cancelled()))),
@@ -148,7 +145,7 @@ impl Pipe {
     }
 
     fn poll_ended(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         if state.end.is_some() {
             return Poll::Ready(());
         }

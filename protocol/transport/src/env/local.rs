@@ -9,7 +9,7 @@ use std::{
     io::{self, IoSliceMut},
     net::{IpAddr, SocketAddr},
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 
@@ -18,6 +18,7 @@ use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit},
 };
+use quorate_memory::MutexExt;
 use tokio::sync::mpsc;
 
 use super::{BoxFuture, Sockets};
@@ -116,8 +117,7 @@ impl AsyncUdpSocket for Socket {
     ) -> Poll<io::Result<usize>> {
         // The queue has too little traffic to starve the system's socket, so it always comes first.
         if let ([buffer, ..], [meta, ..]) = (&mut *buffers, &mut *metas)
-            && let Poll::Ready(Some((sent, datagram))) =
-                self.queue.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context)
+            && let Poll::Ready(Some((sent, datagram))) = self.queue.locked().poll_recv(context)
         {
             let len = datagram.len().min(buffer.len());
             buffer[..len].copy_from_slice(&datagram[..len]);

@@ -5,10 +5,11 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::{code::Close, id::NodeId};
 use tokio::{
     sync::{Notify, watch},
@@ -155,13 +156,13 @@ impl Peer {
     }
 
     pub(super) fn set_mapped_error(&self, why: Option<Arc<ConnectError>>) {
-        *self.mapped_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *self.mapped_error.locked() = why;
     }
 
     /// Runs `act` on the circuit breaker, and wakes the worker if the breaker's state has changed.
     pub(super) fn breaker<T>(&self, act: impl FnOnce(&mut Breaker) -> T) -> T {
         // Only a defect of the breaker can poison the lock, and that must not stop the pool.
-        let mut breaker = self.breaker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut breaker = self.breaker.locked();
         let before = breaker.trust();
         let result = act(&mut breaker);
         let now = breaker.trust();
@@ -196,7 +197,7 @@ impl PeerHandle {
     /// Why the node's address in the map fails, while the node is connected at another address.
     #[must_use]
     pub fn astray(&self) -> Option<Arc<ConnectError>> {
-        self.0.mapped_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.mapped_error.locked().clone()
     }
 
     /// The current state of the peer.

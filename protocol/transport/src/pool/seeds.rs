@@ -11,11 +11,12 @@ use std::{
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{DownReason, Member, PeerHandle, PeerState, Peers, lock, worker::Worker};
+use super::{DownReason, Member, PeerHandle, PeerState, Peers, worker::Worker};
 use crate::connection::{ConnectError, Dialer};
 
 /// How long a node must be unreachable before the seeds are dialled too. A healthy node connects within this time.
@@ -45,7 +46,7 @@ pub(super) async fn search(
     loop {
         changed.mark_unchanged();
         let again = {
-            let mut peers = lock(&peers);
+            let mut peers = peers.locked();
             let wanted = peers.wanted_seeds(dialer.local().node);
             peers.seeds.retain(|addr, seed| {
                 let stays = wanted.contains(addr);

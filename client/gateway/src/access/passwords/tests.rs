@@ -174,13 +174,13 @@ async fn full_queues_refuse_for_the_moment_and_show_nobody_which_password_is_rig
     let crowd = (1..3_000).map(|user| (user % 2 + 1, user)).chain((3..3_000).map(|it| (it, it)));
     let statuses = join_all(crowd.map(|(host, user)| scene.status(host, user, "right"))).await;
     assert!(statuses.iter().all(|it| *it == 503));
-    assert_eq!(scene.passwords.judge.state().waiting, WAITING.0);
+    assert_eq!(scene.passwords.judge.state.locked().waiting, WAITING.0);
     assert_eq!(
         [scene.status(0, 0, "right").await, scene.status(5_000, 0, "right").await],
         [204, 503]
     );
     drop(stalled);
     sleep(3_000 * HASH).await;
-    let state = scene.passwords.judge.state();
+    let state = scene.passwords.judge.state.locked();
     assert_eq!((state.waiting, state.checks.len()), (0, 0));
 }

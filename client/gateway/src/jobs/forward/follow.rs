@@ -16,6 +16,7 @@ use quorate_client::{
     Error,
     subscribe::{Event, Group, Position, Subscription},
 };
+use quorate_memory::MutexExt;
 use tokio::{
     sync::oneshot,
     task::coop::consume_budget,
@@ -24,7 +25,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{POLL, Place, Target, handover::Recent, marks::Mark, report::Incident};
-use crate::jobs::{lock, queue::Full};
+use crate::jobs::queue::Full;
 
 /// The pause before a policy is followed again, the time between two looks for an interruption, and how long a queue may
 /// stand still while it is waited for.
@@ -77,12 +78,12 @@ impl Follower {
     }
 
     pub(super) fn add(&self, target: &Arc<Target>) {
-        lock(&self.policy.targets).push(Arc::clone(target));
+        self.policy.targets.locked().push(Arc::clone(target));
     }
 
     /// Removes a subscription, and returns whether others remain.
     pub(super) fn remove(&self, target: &Arc<Target>) -> bool {
-        let mut targets = lock(&self.policy.targets);
+        let mut targets = self.policy.targets.locked();
         targets.retain(|it| !Arc::ptr_eq(it, target));
         !targets.is_empty()
     }
@@ -174,7 +175,11 @@ impl Policy {
             self.take(event);
         }
         let mark = Mark::new(self.marks.fetch_add(1, Relaxed), position);
-        lock(&self.targets).iter().flat_map(|it| &it.outlets).for_each(|outlet| outlet.mark(&mark));
+        self.targets
+            .locked()
+            .iter()
+            .flat_map(|it| &it.outlets)
+            .for_each(|outlet| outlet.mark(&mark));
     }
 
     /// Waits for the queues that make up for a change of the turn. The nodes send that backlog faster than a destination takes it.
@@ -185,7 +190,7 @@ impl Policy {
                     && outlet.queue.busy_since().is_some_and(|since| since.elapsed() < PAUSE)
             })
         };
-        while lock(&self.targets).iter().any(is_awaited) {
+        while self.targets.locked().iter().any(is_awaited) {
             sleep(POLL).await;
         }
     }
@@ -194,7 +199,7 @@ impl Policy {
         match event {
             Event::Batch(batch) => {
                 self.all.recent.add(batch.name());
-                for target in &*lock(&self.targets) {
+                for target in &*self.targets.locked() {
                     for outlet in &target.outlets {
                         let Err(full) = outlet.queue.push(batch.clone(), batch.bytes().len())
                         else {
@@ -209,7 +214,7 @@ impl Policy {
             }
             Event::Gap(gap) => {
                 let Some(missed) = gap.missed else { return self.gap() };
-                for target in &*lock(&self.targets) {
+                for target in &*self.targets.locked() {
                     target.report.dropped(missed * target.outlets.len() as u64);
                     target.report.incident(Incident::Behind);
                 }
@@ -219,12 +224,12 @@ impl Policy {
     }
 
     fn gap(&self) {
-        report_gap(&lock(&self.targets), &self.place, Incident::Gap);
+        report_gap(&self.targets.locked(), &self.place, Incident::Gap);
     }
 
     fn interruption(&self, why: Option<&Error>) {
         let why = why.map(|why| format!("the writes cannot be followed: {why}"));
-        lock(&self.targets).iter().for_each(|target| target.report.interruption(why.clone()));
+        self.targets.locked().iter().for_each(|target| target.report.interruption(why.clone()));
     }
 }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use quorate_client::{ClusterMap, subscribe::Position};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::Subscription,
     id::{NodeId, PolicyId, Sequence},
@@ -18,7 +19,6 @@ use quorate_protocol::{
 };
 
 use super::marks::Mark;
-use crate::jobs::lock;
 
 /// The most positions and queues in the handover of one node, which take about ten bytes each.
 const ENTRIES: usize = 40_000;
@@ -58,7 +58,7 @@ pub(super) struct Recent(Mutex<VecDeque<BatchName>>);
 
 impl Recent {
     pub(super) fn add(&self, name: BatchName) {
-        let mut names = lock(&self.0);
+        let mut names = self.0.locked();
         if names.len() >= NAMES {
             names.pop_front();
         }
@@ -66,7 +66,7 @@ impl Recent {
     }
 
     pub(super) fn without(&self, others: &BTreeSet<BatchName>) -> Vec<BatchName> {
-        lock(&self.0).iter().filter(|name| !others.contains(name)).copied().collect()
+        self.0.locked().iter().filter(|name| !others.contains(name)).copied().collect()
     }
 }
 

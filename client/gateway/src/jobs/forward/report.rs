@@ -6,10 +6,11 @@
 use std::{sync::Mutex, time::Duration};
 
 use quorate_client::Client;
+use quorate_memory::MutexExt;
 use quorate_protocol::definition::Progress;
 use tokio::time::Instant;
 
-use crate::jobs::{brief, lock};
+use crate::jobs::brief;
 
 /// How long a past incident stays in the record. Dropped batches stay a notice for as long.
 const SHOWN_FOR: Duration = Duration::from_secs(600);
@@ -80,7 +81,7 @@ impl Report {
     }
 
     pub(super) fn progress(&self) -> Progress {
-        let state = lock(&self.state);
+        let state = self.state.locked();
         let incident = state.incident.filter(|(_, at)| at.elapsed() < SHOWN_FOR);
         let present = state.failures.iter().chain([&state.interruption]).flatten().next();
         let error = present.map(brief).or_else(|| incident.map(|(it, _)| it.text().to_owned()));
@@ -90,26 +91,26 @@ impl Report {
     pub(super) fn dropped(&self, batches: u64) {
         if batches > 0 {
             metrics::counter!("quorate_gateway_subscription_dropped_total").increment(batches);
-            let progress = &mut lock(&self.state).progress;
+            let progress = &mut self.state.locked().progress;
             progress.add_dropped_batches(batches, self.client.env().clock.wall_ns());
         }
     }
 
     pub(super) fn failure(&self, queue: usize, failure: Option<String>) {
-        lock(&self.state).failures[queue] = failure;
+        self.state.locked().failures[queue] = failure;
     }
 
     pub(super) fn is_failing(&self, queue: usize) -> bool {
-        lock(&self.state).failures[queue].is_some()
+        self.state.locked().failures[queue].is_some()
     }
 
     pub(super) fn interruption(&self, why: Option<String>) {
-        lock(&self.state).interruption = why;
+        self.state.locked().interruption = why;
     }
 
     /// Records an incident, and returns whether it is another than the one that the record shows.
     pub(super) fn incident(&self, incident: Incident) -> bool {
-        let last = lock(&self.state).incident.replace((incident, Instant::now()));
+        let last = self.state.locked().incident.replace((incident, Instant::now()));
         last.is_none_or(|(last, at)| last != incident || at.elapsed() >= SHOWN_FOR)
     }
 }

@@ -8,7 +8,7 @@
 //! new read, so a slow reader causes few of them. The limits of time, series and rows hold for all reads together.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use quorate_influxql::{
     Budget, Error, Governor, Limit,
     source::{Items, Source},
 };
+use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -90,7 +91,7 @@ impl Answer {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let most = self.governor.limits().timeout_ms;
         let late = || Error::Limit { limit: Limit::Time, most };
-        let waiting = lock(&self.waiting).take();
+        let waiting = self.waiting.locked().take();
         let mut next = None;
         if let Some((mut frames, _)) = waiting {
             match frames.try_next().await {
@@ -110,7 +111,7 @@ impl Answer {
             return Err(late());
         }
         self.position = position;
-        *lock(&self.waiting) = Some((frames, now));
+        *self.waiting.locked() = Some((frames, now));
         Ok(Some(bytes))
     }
 
@@ -137,17 +138,13 @@ impl Answer {
 /// Drops a read once it has waited for its client for `patience`.
 async fn drop_unread(waiting: Waiting, is_unread: IsUnread, patience: Duration) {
     loop {
-        let since = lock(&waiting).as_ref().map(|(_, since)| *since);
+        let since = waiting.locked().as_ref().map(|(_, since)| *since);
         sleep(patience.max(PATIENCE)).await;
-        let unread = lock(&waiting).take_if(|(_, still)| Some(*still) == since && is_unread());
+        let unread = waiting.locked().take_if(|(_, still)| Some(*still) == since && is_unread());
         if unread.is_some() {
             return;
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One read of the selectors, from a position on.

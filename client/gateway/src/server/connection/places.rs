@@ -5,10 +5,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use quorate_memory::MutexExt;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout_at},
@@ -26,10 +27,6 @@ const CLOSING: Duration = Duration::from_millis(250);
 const HURRY: Duration = Duration::from_secs(1);
 
 type Taken = Mutex<HashMap<u64, (Pace, CancellationToken)>>;
-
-fn lock(taken: &Taken) -> MutexGuard<'_, HashMap<u64, (Pace, CancellationToken)>> {
-    taken.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The places of a gateway's connections.
 pub(crate) struct Places {
@@ -65,7 +62,7 @@ impl Places {
         };
         self.last_id += 1;
         let (id, pace, stop) = (self.last_id, Pace::new(), self.stop.child_token());
-        lock(&self.taken).insert(id, (pace.clone(), stop.clone()));
+        self.taken.locked().insert(id, (pace.clone(), stop.clone()));
         Some(Place { pace, stop, id, taken: Arc::clone(&self.taken), _permit: permit })
     }
 
@@ -91,7 +88,7 @@ impl Places {
 
     /// Since when that connection has been idle, and what closes it.
     fn idle_longest(&self) -> Option<(Instant, CancellationToken)> {
-        let taken = lock(&self.taken);
+        let taken = self.taken.locked();
         let open = taken.iter().filter(|(_, (_, stop))| !stop.is_cancelled());
         let idle = open.filter_map(|(id, (pace, stop))| Some((pace.idle_since()?, id, stop)));
         idle.min_by_key(|(since, id, _)| (*since, **id))
@@ -105,6 +102,6 @@ impl Places {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        lock(&self.taken).remove(&self.id);
+        self.taken.locked().remove(&self.id);
     }
 }

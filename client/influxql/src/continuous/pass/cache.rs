@@ -15,12 +15,12 @@ use quorate_client::{
     Level, Query,
     read::{Rows, SeriesWindows},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::Version,
     select::{Content, Grid, Listed, Output},
 };
 
-use super::lock;
 use crate::{
     Budget, Held, Schedule,
     continuous::stride::Step,
@@ -73,7 +73,7 @@ impl Cache {
     }
 
     fn take_room(&self, bytes: usize) -> bool {
-        let State { held, room, .. } = &mut *lock(&self.state);
+        let State { held, room, .. } = &mut *self.state.locked();
         let fits = bytes < *room && held.set(held.bytes() + bytes).is_ok();
         *room = if fits { *room - bytes } else { 0 };
         fits
@@ -86,7 +86,7 @@ impl Cache {
         mut items: Items<(Bytes, Rows)>,
     ) -> Result<Option<Answer>, Error> {
         let question = question + &self.keys;
-        let known = lock(&self.state).answers.get(&question).cloned();
+        let known = self.state.locked().answers.get(&question).cloned();
         if known.is_some() || !self.take_room(OVERHEAD + question.capacity()) {
             return Ok(known);
         }
@@ -104,7 +104,7 @@ impl Cache {
         }
         let answer: Answer =
             series.into_iter().map(|(key, pieces)| (key, Rows::merge(pieces))).collect();
-        lock(&self.state).answers.insert(question, Arc::clone(&answer));
+        self.state.locked().answers.insert(question, Arc::clone(&answer));
         Ok(Some(answer))
     }
 

@@ -14,10 +14,11 @@ use quorate_client::{
     Batch, Level,
     read::{Rows, SeriesWindows},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::select::{Grid, Listed};
 
 use super::{
-    Cache, Executor, Pass, lock,
+    Cache, Executor, Pass,
     running::{COMPARED, Results, Running},
 };
 use crate::{
@@ -83,12 +84,12 @@ pub(super) async fn run(pass: &Arc<Pass>, parts: &[Step], has_floors: bool) -> R
 impl Gathering {
     async fn add(&self, batch: &Batch) -> Result<(), Error> {
         let bytes = batch.approximate_bytes();
-        if lock(&self.waiting).bytes + bytes > BATCH_BYTES.min(self.budget.most_bytes() / 64) {
+        if self.waiting.locked().bytes + bytes > BATCH_BYTES.min(self.budget.most_bytes() / 64) {
             self.flush().await?;
         }
         let held = self.budget.reserve(COMPARED * bytes).await?;
         let undecided = self.running.pass.undecided(batch, &self.kept)?;
-        let waiting = &mut *lock(&self.waiting);
+        let waiting = &mut *self.waiting.locked();
         for (key, cells) in undecided {
             waiting
                 .results
@@ -104,7 +105,7 @@ impl Gathering {
     }
 
     async fn flush(&self) -> Result<(), Error> {
-        let Waiting { results, held: _held, .. } = take(&mut *lock(&self.waiting));
+        let Waiting { results, held: _held, .. } = take(&mut *self.waiting.locked());
         for (floor, results) in results {
             let running = Running { floor, ..self.running.clone() };
             Box::pin(running.store(Level::Quorum, Results::Gathered(results))).await?;

@@ -16,12 +16,12 @@ use quorate_client::{
     Batch, Level, Query,
     read::{Rows, SeriesWindows},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     hash::series_hash,
     select::{Condition, Grid, Listed},
 };
 
-use super::lock;
 use crate::{
     continuous::stride::FEW_POINTS,
     error::Error,
@@ -46,7 +46,7 @@ impl Probe {
 
     /// For each value, a hash of its series and its field, and its time.
     pub(in crate::continuous) fn into_values(self) -> BTreeSet<(u64, i64)> {
-        std::mem::take(&mut *lock(&self.values))
+        std::mem::take(&mut *self.values.locked())
     }
 
     fn over(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
@@ -81,7 +81,7 @@ impl Probe {
             for column in &rows.columns {
                 let hash = series_hash(&[&key[..], b"\n", &column.name].concat());
                 let times = rows.times.iter().enumerate().filter(|it| column.get(it.0).is_some());
-                lock(&self.values).extend(times.map(|(_, time)| (hash, *time)));
+                self.values.locked().extend(times.map(|(_, time)| (hash, *time)));
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ use quorate_client::{
     error::RowId,
     read::{Reduced, Rows, SeriesWindows},
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     cold::ColdSort,
     hlc::MAX_CLOCK_SKEW_NS,
@@ -19,7 +20,7 @@ use quorate_protocol::{
     select::{Grid, Grouping, Listed},
 };
 
-use super::{Executor, Pass, lock};
+use super::{Executor, Pass};
 use crate::{
     Run,
     continuous::{
@@ -114,7 +115,7 @@ impl Running {
             ),
             Results::Gathered(all) => (budget.hold(), all),
         };
-        let reads_itself = lock(&executor.relations).reads_itself;
+        let reads_itself = executor.relations.locked().reads_itself;
         // Versions advance no faster than the clock.
         let lowest = Version(present.0.saturating_sub(now.abs_diff(self.run.due)));
         // The runs of one turn go in order, so a forecast of this turn is never that of a later run.
@@ -153,7 +154,7 @@ impl Running {
             _ => self.version,
         };
         let refused = self.send(level, &selected.batch, version).await?;
-        lock(&self.pass.outcome).tally += selected.tally(&refused);
+        self.pass.outcome.locked().tally += selected.tally(&refused);
         Ok(())
     }
 

@@ -5,11 +5,9 @@
 //!
 //! Invariant: an automaton has one cache, and never takes more than [`Automaton::bytes`].
 
-use std::{
-    error::Error,
-    sync::{Mutex, PoisonError},
-};
+use std::{error::Error, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use regex_automata::{
     Input,
     hybrid::dfa::{self, DFA},
@@ -89,7 +87,7 @@ impl Automaton {
 
     /// Whether the expression matches a part of a text, and roughly how many states that has visited.
     pub(super) fn search(&self, text: &[u8]) -> (bool, usize) {
-        let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.locked();
         let (input, mut work) = (Input::new(text).earliest(true), text.len());
         if let Some(dfa) = &self.dfa {
             let cache = caches.0.get_or_insert_with(|| dfa.create_cache());

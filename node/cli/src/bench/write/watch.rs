@@ -5,11 +5,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use quorate_client::Client;
+use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -99,7 +100,7 @@ impl Watch {
         };
         watch.follow(scene);
         sample(&state, &watch.client);
-        let mut first = lock(&state);
+        let mut first = state.locked();
         first.before = first.sent.values().sum();
         first.own_before_mb = first.own.rss_anon_mb;
         drop(first);
@@ -109,11 +110,11 @@ impl Watch {
         tokio::spawn(async move {
             while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
                 sample(&state, &client);
-                let known = lock(&state).line.client_rss_anon_mb.len() as u128;
+                let known = state.locked().line.client_rss_anon_mb.len() as u128;
                 if began.elapsed().as_nanos() / STEP.as_nanos() >= known {
                     let disk =
                         directories.as_deref().map(|of| of.iter().map(|data| disk_bytes(data)));
-                    lock(&state).step(disk.map(Iterator::sum));
+                    state.locked().step(disk.map(Iterator::sum));
                 }
             }
         });
@@ -122,7 +123,7 @@ impl Watch {
 
     /// Starts to follow the processes that are not followed yet.
     pub(super) fn follow(&self, scene: &Scene) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         for (node, pid) in scene.processes() {
             let known = state.nodes.entry(node).or_default();
             if known.iter().all(|process| process.pid != pid) {
@@ -133,12 +134,12 @@ impl Watch {
 
     /// The memory and disk in use over time.
     pub(super) fn line(&self) -> Line {
-        lock(&self.state).line.clone()
+        self.state.locked().line.clone()
     }
 
     pub(super) fn so_far(&self) -> Load {
         sample(&self.state, &self.client);
-        let state = lock(&self.state);
+        let state = self.state.locked();
         let cpu = |runs: &Vec<Process>| runs.iter().map(Process::cpu_s).sum();
         let rss = |runs: &Vec<Process>| runs.iter().map(|run| run.rss_anon_mb).fold(0.0, f64::max);
         Load {
@@ -161,14 +162,9 @@ impl WatchState {
     }
 }
 
-fn lock(state: &Mutex<WatchState>) -> MutexGuard<'_, WatchState> {
-    // The samples stay valid if the lock is poisoned.
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn sample(state: &Mutex<WatchState>, client: &Client) {
     let traffic = client.admin().traffic();
-    let mut state = lock(state);
+    let mut state = state.locked();
     state.own.sample();
     state.nodes.values_mut().flatten().for_each(Process::sample);
     for connection in traffic {

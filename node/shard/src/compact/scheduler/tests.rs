@@ -64,7 +64,7 @@ fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() 
     let job = pool.next().unwrap();
     assert!(matches!(job, Job::Fold(_)));
     pool.run(inner, job);
-    pool.plan().unmergeable.insert(SHARD);
+    pool.plan.locked().unmergeable.insert(SHARD);
     write(4);
     assert!(matches!(pool.next(), Some(Job::Fold(_))));
 }
@@ -96,7 +96,7 @@ fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() 
         None => None,
     };
     let end_pass = || {
-        let mut plan = pool.plan();
+        let mut plan = pool.plan.locked();
         plan.merging.clear();
         plan.dense = 0;
     };
@@ -136,7 +136,7 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
 
     let began = Instant::now();
     pool.run(&store.inner, pool.next().unwrap());
-    assert!(pool.plan().resting_folds[&SHARD].until >= began + 2 * FOLD);
+    assert!(pool.plan.locked().resting_folds[&SHARD].until >= began + 2 * FOLD);
     write();
     drop(claim);
     assert!(matches!(pool.next(), Some(Job::Fold(_))));
@@ -153,7 +153,7 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
     }
     let rest = Rest { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
-    pool.plan().resting_folds.insert(ShardId(1), rest);
+    pool.plan.locked().resting_folds.insert(ShardId(1), rest);
     store.inner.work_wanted.notify_one();
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     tokio::spawn(work(pool));

@@ -5,11 +5,9 @@
 //!
 //! Invariant: every shared entry has a checksum and names its own slot, so a block never decodes with a wrong entry.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Mutex};
 
+use quorate_memory::MutexExt;
 use quorate_protocol::batch::codec::{Reader, put_varint};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -96,13 +94,9 @@ struct Known {
 }
 
 impl Lists {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The slots and values of the lists that were made since the last call.
     pub(crate) fn take_new(&self) -> Vec<(i64, Vec<u8>)> {
-        std::mem::take(&mut self.known().new)
+        std::mem::take(&mut self.0.locked().new)
     }
 
     /// Appends the section for some numbers, or the slot of a list with it. `encode` appends the section and returns its flags.
@@ -114,7 +108,7 @@ impl Lists {
         encode: impl FnOnce(&mut Vec<u8>) -> u8,
     ) -> u8 {
         let hash = xxh3_128(Vec::from_iter(numbers).as_flattened()) ^ u128::from(in_list);
-        let listed = self.known().seen.get(&hash).copied().flatten();
+        let listed = self.0.locked().seen.get(&hash).copied().flatten();
         let start = out.len();
         let (slot, flags) = match listed {
             Some(listed) => listed,
@@ -122,7 +116,7 @@ impl Lists {
                 let flags = encode(out);
                 let short = if in_list == TIMES_IN_LIST { SHORT_TIMES } else { SHORT };
                 let is_long = out.len() - start > short;
-                match is_long.then(|| self.known().note(hash, &out[start..], flags)).flatten() {
+                match is_long.then(|| self.0.locked().note(hash, &out[start..], flags)).flatten() {
                     Some(listed) => listed,
                     None => return flags,
                 }
