@@ -16,6 +16,7 @@ mod vitals;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use quorate_node_base::ticks::Ticks;
 use quorate_protocol::{
     code::Code,
@@ -28,6 +29,7 @@ use quorate_transport::{
     env::Env,
     pool::{PeerHandle, PeerState, Pool},
 };
+use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -35,7 +37,7 @@ use crate::{
     clock::Clocks,
     config::NodeConfig,
     disk_watch::DiskWatch,
-    meta::{Meta, links::Links},
+    meta::{Meta, MetaError, links::Links},
     routing::{RoutingTable, Snapshot},
 };
 
@@ -117,6 +119,22 @@ impl Context {
             return Err(Code::StaleMeta);
         }
         self.routing.reach(index, CATCH_UP).await.ok_or(Code::StaleMeta)
+    }
+
+    /// Like [`Self::snapshot_for`], for a caller that needs only the map.
+    pub(crate) async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
+        let snapshot = self.snapshot_for(index).await;
+        Ok(Arc::clone(&snapshot.map_err(|code| self.failure(code, ""))?.map))
+    }
+
+    /// Encodes the payload of a request or a reply.
+    pub(crate) fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
+        let list = postcard::to_allocvec(list).map(Bytes::from);
+        list.map_err(|why| self.failure(Code::Internal, why.to_string()))
+    }
+
+    pub(crate) fn meta_failure(&self, error: &MetaError) -> Failure {
+        self.failure(error.code(), error.to_string())
     }
 
     /// Whether a node that has agreed on this minor version with this one is too old to share its cluster. Clients never are.

@@ -13,6 +13,7 @@ pub(crate) mod addresses;
 pub(crate) mod catch_up;
 pub(crate) mod cluster_file;
 pub(crate) mod contact;
+pub(crate) mod current_map;
 pub(crate) mod directions;
 pub(crate) mod duplicates;
 pub(crate) mod joiners;

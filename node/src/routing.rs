@@ -2,6 +2,8 @@
 //!
 //! Invariant: each new map produces a new snapshot from the differences, so a request sees one index throughout.
 
+pub(crate) mod quorums;
+
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex},

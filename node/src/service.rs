@@ -17,6 +17,7 @@ pub(crate) mod health;
 pub(crate) mod hints;
 pub(crate) mod image;
 pub(crate) mod moves;
+mod policy_fields;
 pub(crate) mod query;
 mod repair;
 pub(crate) mod reports;
@@ -47,6 +48,9 @@ use quorate_protocol::{
 };
 use quorate_transport::env::BoxFuture;
 
+use self::{
+    forgetting::Forgetting, health::growth::SpaceTrend, schemas::Schemas, withdrawal::Withdrawal,
+};
 use crate::{
     anti_entropy::AntiEntropy,
     context::Context,
@@ -62,6 +66,7 @@ use crate::{
     server::{Greeting, Service},
     session::{Peer, ReplySink},
     shard::ShardStore,
+    tasks::moves::Moves,
 };
 
 /// The parts of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.
@@ -78,16 +83,18 @@ pub(crate) struct Core {
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) departure: Arc<Departure>,
+    pub(crate) moves: Arc<Moves>,
+    pub(crate) schemas: Arc<Schemas>,
+    pub(crate) forgetting: Arc<Forgetting>,
+    pub(crate) withdrawal: Arc<Withdrawal>,
+    pub(crate) space_trend: Arc<SpaceTrend>,
     pub(crate) transfers: image::Transfers,
-    pub(crate) growth: health::growth::Growth,
     pub(crate) limit_watch: health::limits::LimitWatch,
     pub(crate) reports: reports::Reports,
     /// What the program around the node has found wrong with the machine.
     pub(crate) host_notice: std::sync::OnceLock<quorate_protocol::message::Notice>,
     pub(crate) measuring: query::usage::Permits,
     pub(crate) renewals: turn::Renewals,
-    pub(crate) sightings: forgetting::search::Sightings,
-    pub(crate) withdrawal: withdrawal::Withdrawal,
     /// Held while a password is hashed, so that logins take one core at most.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
@@ -117,7 +124,7 @@ impl Service for NodeService {
     }
 
     fn vitals(&self, asker: NodeId) -> Option<Vitals> {
-        Some(self.core.vitals(asker))
+        Some(self.core.withdrawal.vitals(asker))
     }
 
     fn name_of(&self, node: NodeId) -> Option<String> {
@@ -293,7 +300,7 @@ async fn refusal(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
         let detail = "this node starts again: it goes on in another cluster, or under a new id";
         return Some(core.cx.failure(Code::ShuttingDown, detail));
     }
-    if let Some(refused) = core.refused_by_disk(request.op) {
+    if let Some(refused) = core.withdrawal.refused_by_disk(request.op) {
         return Some(refused);
     }
     let refused = core.refused_by_grants(peer, request).await;

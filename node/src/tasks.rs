@@ -9,6 +9,8 @@ pub(crate) mod grown_groups;
 mod held_groups;
 pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
+pub(crate) mod moves;
+pub(crate) mod notices;
 pub(crate) mod strays;
 pub(crate) mod truncate;
 pub(crate) mod verify;

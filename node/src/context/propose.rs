@@ -189,8 +189,4 @@ impl Context {
             }
         }
     }
-
-    pub(crate) fn meta_failure(&self, error: &MetaError) -> Failure {
-        self.failure(error.code(), error.to_string())
-    }
 }

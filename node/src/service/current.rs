@@ -1,35 +1,21 @@
-//! Brings this node's map up to date for a client, by asking the other members how far their logs reach.
-//!
-//! Invariants: only answers that were given after the request began count. A data directory that is known to be an old
-//! copy vouches for nothing, because it has forgotten entries. [`crate::meta`] judges the answers.
+//! Hands a client a current map. [`crate::members::current_map`] brings this node's own map up to date.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    code::Code,
     id::NodeId,
-    message::{Failure, MetaLog, MetaLogEnd, MetaSync, MetaSynced, Status},
+    message::{Failure, MetaSync, MetaSynced},
 };
-use quorate_transport::{connection::Connection, pool::PeerState};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout_at},
-};
+use tokio::time::{Instant, sleep_until};
 
 use super::Core;
-use crate::session::Peer;
+use crate::{members::current_map::RETRY_PAUSE, session::Peer};
 
 /// How long a node that may be behind tries to catch up before it hands out its map all the same.
 const CATCH_UP: Duration = Duration::from_secs(2);
 /// The longest time that a [`MetaSync`] may wait.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before a member is asked again. A new leader may have replaced the end of its log meanwhile.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Core {
     /// Answers with a map that has every change which was committed before the request came.
@@ -39,19 +25,9 @@ impl Core {
         request: MetaSync,
     ) -> Result<(MetaSynced, Bytes), Failure> {
         let timeout = Duration::from_millis(request.deadline_ms.into()).min(MAX_TIMEOUT);
-        self.catch_up(Instant::now() + timeout).await?;
+        self.membership.catch_up(Instant::now() + timeout).await?;
         let news = self.news(peer, request.after);
         Ok((MetaSynced { index: news.index }, news.joined()))
-    }
-
-    /// How far this node's log reaches, if other nodes may rely on that.
-    pub(crate) async fn meta_log(&self) -> Result<MetaLogEnd, Failure> {
-        self.membership.await_freshness().await;
-        if self.membership.has_forgotten() || self.membership.replaced().is_some() {
-            let detail = "the data directory of this node is an old copy, or has lost its metadata";
-            return Err(self.cx.failure(Code::NotReady, detail));
-        }
-        self.cx.meta.durable_end().map_err(|error| self.cx.failure(error.code(), error.to_string()))
     }
 
     /// Tries to catch up before a client gets the map without having asked for a current one.
@@ -62,117 +38,13 @@ impl Core {
         let deadline = Instant::now() + CATCH_UP;
         if peer.minor < MetaSync::MINOR {
             // This client will read by whatever map it gets, so members that are down get time to come back.
-            while self.catch_up(deadline).await.is_err() && Instant::now() < deadline {
+            while self.membership.catch_up(deadline).await.is_err() && Instant::now() < deadline {
                 self.cx.pool.nudge_all();
                 sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
             }
         } else if !self.cx.meta.has_been_led() || self.cx.meta.leaderless().is_some() {
             // This client asks for a current map where it needs one.
-            let _ = self.catch_up(deadline).await;
+            let _ = self.membership.catch_up(deadline).await;
         }
     }
-
-    /// Waits until this node's map is current. Fails with `NoLeader` if no majority of the voters answers, at once if
-    /// they are known to be down, and with `DeadlineExceeded` if they have entries that do not arrive in time.
-    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<(), Failure> {
-        let mut ends = BTreeMap::new();
-        if timeout_at(deadline, self.collect(&mut ends, deadline)).await == Ok(true) {
-            return Ok(());
-        }
-        let position = self.cx.meta.position();
-        if position.is_ok_and(|position| position.is_majority(ends.keys().copied())) {
-            let detail = "it has not received the newest metadata yet";
-            return Err(self.cx.failure(Code::DeadlineExceeded, detail));
-        }
-        Err(self.cx.failure(Code::NoLeader, "it reaches no majority of the voting nodes"))
-    }
-
-    /// Collects the ends of logs until they prove the map current. Returns false if too few voters can be asked, or
-    /// if this node is behind and its disk keeps it there.
-    async fn collect(&self, ends: &mut BTreeMap<NodeId, MetaLogEnd>, deadline: Instant) -> bool {
-        let mut connections = self.cx.pool.changes();
-        let (mut asked, mut answers) = (BTreeSet::new(), JoinSet::new());
-        let mut own = std::pin::pin!(self.meta_log());
-        asked.insert(self.cx.node);
-        let mut has_own = false;
-        loop {
-            connections.mark_unchanged();
-            let Ok(position) = self.cx.meta.position() else { return false };
-            if position.is_current(ends) {
-                return true;
-            }
-            if self.cx.meta.is_stuck()
-                && ends
-                    .values()
-                    .any(|end| end.applied > position.applied.max(self.cx.meta.map().index.0))
-            {
-                return false;
-            }
-            let members = position.members.iter().copied();
-            let may_answer = |node: &NodeId| ends.contains_key(node) || self.may_answer(*node);
-            if !position.is_majority(members.clone().filter(may_answer)) {
-                return false;
-            }
-            for node in members {
-                let connection = self.cx.pool.peer(node).and_then(|peer| peer.connection());
-                if let Some(connection) = connection.filter(|_| asked.insert(node)) {
-                    answers.spawn(ask(node, connection, Duration::ZERO, deadline));
-                }
-            }
-            tokio::select! {
-                biased;
-                end = &mut own, if !has_own => {
-                    has_own = true;
-                    ends.extend(end.ok().map(|end| (self.cx.node, end)));
-                }
-                Some(Ok((node, end))) = answers.join_next() => {
-                    // The first answer is the best one unless the log has become shorter.
-                    let is_better = |end: &MetaLogEnd| ends.get(&node).is_none_or(|old| end.last < old.last);
-                    let better = end.filter(is_better);
-                    ends.extend(better.map(|end| (node, end)));
-                    match self.cx.pool.peer(node).and_then(|peer| peer.connection()) {
-                        Some(connection) => drop(answers.spawn(ask(node, connection, RETRY_PAUSE, deadline))),
-                        None => drop(asked.remove(&node)),
-                    }
-                }
-                () = self.cx.meta.applies_beyond(position.applied) => {
-                    // This node's own log may have become shorter, too.
-                    if let Some((old, new)) = ends.get_mut(&self.cx.node).zip(self.cx.meta.durable_end().ok()) {
-                        old.last = old.last.min(new.last);
-                    }
-                }
-                Ok(()) = connections.changed() => {}
-            }
-        }
-    }
-
-    /// Whether a member is connected, or its first dial has not ended yet.
-    fn may_answer(&self, node: NodeId) -> bool {
-        let state = self.cx.pool.peer(node).map(|peer| peer.state());
-        node == self.cx.node
-            || matches!(state, Some(PeerState::Connecting | PeerState::Up(_) | PeerState::Trial(_)))
-    }
-}
-
-/// Asks a member for the end of its log, after a pause.
-async fn ask(
-    node: NodeId,
-    connection: Arc<Connection>,
-    pause: Duration,
-    deadline: Instant,
-) -> (NodeId, Option<MetaLogEnd>) {
-    if !pause.is_zero() {
-        sleep(pause).await;
-    }
-    if connection.welcome().minor >= MetaSync::MINOR {
-        let answer = connection.request(&MetaLog {}, Bytes::new(), deadline).await;
-        return (node, answer.ok().map(|(end, _)| end));
-    }
-    // A node of an earlier version has both numbers in its status; they are 0 until its metadata has started.
-    let status = connection.request(&Status {}, Bytes::new(), deadline).await;
-    let end = status.ok().filter(|(status, _)| status.log_index > 0).map(|(status, _)| {
-        let applied = status.applied_index.max(status.meta_index.0);
-        MetaLogEnd { last: status.log_index.max(applied), applied }
-    });
-    (node, end)
 }

@@ -49,7 +49,7 @@ impl Core {
         runs.progress.retain(|it| {
             list.binary_search_by_key(&DefinitionKey::Job(it.id), |it| it.key()).is_ok()
         });
-        let (runs, list) = (self.encoded(&runs)?, self.encoded(&list)?);
+        let (runs, list) = (self.cx.encoded(&runs)?, self.cx.encoded(&list)?);
         let (edition, is_admin) = (xxh3_64(&list).max(1), peer.identity.permits(Role::Admin));
         let answer =
             DefinitionList { index: map.index, edition, now_ns: self.cx.clocks.now(), is_admin };

@@ -6,28 +6,28 @@
 //! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletions/model.rs`
 //! checks these rules exhaustively.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     change::Change,
     code::Code,
-    consistency::Level,
     deletion::{Deletion, DeletionRequest, Reach},
     grant::Access,
     id::{MetaIndex, NodeId, Version},
-    map::{ClusterMap, Shard},
+    map::ClusterMap,
     message::{
         Delete, Deleted, DeletionList, DropList, Failure, ListDeletions, ListDrops,
         ListNewDeletions, NewDeletions, ReadVersion,
     },
 };
-use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Core, grants::allows};
-use crate::{meta::MetaError, repair::rebuild, session::Peer};
+use crate::{
+    meta::MetaError, repair::rebuild, routing::quorums::meets_every_quorum, session::Peer,
+};
 
 /// The longest time that a deletion may take.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,12 +48,12 @@ impl Core {
             .map_err(|error| self.cx.failure(Code::Malformed, error.to_string()))?;
         request.check().map_err(|error| self.cx.failure(Code::Invalid, error.to_string()))?;
         // An older map could lack a member that has accepted values.
-        self.catch_up(deadline).await?;
-        let mut map = self.map_at(self.cx.meta.map().index.max(body.meta_index)).await?;
+        self.membership.catch_up(deadline).await?;
+        let mut map = self.cx.map_at(self.cx.meta.map().index.max(body.meta_index)).await?;
         if recorded(&map, &request).is_none() {
             let version = self.choose_version(&map, &request, deadline).await?;
             let change = Change::Delete { request: request.clone(), version };
-            map = self.map_at(rebuild::propose(&self.cx, change).await?).await?;
+            map = self.cx.map_at(rebuild::propose(&self.cx, change).await?).await?;
         }
         // A later record that includes this one may have replaced it already.
         let newest = map.deletions_in(request.database).next_back();
@@ -162,12 +162,12 @@ impl Core {
         &self,
         request: ListDeletions,
     ) -> Result<(DeletionList, Bytes), Failure> {
-        let map = self.map_at(request.meta_index).await?;
+        let map = self.cx.map_at(request.meta_index).await?;
         if map.database(request.database).is_none() {
             return Err(self.cx.failure(Code::DatabaseNotFound, "the database was dropped"));
         }
         let list: Vec<&Deletion> = map.deletions_in(request.database).collect();
-        Ok((DeletionList { index: map.index }, self.encoded(&list)?))
+        Ok((DeletionList { index: map.index }, self.cx.encoded(&list)?))
     }
 
     /// Lists the deletions of a database after one that the asker has.
@@ -175,11 +175,11 @@ impl Core {
         &self,
         request: ListNewDeletions,
     ) -> Result<(NewDeletions, Bytes), Failure> {
-        let map = self.map_at(request.meta_index).await?;
+        let map = self.cx.map_at(request.meta_index).await?;
         let set = map.deletions_of(request.database);
         let new = set.into_iter().flat_map(|set| set.after(request.after));
         let list = Vec::from_iter(new.map(|(deletion, _)| deletion));
-        Ok((NewDeletions { kept: set.map_or(0, |set| set.len() as u64) }, self.encoded(&list)?))
+        Ok((NewDeletions { kept: set.map_or(0, |set| set.len() as u64) }, self.cx.encoded(&list)?))
     }
 
     /// Lists the measurements and fields of which every value up to a version is covered: first those of all policies, and
@@ -189,7 +189,7 @@ impl Core {
         peer: &Peer,
         request: ListDrops,
     ) -> Result<(DropList, Bytes), Failure> {
-        let map = self.map_at(request.meta_index).await?;
+        let map = self.cx.map_at(request.meta_index).await?;
         if !allows(&map, &peer.identity, request.database, Access::WRITE) {
             let detail =
                 format!("the client is not granted to write to database {}", request.database);
@@ -214,19 +214,9 @@ impl Core {
             }
         }
         if peer.minor < DeletionRequest::POLICY_DROP_MINOR {
-            return Ok((DropList {}, self.encoded(&names)?));
+            return Ok((DropList {}, self.cx.encoded(&names)?));
         }
-        Ok((DropList {}, self.encoded(&(names, in_policies))?))
-    }
-
-    pub(super) async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
-        let snapshot = self.cx.snapshot_for(index).await;
-        Ok(Arc::clone(&snapshot.map_err(|code| self.cx.failure(code, ""))?.map))
-    }
-
-    pub(super) fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
-        let list = postcard::to_allocvec(list).map(Bytes::from);
-        list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
+        Ok((DropList {}, self.cx.encoded(&(names, in_policies))?))
     }
 }
 
@@ -248,42 +238,4 @@ fn shortfall(
     let others = shard.owners.iter().filter(|owner| !nodes.contains(owner));
     let others: Vec<String> = others.map(|owner| map.name_of(*owner)).collect();
     Some(format!("too few owners of shard {} answer (not {})", shard.id, others.join(", ")))
-}
-
-/// Whether these nodes are a quorum of a shard's owners. While the shard is not whole, its earlier owners may still
-/// form a quorum, so the nodes must also meet each of those.
-pub(super) fn meets_every_quorum(
-    map: &ClusterMap,
-    shard: &Shard,
-    nodes: &BTreeSet<NodeId>,
-) -> bool {
-    let owners = shard.owners.iter().filter(|owner| nodes.contains(owner)).count();
-    let trusted = map.trusted(shard).filter(|owner| nodes.contains(owner)).count();
-    owners >= Level::Quorum.required(shard.owners.len())
-        && trusted >= map.trusted(shard).count().min(map.may_lack(shard) + 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_protocol::{
-        id::{Epoch, ShardId},
-        map::NotWhole,
-    };
-
-    use super::*;
-
-    #[test]
-    fn a_new_owner_does_not_stand_in_for_one_that_the_old_quorums_had() {
-        let owners = [1, 2, 4].map(NodeId).into();
-        let shard = Shard { id: ShardId(1), epoch: Epoch(2), owners };
-        let meets = |map: &ClusterMap, nodes: &[u64]| {
-            meets_every_quorum(map, &shard, &nodes.iter().copied().map(NodeId).collect())
-        };
-        let whole = ClusterMap::default();
-        assert!(meets(&whole, &[1, 4]) && !meets(&whole, &[1, 3]));
-        let known = NotWhole { shard: shard.id, lacking: vec![NodeId(4)], gone: 0 };
-        let replaced = ClusterMap { not_whole: vec![known.into()], ..whole };
-        assert!(meets(&replaced, &[1, 2]));
-        assert!(!meets(&replaced, &[1, 4]), "node 2 and the replaced node may not know");
-    }
 }

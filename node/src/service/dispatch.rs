@@ -116,7 +116,9 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body).await) }),
         MetaSync::OP => answer!(MetaSync, |body| async move { work.meta_sync(peer, body).await }),
         MetaLog::OP => {
-            answer!(MetaLog, |_body| async move { Ok((work.meta_log().await?, Bytes::new())) })
+            answer!(MetaLog, |_body| async move {
+                Ok((work.membership.meta_log().await?, Bytes::new()))
+            })
         }
         Propose::OP => answer!(Propose, |body| async move {
             let change = Change::decode(&payload);
@@ -150,7 +152,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         }),
         ListMoves::OP => answer!(ListMoves, |body| work.move_list(body)),
         ReadLoad::OP => answer!(ReadLoad, |_body| async move {
-            Ok((LoadRead {}, work.encoded(&work.load().await)?))
+            Ok((LoadRead {}, work.cx.encoded(&work.moves.load().await)?))
         }),
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
@@ -238,7 +240,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             })
         }
         SearchFields::OP => {
-            answer!(SearchFields, |body| Box::pin(work.search_fields(body, payload)))
+            answer!(SearchFields, |body| Box::pin(work.forgetting.search_fields(body, payload)))
         }
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })

@@ -10,7 +10,7 @@
 //! Invariants: every member of the map that has the marks must answer. Nothing is proposed while
 //! all fields are in use.
 
-pub(crate) mod search;
+mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,8 +29,14 @@ use quorate_protocol::{
 use quorate_transport::image::exchange_patiently;
 use tokio::time::sleep;
 
-use super::Core;
-use crate::{meta::may_forget, repair::rebuild::propose};
+use self::search::Sightings;
+use crate::{
+    context::Context,
+    handoff::Handoff,
+    meta::may_forget,
+    repair::{Repairs, rebuild::propose},
+    replica::Replicas,
+};
 
 /// The time that a new field has to get its first value. A slower write costs one more command.
 const FIRST_VALUE_GRACE: Duration = Duration::from_secs(5);
@@ -39,9 +45,18 @@ const ROUND_FIELDS: usize = 4_096;
 /// How long a member may search. The next attempt begins with the shard that it has not finished.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(900);
 
+/// See the module.
+pub(crate) struct Forgetting {
+    cx: Arc<Context>,
+    replicas: Arc<Replicas>,
+    repairs: Arc<Repairs>,
+    handoff: Arc<Handoff>,
+    sightings: Sightings,
+}
+
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let cx = &core.cx;
+pub(crate) async fn run(forgetting: Arc<Forgetting>) {
+    let cx = &forgetting.cx;
     // The policies that this process has searched, each with the last group that had expired by then.
     let mut searched = BTreeMap::<PolicyId, Option<GroupId>>::new();
     let mut obstacles = BTreeMap::<PolicyId, String>::new();
@@ -53,7 +68,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         }
         if !map.forgetting.marked.is_empty() {
             // An earlier attempt has left its round open. After a failure, the next look closes it.
-            let _ = core.finish_round(map.forgetting.round, Vec::new()).await;
+            let _ = forgetting.finish_round(map.forgetting.round, Vec::new()).await;
         }
         let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
         searched.retain(|policy, _| live.contains(policy));
@@ -64,7 +79,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         let logged = std::mem::take(&mut obstacles);
         for (policy, expired) in due {
             let Some(database) = may_forget(&map, policy) else { continue };
-            match core.forget_unused(policy, candidates(&map, database, policy)).await {
+            match forgetting.forget_unused(policy, candidates(&map, database, policy)).await {
                 Ok(has_marked) => searched.extend((!has_marked).then_some((policy, expired))),
                 Err(Failure { detail, .. }) => {
                     if logged.get(&policy) != Some(&detail) {
@@ -101,7 +116,21 @@ fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<Fi
     map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()
 }
 
-impl Core {
+impl Forgetting {
+    pub(crate) fn new(
+        replicas: &Arc<Replicas>,
+        repairs: Arc<Repairs>,
+        handoff: Arc<Handoff>,
+    ) -> Self {
+        Self {
+            cx: Arc::clone(&replicas.cx),
+            replicas: Arc::clone(replicas),
+            repairs,
+            handoff,
+            sightings: Sightings::default(),
+        }
+    }
+
     /// Forgets those of these fields that have no value in a policy. Returns whether it has marked any. Such a round may have
     /// been disturbed, so only a search that finds nothing ends the work.
     async fn forget_unused(&self, policy: PolicyId, fields: Vec<FieldId>) -> Result<bool, Failure> {
@@ -156,9 +185,13 @@ impl Core {
             };
             let connection =
                 self.cx.connection(node.id).ok_or_else(|| failed("it is down".to_owned()))?;
-            let answer =
-                exchange_patiently(&connection, &request, self.encoded(&fields)?, SEARCH_TIMEOUT)
-                    .await;
+            let answer = exchange_patiently(
+                &connection,
+                &request,
+                self.cx.encoded(&fields)?,
+                SEARCH_TIMEOUT,
+            )
+            .await;
             let (_, unused) = answer.map_err(|error| failed(error.to_string()))?;
             fields = postcard::from_bytes(&unused).map_err(|error| failed(error.to_string()))?;
         }

@@ -19,7 +19,7 @@ use quorate_protocol::{
     },
 };
 
-use super::{Core, schemas::OTHER_TYPES};
+use super::{Core, policy_fields::OTHER_TYPES};
 use crate::{
     disk_watch::Call,
     meta::{News, SCHEMAS_MINOR, limits, visible},

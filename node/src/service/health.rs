@@ -10,7 +10,7 @@ mod folds;
 pub(crate) mod growth;
 pub(crate) mod limits;
 pub(crate) mod memory;
-pub(crate) mod notices;
+mod notices;
 mod space;
 mod versions;
 
@@ -134,7 +134,7 @@ impl View {
 
     /// The cause for which the node has withdrawn, if it has. It names no path, so anybody may see it.
     pub fn withdrawn_for(&self) -> Option<&'static str> {
-        self.core.upgrade()?.withdrawn_for()
+        self.core.upgrade()?.withdrawal.withdrawn_for()
     }
 
     /// Sets the gauges whose values change without an event.

@@ -104,7 +104,7 @@ impl Core {
     /// Waits for the map of a reader of many shards.
     async fn await_map(&self, index: MetaIndex) -> Result<(), Failure> {
         let _waiting = self.cx.disk.begin(Call::Admission);
-        self.map_at(index).await.map(drop)
+        self.cx.map_at(index).await.map(drop)
     }
 
     /// Refuses a reader that names no epoch, if its map may have other owners of the shard.

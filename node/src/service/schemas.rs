@@ -13,33 +13,41 @@ use std::{
 
 use quorate_protocol::{
     change::{Change, NewField},
-    code::Code,
     id::{DatabaseId, Epoch, FieldId, ShardId},
     map::{ClusterMap, FieldInventory, PolicySchema},
     message::{Failure, Notice, RaftRole},
     restore::Unfinished,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::Core;
-use crate::{meta::SCHEMAS_MINOR, notice::notice, repair::rebuild::propose};
-
-/// Why a client before minor 4 is refused.
-pub(super) const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
+use crate::{
+    context::Context,
+    handoff::Handoff,
+    meta::SCHEMAS_MINOR,
+    notice::notice,
+    repair::{Repairs, rebuild::propose},
+    replica::Replicas,
+};
 
 /// The pause between two looks while there is work.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long a new policy waits for the newest map.
-const CATCH_UP: Duration = Duration::from_secs(1);
 /// How long an inventory may take before it is a notice, in ns.
 const SLOW_NS: u64 = 300_000_000_000;
 
 /// The fields that were found in shards. A shard is searched again if its owners have changed.
 type Found = BTreeMap<(ShardId, Epoch), BTreeSet<FieldId>>;
 
+/// See the module.
+pub(crate) struct Schemas {
+    cx: Arc<Context>,
+    replicas: Arc<Replicas>,
+    repairs: Arc<Repairs>,
+    handoff: Arc<Handoff>,
+}
+
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let (mut maps, mut found) = (core.cx.meta.watch(), Found::new());
+pub(crate) async fn run(schemas: Arc<Schemas>) {
+    let (mut maps, mut found) = (schemas.cx.meta.watch(), Found::new());
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         if unseparated(&map).next().is_none() && inventories(&map).next().is_none() {
@@ -49,7 +57,7 @@ pub(crate) async fn run(core: Arc<Core>) {
             }
             continue;
         }
-        if let Err(failure) = core.advance_schemas(&map, &mut found).await {
+        if let Err(failure) = schemas.advance(&map, &mut found).await {
             tracing::debug!(why = failure.detail, "the fields of a policy are not separated yet");
         }
         sleep(PAUSE).await;
@@ -69,34 +77,16 @@ fn inventories(map: &ClusterMap) -> impl Iterator<Item = (&PolicySchema, &FieldI
     map.schemas.iter().filter_map(|schema| Some((&**schema, schema.inventory.as_ref()?)))
 }
 
-impl Core {
-    /// Separates the schemas of a database before it gets another policy, which then needs no inventory.
-    pub(super) async fn separate_schemas_before(
-        &self,
-        change: &Change,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let Change::CreatePolicy { database, policy, .. } = change else { return Ok(()) };
-        if self.cx.meta.map().database_named(database).is_none() {
-            // This node may not have heard of a new database yet. Otherwise the state machine refuses the policy.
-            let _ = self.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
-        }
-        let map = self.cx.meta.map();
-        let known =
-            map.database_named(database).filter(|it| it.policy_named(Some(&policy.name)).is_none());
-        let Some(known) = known.filter(|it| map.policy_schema(it.default_policy).is_none()) else {
-            return Ok(());
-        };
-        if !self.cx.meta.all_speak(&map, SCHEMAS_MINOR) {
-            return Ok(());
-        }
-        match propose(&self.cx, Change::SeparateSchemas { database: known.id }).await {
-            Err(failure) if failure.code != Code::Unsupported => Err(failure),
-            _ => Ok(()),
-        }
+impl Schemas {
+    pub(crate) fn new(
+        replicas: &Arc<Replicas>,
+        repairs: Arc<Repairs>,
+        handoff: Arc<Handoff>,
+    ) -> Self {
+        Self { cx: Arc::clone(&replicas.cx), replicas: Arc::clone(replicas), repairs, handoff }
     }
 
-    async fn advance_schemas(&self, map: &ClusterMap, found: &mut Found) -> Result<(), Failure> {
+    async fn advance(&self, map: &ClusterMap, found: &mut Found) -> Result<(), Failure> {
         let (cx, node) = (&self.cx, self.cx.node);
         if cx.meta.role() == RaftRole::Leader && cx.meta.all_speak(map, SCHEMAS_MINOR) {
             for database in Vec::from_iter(unseparated(map)) {
@@ -129,14 +119,15 @@ impl Core {
         (schema, inventory): (&PolicySchema, &FieldInventory),
         found: &mut Found,
     ) -> Result<(), Failure> {
-        let (held, mut stored) = (BTreeSet::from_iter(self.shards.shards()), BTreeSet::new());
+        let (held, mut stored) =
+            (BTreeSet::from_iter(self.replicas.shards.shards()), BTreeSet::new());
         let older = map
             .shards()
             .filter(|it| it.policy.id == schema.policy && it.group.id < inventory.next_group);
         let older = Vec::from_iter(older.map(|it| (it.shard.id, it.shard.epoch)));
         for key in older.into_iter().filter(|(shard, _)| held.contains(shard)) {
             if let Entry::Vacant(entry) = found.entry(key) {
-                let fields = self.shards.stored_fields(key.0).await;
+                let fields = self.replicas.shards.stored_fields(key.0).await;
                 entry.insert(fields.map_err(|error| self.replicas.shard_failure(&error))?);
             }
             stored.extend(found.get(&key).into_iter().flatten().copied());

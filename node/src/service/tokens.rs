@@ -59,7 +59,7 @@ impl Core {
             Change::RevokeToken { name } if name != LOCK => {
                 // An older map could lack the token, or have a lock that was revoked since. If this node cannot catch up,
                 // the leader still checks.
-                let _ = self.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
+                let _ = self.membership.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
                 let map = self.cx.meta.map();
                 // A mistyped name must not close a cluster that has never had a token.
                 let exists = map.tokens.iter().any(|token| token.name == *name);

@@ -180,7 +180,7 @@ impl Core {
     ) -> Result<(CheckpointRead, Bytes), Failure> {
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
         let map = self.cx.meta.map();
-        Ok((CheckpointRead {}, self.encoded(&(&map.runs, &map.checkpoint))?))
+        Ok((CheckpointRead {}, self.cx.encoded(&(&map.runs, &map.checkpoint))?))
     }
 
     pub(super) fn arrived_times(
@@ -198,7 +198,7 @@ impl Core {
         let is_complete = request.after.is_some_and(|after| after <= position);
         Ok((
             ArrivedTimesList { position, is_complete },
-            self.encoded(&joined(of_policy.collect()))?,
+            self.cx.encoded(&joined(of_policy.collect()))?,
         ))
     }
 }

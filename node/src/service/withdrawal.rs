@@ -42,8 +42,10 @@ use self::{
     diagnosis::{Diagnosis, Symptoms},
     probe::Probe,
 };
-use super::{Core, delete::meets_every_quorum};
-use crate::{context::Context, disk_watch::SUSPECT, notice::notice};
+use crate::{
+    context::Context, disk_watch::SUSPECT, notice::notice, replica::Replicas,
+    routing::quorums::meets_every_quorum,
+};
 
 /// The pause between two rounds while the disk is well, and otherwise.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,8 +60,9 @@ const PROBATION_AFTER_FAULT: Duration = Duration::from_secs(5);
 const RETRY_MS: u32 = 200;
 
 /// What this node has found out about its disk.
-#[derive(Default)]
 pub(crate) struct Withdrawal {
+    cx: Arc<Context>,
+    replicas: Arc<Replicas>,
     verdict: Mutex<Verdict>,
     probe: Probe,
 }
@@ -71,35 +74,42 @@ struct Verdict {
 }
 
 impl Withdrawal {
-    pub(super) fn is_on(&self) -> bool {
+    pub(crate) fn new(replicas: &Arc<Replicas>) -> Self {
+        Self {
+            cx: Arc::clone(&replicas.cx),
+            replicas: Arc::clone(replicas),
+            verdict: Mutex::default(),
+            probe: Probe::default(),
+        }
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
         self.verdict.locked().is_withdrawn
     }
 
     /// Whether the disk fails or stalls now.
-    pub(super) fn is_sick(&self) -> bool {
+    pub(crate) fn is_sick(&self) -> bool {
         self.verdict.locked().symptoms.cause().is_some()
     }
-}
 
-impl Core {
     /// Answers `ReadVitals`.
-    pub(super) fn vitals(&self, asker: NodeId) -> Vitals {
+    pub(crate) fn vitals(&self, asker: NodeId) -> Vitals {
         if asker != NodeId(0) {
-            self.withdrawal.probe.request_for_peer();
+            self.probe.request_for_peer();
         }
         let times = self.cx.disk.times();
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         Vitals {
             meta_index: self.cx.routing.index(),
-            is_withdrawn: self.withdrawal.is_on() || self.has_failed() || self.cx.meta.is_stuck(),
+            is_withdrawn: self.is_on() || self.has_failed() || self.cx.meta.is_stuck(),
             sync_ms: ms(times.sync),
             blocked_read_ms: ms(times.blocked_read),
         }
     }
 
     /// Refuses a request that this node's disk would hold up, if the other nodes can serve it.
-    pub(super) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
-        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict.locked();
+    pub(crate) fn refused_by_disk(&self, op: u16) -> Option<Failure> {
+        let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let cause = symptoms.cause()?;
         // The verdict may be a round old, and the disk may have recovered since.
         let times = self.cx.disk.times();
@@ -133,8 +143,8 @@ impl Core {
     }
 
     /// Reports a withdrawal, or a stall in spite of which the node serves. A failure has the notice of its store too.
-    pub(super) fn withdrawal_notice(&self) -> Option<Notice> {
-        let Verdict { symptoms, is_withdrawn } = *self.withdrawal.verdict.locked();
+    pub(crate) fn notice(&self) -> Option<Notice> {
+        let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let path = self.cx.config.data.display();
         let Some(cause) = symptoms.cause() else {
             return self.cx.meta.has_resigned().then(|| {
@@ -161,8 +171,8 @@ impl Core {
     }
 
     /// The cause for which this node is withdrawn, if it is.
-    pub(super) fn withdrawn_for(&self) -> Option<&'static str> {
-        let verdict = *self.withdrawal.verdict.locked();
+    pub(crate) fn withdrawn_for(&self) -> Option<&'static str> {
+        let verdict = *self.verdict.locked();
         verdict.symptoms.cause().filter(|_| verdict.is_withdrawn)
     }
 
@@ -180,7 +190,7 @@ impl Core {
         let mut own = map.shards().map(|it| it.shard).filter(|it| it.owners.contains(&cx.node));
         let is_withdrawn =
             is_spared && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
-        *self.withdrawal.verdict.locked() = Verdict { symptoms, is_withdrawn };
+        *self.verdict.locked() = Verdict { symptoms, is_withdrawn };
         let has_led = cx.meta.leads().is_some();
         cx.meta.set_resigned(resigns, is_withdrawn);
         if resigns && has_led {
@@ -193,28 +203,28 @@ impl Core {
 }
 
 /// Judges the disk for as long as the node runs.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
     let mut diagnosis = Diagnosis::default();
     // From when on this node may rely on each member.
     let mut proved: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        let times = core.cx.disk.times();
-        let symptoms = diagnosis.update(&times, core.has_failed(), Instant::now());
+        let times = withdrawal.cx.disk.times();
+        let symptoms = diagnosis.update(&times, withdrawal.has_failed(), Instant::now());
         // A small sync tells a long compaction from a disk that hangs, and shows when a stall is over.
         if symptoms.syncs_stall || times.bulk >= 2 * SUSPECT {
-            core.withdrawal.probe.request();
+            withdrawal.probe.request();
         }
         let is_well = symptoms.cause().is_none();
         let is_calming =
-            is_well && diagnosis.is_shaky(Instant::now()) && core.cx.meta.has_resigned();
+            is_well && diagnosis.is_shaky(Instant::now()) && withdrawal.cx.meta.has_resigned();
         if is_well && !is_calming && times.small.max(times.read) < SUSPECT {
             proved.clear();
-            core.update_verdict(symptoms, false, BTreeSet::new());
-            core.cx.ticks().next(HEALTHY_INTERVAL).await;
+            withdrawal.update_verdict(symptoms, false, BTreeSet::new());
+            withdrawal.cx.ticks().next(HEALTHY_INTERVAL).await;
             continue;
         }
         let (answers, mut well) =
-            (vitals_of_others(&core.cx, VITALS_TIMEOUT).await, BTreeSet::new());
+            (vitals_of_others(&withdrawal.cx, VITALS_TIMEOUT).await, BTreeSet::new());
         let (now, others) = (Instant::now(), answers.len());
         let needs_reads = symptoms.reads_stall || is_calming;
         for (node, vitals) in answers {
@@ -226,7 +236,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         }
         // A fault of any other member ends the calm time. Otherwise, disks that stall in turn could leave no node that may lead.
         let stays_resigned = is_calming && well.len() == others;
-        core.update_verdict(symptoms, stays_resigned, well);
+        withdrawal.update_verdict(symptoms, stays_resigned, well);
         sleep(SICK_INTERVAL).await;
     }
 }

@@ -38,8 +38,10 @@ use crate::{
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
+    service::{forgetting::Forgetting, schemas::Schemas, withdrawal::Withdrawal},
     shard::{DeletionSource, ShardDeletions, ShardGone, ShardStore},
     sink::ShardSink,
+    tasks::moves::Moves,
 };
 
 /// Opens everything on disk. `has_forgotten` says that the metadata was lost.
@@ -276,6 +278,14 @@ fn assemble(
     Core {
         cx,
         shards: replicas.shards.clone(),
+        moves: Arc::new(Moves::new(&replicas, Arc::clone(&repairs))),
+        schemas: Arc::new(Schemas::new(&replicas, Arc::clone(&repairs), Arc::clone(&handoff))),
+        forgetting: Arc::new(Forgetting::new(
+            &replicas,
+            Arc::clone(&repairs),
+            Arc::clone(&handoff),
+        )),
+        withdrawal: Arc::new(Withdrawal::new(&replicas)),
         handoff,
         marks,
         feeds: Arc::clone(&replicas.feeds),
@@ -286,11 +296,9 @@ fn assemble(
         repairs,
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
-        growth: Default::default(),
+        space_trend: Arc::default(),
         limit_watch: Default::default(),
-        withdrawal: Default::default(),
         renewals: crate::service::turn::Renewals::open(&data),
-        sightings: tokio::sync::Mutex::default(),
         hashing: Arc::default(),
         reports: Default::default(),
         host_notice: Default::default(),

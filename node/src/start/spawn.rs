@@ -11,8 +11,8 @@ use crate::{
         rewrite_lost_shards, stale_directory, succession,
     },
     repair,
-    service::{Core, forgetting, health::notices, moves, schemas, withdrawal},
-    tasks::{self, checksums, grown_groups, large_groups, lifecycle, truncate, verify},
+    service::{Core, forgetting, moves, schemas, withdrawal},
+    tasks::{self, checksums, grown_groups, large_groups, lifecycle, notices, truncate, verify},
 };
 
 /// Starts everything that runs for as long as the node does.
@@ -39,7 +39,8 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });
-    cx.spawn(notices::watch(Arc::clone(core)));
+    let watched = Arc::clone(core);
+    cx.spawn(notices::watch(cx.ticks(), move || watched.notices()));
     cx.spawn(hint_delivery::run(Arc::clone(&core.deliveries)));
     cx.spawn(leaving::run(Arc::clone(&core.departure)));
     cx.spawn(duplicates::watch(Arc::clone(membership)));
@@ -58,15 +59,15 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
     cx.spawn(grown_groups::collect_sizes(Arc::clone(cx), shards.clone()));
     cx.spawn(grown_groups::end_outdated(Arc::clone(cx), shards.clone()));
-    cx.spawn(moves::lead::run(Arc::clone(core)));
-    cx.spawn(moves::inherit_drains::run(Arc::clone(core)));
-    cx.spawn(moves::low_space::run(Arc::clone(core)));
+    cx.spawn(moves::lead::run(Arc::clone(&core.moves)));
+    cx.spawn(moves::inherit_drains::run(Arc::clone(cx), Arc::clone(membership)));
+    cx.spawn(moves::low_space::run(Arc::clone(&core.moves), Arc::clone(&core.space_trend)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
-    cx.spawn(schemas::run(Arc::clone(core)));
-    cx.spawn(forgetting::run(Arc::clone(core)));
+    cx.spawn(schemas::run(Arc::clone(&core.schemas)));
+    cx.spawn(forgetting::run(Arc::clone(&core.forgetting)));
     cx.spawn(cx.disk.clone().run());
-    cx.spawn(withdrawal::run(Arc::clone(core)));
-    cx.spawn(withdrawal::probe::run(Arc::clone(core)));
+    cx.spawn(withdrawal::run(Arc::clone(&core.withdrawal)));
+    cx.spawn(withdrawal::probe::run(Arc::clone(&core.withdrawal)));
     cx.spawn(withdrawal::slow_leader::run(Arc::clone(cx)));
     shards.start();
 }

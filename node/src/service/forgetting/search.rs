@@ -17,24 +17,24 @@ use quorate_protocol::{
 };
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::service::Core;
+use super::Forgetting;
 
 /// How long the map of a fence may take to reach this node's disk.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// What the searches since the start have found. One search runs at a time.
-pub(crate) type Sightings = Mutex<BTreeMap<PolicyId, Seen>>;
+pub(super) type Sightings = Mutex<BTreeMap<PolicyId, Seen>>;
 
 /// What was found in one policy.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(super) struct Seen {
     /// The start of the latest group that had each field.
     fields: BTreeMap<FieldId, i64>,
     /// The shards that were read, each with its arrivals before that.
     shards: BTreeMap<ShardId, (Sequence, u64)>,
 }
 
-impl Core {
+impl Forgetting {
     pub(crate) async fn search_fields(
         &self,
         request: SearchFields,
@@ -43,7 +43,7 @@ impl Core {
         let fields = postcard::from_bytes(&payload);
         let fields = fields.map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
         let unused = self.unused_here(request, fields).await?;
-        Ok((FieldsSearched {}, self.encoded(&unused)?))
+        Ok((FieldsSearched {}, self.cx.encoded(&unused)?))
     }
 
     /// Those of these fields that this node has no value of, also in the shards that it no longer owns.
@@ -73,11 +73,11 @@ impl Core {
                 if fields.is_empty() {
                     return Ok(fields);
                 }
-                let Some(arrivals) = self.shards.arrivals(shard.id) else { continue };
+                let Some(arrivals) = self.replicas.shards.arrivals(shard.id) else { continue };
                 if seen.shards.get(&shard.id) == Some(&arrivals) {
                     continue;
                 }
-                let stored = self.shards.stored_fields(shard.id).await;
+                let stored = self.replicas.shards.stored_fields(shard.id).await;
                 let stored = stored.map_err(|error| self.replicas.shard_failure(&error))?;
                 self.check_sound(shard.id)?;
                 fields.retain(|field| !stored.contains(field));
@@ -109,7 +109,9 @@ impl Core {
 
     /// A backup keeps its earlier files of a lost shard, and they need their fields.
     fn check_sound(&self, shard: ShardId) -> Result<(), Failure> {
-        if self.shards.is_impaired(shard) || self.repairs.has_damage(shard, (i64::MIN, i64::MAX)) {
+        if self.replicas.shards.is_impaired(shard)
+            || self.repairs.has_damage(shard, (i64::MIN, i64::MAX))
+        {
             return Err(self.cx.failure(Code::NotReady, format!("shard {shard} needs a repair")));
         }
         Ok(())

@@ -16,9 +16,9 @@ const LEAST: usize = 4;
 
 /// The free bytes of the last two weeks, oldest first.
 #[derive(Default)]
-pub(crate) struct Growth(Mutex<VecDeque<(Instant, u64)>>);
+pub(crate) struct SpaceTrend(Mutex<VecDeque<(Instant, u64)>>);
 
-impl Growth {
+impl SpaceTrend {
     /// Keeps the free bytes, if the last sample is an hour old.
     pub(crate) fn note(&self, now: Instant, free: u64) {
         let mut samples = self.0.locked();
@@ -31,7 +31,7 @@ impl Growth {
     }
 
     /// The bytes by which the free space shrinks in a day, if it does and that is known yet.
-    pub(super) fn bytes_per_day(&self) -> Option<u64> {
+    pub(crate) fn bytes_per_day(&self) -> Option<u64> {
         let samples = self.0.locked();
         let (now, free) = samples.back().filter(|_| samples.len() >= LEAST)?;
         let since = |at: usize| {
@@ -49,12 +49,12 @@ mod tests {
     use super::*;
 
     fn rate(hours: u32, used: impl Fn(u64) -> u64) -> Option<u64> {
-        let (growth, start) = (Growth::default(), Instant::now());
+        let (trend, start) = (SpaceTrend::default(), Instant::now());
         for half in 0..=2 * hours {
-            growth.note(start + HOUR * half / 2, 1_000_000 - used(u64::from(half / 2)));
+            trend.note(start + HOUR * half / 2, 1_000_000 - used(u64::from(half / 2)));
         }
-        assert!(growth.0.lock().unwrap().len() <= KEPT);
-        growth.bytes_per_day()
+        assert!(trend.0.lock().unwrap().len() <= KEPT);
+        trend.bytes_per_day()
     }
 
     #[test]

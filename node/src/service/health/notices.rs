@@ -1,24 +1,19 @@
 //! The notices: everything on this node that an operator should see, for `quorate status`, `/health`, the metrics and
 //! the log.
 //!
-//! Invariants: every notice comes from memory at once, and says what to do. The log has a line when a notice
-//! begins and when it ends. Each subject provides its own notices; [`Core::notices`] is the list.
-
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+//! Invariants: every notice comes from memory at once, and says what to do. Each subject provides its own notices;
+//! [`Core::notices`] is the list.
 
 use quorate_protocol::message::Notice;
 
 use super::memory::memory_notice;
 use crate::{notice::notice, service::Core};
 
-/// How often the node checks whether a notice has begun or ended.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
 impl Core {
     /// All present notices.
     pub(crate) fn notices(&self) -> Vec<Notice> {
         let mut all = Vec::new();
-        all.extend(self.withdrawal_notice());
+        all.extend(self.withdrawal.notice());
         all.extend(self.metadata_notice());
         all.extend(self.repairs.stopped_shards_notice());
         all.extend(self.repairs.damage_notice());
@@ -45,7 +40,7 @@ impl Core {
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());
         all.extend(self.restore_notice());
-        all.extend(self.inventory_notice());
+        all.extend(self.schemas.inventory_notice());
         all.extend(self.job_notices());
         all.extend(self.earlier_runner_notice());
         all.extend(self.reports.notices());
@@ -97,36 +92,4 @@ impl Core {
             format!("this node takes no writes ({stopped}): check its disk, then restart it");
         Some(notice("journal_stopped", true, detail))
     }
-}
-
-/// Logs the beginning and the end of each notice, and sets its gauge.
-pub(crate) async fn watch(core: Arc<Core>) {
-    let mut timer = core.cx.ticks().every(POLL_INTERVAL);
-    let mut known: BTreeMap<String, Notice> = BTreeMap::new();
-    loop {
-        timer.tick().await;
-        let now: BTreeMap<String, Notice> =
-            core.notices().into_iter().map(|notice| (notice.kind.clone(), notice)).collect();
-        for (kind, notice) in now.iter().filter(|(kind, _)| !known.contains_key(*kind)) {
-            if notice.stops {
-                tracing::error!(kind, "{}", notice.detail);
-            } else if notice.is_information() {
-                tracing::info!(kind, "{}", notice.detail);
-            } else {
-                tracing::warn!(kind, "{}", notice.detail);
-            }
-            gauge(notice).set(1.0);
-        }
-        for (kind, notice) in known.iter().filter(|(kind, _)| !now.contains_key(*kind)) {
-            tracing::info!(kind, "over");
-            gauge(notice).set(0.0);
-        }
-        known = now;
-    }
-}
-
-/// Information has a metric of its own, so that no rule for notices alerts on it.
-fn gauge(notice: &Notice) -> metrics::Gauge {
-    let name = if notice.is_information() { "quorate_information" } else { "quorate_notice" };
-    metrics::gauge!(name, "kind" => notice.kind.clone())
 }

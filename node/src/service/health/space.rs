@@ -38,7 +38,7 @@ impl Core {
 
     /// Reports a disk that still has room, but will be full within days if it goes on filling as it has.
     pub(crate) fn growth_notice(&self) -> Option<Notice> {
-        let rate = self.growth.bytes_per_day()?;
+        let rate = self.space_trend.bytes_per_day()?;
         let free = self.free_bytes().filter(|free| *free >= self.cx.config.low_space_bytes)?;
         let when = match free / rate {
             0 => "within a day".to_owned(),

@@ -11,44 +11,44 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::ANSWER;
-use crate::{repair::rebuild::propose, service::Core};
+use crate::tasks::moves::ANSWER;
+use crate::{context::Context, members::Membership, repair::rebuild::propose};
 
 /// The pause after a failure. Followers also leave this time to the leader, which may run a version that does not ask.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let mut maps = core.cx.meta.watch();
+pub(crate) async fn run(cx: Arc<Context>, membership: Arc<Membership>) {
+    let mut maps = cx.meta.watch();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
-        if core.cx.meta.inherited_drains(&map).is_empty() {
+        if cx.meta.inherited_drains(&map).is_empty() {
             if maps.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        if core.cx.meta.role() != RaftRole::Leader {
+        if cx.meta.role() != RaftRole::Leader {
             sleep(PAUSE).await;
         }
-        if let Err(failure) = ask(&core).await {
+        if let Err(failure) = ask(&cx, &membership).await {
             tracing::debug!(why = failure.detail, "a drain was not passed on to a new id yet");
             sleep(PAUSE).await;
         }
     }
 }
 
-async fn ask(core: &Core) -> Result<(), Failure> {
-    core.catch_up(Instant::now() + ANSWER).await?;
-    let map = core.cx.meta.map();
-    for wish in core.cx.meta.inherited_drains(&map) {
+async fn ask(cx: &Context, membership: &Membership) -> Result<(), Failure> {
+    membership.catch_up(Instant::now() + ANSWER).await?;
+    let map = cx.meta.map();
+    for wish in cx.meta.inherited_drains(&map) {
         let Wish::Drain { node, .. } = wish else { continue };
-        let (node, asked) = (map.name_of(node), propose(&core.cx, Change::Wish { wish }).await);
+        let (node, asked) = (map.name_of(node), propose(cx, Change::Wish { wish }).await);
         let index = asked.inspect_err(|failure| {
             tracing::warn!(node, why = failure.detail, "a drain does not go on under a new id");
         })?;
         tracing::info!(node, "the drain of a node goes on under its new id");
-        core.map_at(index).await?;
+        cx.map_at(index).await?;
     }
     Ok(())
 }

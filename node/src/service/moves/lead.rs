@@ -20,11 +20,10 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ANSWER;
+use crate::tasks::moves::{ANSWER, Moves};
 use crate::{
     planner::{self, Plan, admit},
     repair::rebuild::{fence, propose},
-    service::Core,
 };
 
 /// How long the leader waits for a move to advance before it plans again anyway.
@@ -45,22 +44,22 @@ struct Memory {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let mut maps = core.cx.routing.layout_changes();
+pub(crate) async fn run(shared: Arc<Moves>) {
+    let mut maps = shared.cx.routing.layout_changes();
     let mut memory = Memory::default();
     loop {
         maps.borrow_and_update();
-        let map = Arc::clone(&core.cx.routing.current().map);
+        let map = Arc::clone(&shared.cx.routing.current().map);
         let is_due = planner::is_due(&map);
-        if !is_due || core.cx.meta.role() != RaftRole::Leader {
+        if !is_due || shared.cx.meta.role() != RaftRole::Leader {
             memory = Memory::default();
-        } else if let Err(failure) = lead(&core, &map, &mut memory).await {
+        } else if let Err(failure) = lead(&shared, &map, &mut memory).await {
             tracing::debug!(why = failure.detail, "the moves were not brought up to date");
         }
         if is_due {
             sleep(PAUSE_PER_SHARD * u32::try_from(map.shards().count()).unwrap_or(u32::MAX)).await;
             // A command without effect changes the index too, so not every new map is a reason to plan again.
-            let has_news = |_: &_| differs(&map, &core.cx.routing.current().map);
+            let has_news = |_: &_| differs(&map, &shared.cx.routing.current().map);
             let _ = timeout(RETRY_PAUSE, maps.wait_for(has_news)).await;
         } else if maps.changed().await.is_err() {
             return;
@@ -72,12 +71,13 @@ fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
     (&a.wishes, &a.nodes, &a.moves, &a.not_whole) != (&b.wishes, &b.nodes, &b.moves, &b.not_whole)
 }
 
-async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
-    let (loads, left) = (core.loads(map, Instant::now() + ANSWER).await, memory.foreseen);
+async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
+    let (loads, left) = (shared.loads(map, Instant::now() + ANSWER).await, memory.foreseen);
     let decide = move |mut plan: Plan<'_>| {
         (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
     };
-    let (left, next, stuck, has_balanced) = core.with_plan(Arc::clone(map), loads, decide).await?;
+    let (left, next, stuck, has_balanced) =
+        shared.with_plan(Arc::clone(map), loads, decide).await?;
     let Memory { stuck_since, foreseen } = memory;
     *foreseen = left;
 
@@ -90,26 +90,26 @@ async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result
         !is_overdue
     });
     for shards in cancelled.chunks(MOVES) {
-        propose(&core.cx, Change::CancelMoves { shards: shards.to_vec() }).await?;
+        propose(&shared.cx, Change::CancelMoves { shards: shards.to_vec() }).await?;
         tracing::info!(
             moves = shards.len(),
             "moves that are stuck or no longer wanted are cancelled"
         );
     }
-    let next = core.repairs.after_reading(map, next).await;
-    for moves in after_fence(core, map, next).await.chunks(MOVES) {
-        propose(&core.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
+    let next = shared.repairs.after_reading(map, next).await;
+    for moves in after_fence(shared, map, next).await.chunks(MOVES) {
+        propose(&shared.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
         *foreseen = foreseen.map(|left| left.saturating_sub(moves.len()));
         tracing::debug!(moves = moves.len(), "shards begin to move");
     }
     if has_balanced {
-        propose(&core.cx, Change::Wish { wish: Wish::StopRebalance }).await?;
+        propose(&shared.cx, Change::Wish { wish: Wish::StopRebalance }).await?;
         tracing::info!("the rebalance is complete");
     }
     // A node whose vote is still needed must not keep the others from leaving.
     let mut result = Ok(());
     for node in Vec::from_iter(admit::emptied_nodes(map)) {
-        result = propose(&core.cx, Change::Leave { node }).await.map(drop);
+        result = propose(&shared.cx, Change::Leave { node }).await.map(drop);
         if result.is_ok() {
             tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");
             break;
@@ -119,12 +119,12 @@ async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result
 }
 
 /// Leaves out the moves that would count at once although too few owners have answered a fence.
-async fn after_fence(core: &Core, map: &ClusterMap, mut moves: Vec<NewMove>) -> Vec<NewMove> {
+async fn after_fence(shared: &Moves, map: &ClusterMap, mut moves: Vec<NewMove>) -> Vec<NewMove> {
     if !moves.iter().any(|new| new.counts_at_once) {
         return moves;
     }
     let answers = map.active_nodes().map(|node| async move {
-        let answer = timeout(ANSWER, fence(&core.repairs, node.id, map.index)).await;
+        let answer = timeout(ANSWER, fence(&shared.repairs, node.id, map.index)).await;
         matches!(answer, Ok(Ok(()))).then_some(node.id)
     });
     let fenced: BTreeSet<NodeId> = join_all(answers).await.into_iter().flatten().collect();

@@ -17,60 +17,61 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::ANSWER;
-use crate::{repair::rebuild::propose, service::Core, tasks::large_groups};
+use super::super::health::growth::SpaceTrend;
+use crate::tasks::moves::{ANSWER, Moves};
+use crate::{repair::rebuild::propose, tasks::large_groups};
 
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(shared: Arc<Moves>, trend: Arc<SpaceTrend>) {
     loop {
-        core.cx.ticks().next(PAUSE).await;
-        let Some(free) = core.data.free_bytes() else { continue };
-        core.growth.note(Instant::now(), free);
-        if let Err(failure) = attend(&core, free).await {
+        shared.cx.ticks().next(PAUSE).await;
+        let Some(free) = shared.replicas.data.free_bytes() else { continue };
+        trend.note(Instant::now(), free);
+        if let Err(failure) = attend(&shared, free).await {
             tracing::debug!(why = failure.detail, "new data could not be kept off this node yet");
         }
     }
 }
 
-async fn attend(core: &Core, free: u64) -> Result<(), Failure> {
-    let (map, node, low) = (core.cx.meta.map(), core.cx.node, core.cx.config.low_space_bytes);
+async fn attend(shared: &Moves, free: u64) -> Result<(), Failure> {
+    let (map, node, low) = (shared.cx.meta.map(), shared.cx.node, shared.cx.config.low_space_bytes);
     // The margin keeps a compaction from switching the state back and forth.
     let enough = low.saturating_add(low / 4);
     if !map.is_nearly_full(node) {
-        if free < low && would_be_avoided(core, &map).await {
-            propose(&core.cx, Change::SetRoom { node, has_room: false }).await?;
+        if free < low && would_be_avoided(shared, &map).await {
+            propose(&shared.cx, Change::SetRoom { node, has_room: false }).await?;
             tracing::warn!(free, "this node's disk is nearly full, so new groups avoid it");
         }
     } else if free >= enough {
-        propose(&core.cx, Change::SetRoom { node, has_room: true }).await?;
+        propose(&shared.cx, Change::SetRoom { node, has_room: true }).await?;
         tracing::info!(free, "this node has room again, and gets new groups");
     } else {
-        end_growing_groups(core, &map).await?;
+        end_growing_groups(shared, &map).await?;
     }
     Ok(())
 }
 
 /// Whether some policy has a choice of owners, and another member has room.
-async fn would_be_avoided(core: &Core, map: &ClusterMap) -> bool {
+async fn would_be_avoided(shared: &Moves, map: &ClusterMap) -> bool {
     let members = map.active_nodes().count();
     let has_choice = map.policies().any(|policy| (policy.replication as usize) < members);
     let has_room = |load: &Load| load.free_bytes.is_none_or(|free| free >= load.reserved_bytes);
     has_choice
-        && core.cx.meta.all_speak(map, MakeWish::MINOR)
-        && core.loads(map, Instant::now() + ANSWER).await.values().any(has_room)
+        && shared.cx.meta.all_speak(map, MakeWish::MINOR)
+        && shared.loads(map, Instant::now() + ANSWER).await.values().any(has_room)
 }
 
-async fn end_growing_groups(core: &Core, map: &ClusterMap) -> Result<(), Failure> {
-    let sizes = core.shards.sizes().into_iter();
+async fn end_growing_groups(shared: &Moves, map: &ClusterMap) -> Result<(), Failure> {
+    let sizes = shared.replicas.shards.sizes().into_iter();
     let written = sizes.filter(|size| size.fresh_bytes > 0).map(|size| size.shard).collect();
-    let (now_ns, margin_ns) = (core.cx.clocks.now(), core.cx.config.truncate_patience_ns());
+    let (now_ns, margin_ns) = (shared.cx.clocks.now(), shared.cx.config.truncate_patience_ns());
     let mut result = Ok(());
-    for (group, at) in wanted_ends(map, core.cx.node, &written, (now_ns, margin_ns)) {
+    for (group, at) in wanted_ends(map, shared.cx.node, &written, (now_ns, margin_ns)) {
         let Some((_, group)) = map.group(group) else { continue };
         // A group that waits for a silent owner must not hold up the others.
-        let ended = large_groups::end(&core.cx, &core.shards, group, at).await;
+        let ended = large_groups::end(&shared.cx, &shared.replicas.shards, group, at).await;
         if let Ok(Some(end_ns)) = ended {
             tracing::info!(group = %group.id, end_ns, "a group ends early, because this node is nearly full");
             metrics::counter!("quorate_groups_ended_early_total").increment(1);

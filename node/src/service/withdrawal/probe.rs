@@ -14,7 +14,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{disk::Open, service::Core};
+use super::Withdrawal;
+use crate::disk::Open;
 
 /// The file in the data directory. It exists only during a probe.
 const FILE: &str = "probe";
@@ -45,18 +46,18 @@ impl Probe {
 }
 
 /// Probes on request, for as long as the node runs.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
     loop {
-        core.withdrawal.probe.wanted.notified().await;
-        core.cx.disk.simulate_sync().await;
-        let (disk, path) = (core.data.disk(), core.data.join(FILE));
+        withdrawal.probe.wanted.notified().await;
+        withdrawal.cx.disk.simulate_sync().await;
+        let (disk, path) = (withdrawal.replicas.data.disk(), withdrawal.replicas.data.join(FILE));
         let probe = move || {
             let file = disk.open(&path, Open::Create)?;
             let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());
             disk.remove(&path).and(synced)
         };
         // The watch has the time. The stores report a disk that is full or fails when they meet it.
-        if let Ok(Err(error)) = core.replicas.executor.run(probe).await {
+        if let Ok(Err(error)) = withdrawal.replicas.executor.run(probe).await {
             tracing::debug!(%error, "the disk could not be probed");
         }
         sleep(PAUSE).await;
