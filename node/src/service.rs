@@ -11,24 +11,21 @@ pub(crate) mod definitions;
 mod delete;
 mod dispatch;
 mod follow;
-pub(crate) mod forgetting;
 pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod hints;
 pub(crate) mod image;
-pub(crate) mod moves;
+mod moves;
 mod policy_fields;
 pub(crate) mod query;
 mod repair;
 pub(crate) mod reports;
-pub(crate) mod schemas;
 mod status;
 mod survey;
 mod times;
 mod tokens;
 pub(crate) mod turn;
 mod watch;
-pub(crate) mod withdrawal;
 mod write;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -48,9 +45,6 @@ use quorate_protocol::{
 };
 use quorate_transport::env::BoxFuture;
 
-use self::{
-    forgetting::Forgetting, health::growth::SpaceTrend, schemas::Schemas, withdrawal::Withdrawal,
-};
 use crate::{
     anti_entropy::AntiEntropy,
     context::Context,
@@ -66,7 +60,10 @@ use crate::{
     server::{Greeting, Service},
     session::{Peer, ReplySink},
     shard::ShardStore,
-    tasks::moves::Moves,
+    tasks::{
+        forgetting::Forgetting, moves::Moves, schemas::Schemas, space_trend::SpaceTrend,
+        withdrawal::Withdrawal,
+    },
 };
 
 /// The parts of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.

@@ -5,15 +5,19 @@
 mod cardinality;
 mod checkpoint;
 pub(crate) mod checksums;
+pub(crate) mod forgetting;
 pub(crate) mod grown_groups;
 mod held_groups;
 pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod notices;
+pub(crate) mod schemas;
+pub(crate) mod space_trend;
 pub(crate) mod strays;
 pub(crate) mod truncate;
 pub(crate) mod verify;
+pub(crate) mod withdrawal;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 

@@ -66,7 +66,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("node/shard/src/image/receive.rs", "a file of LMDB, synced while it arrives"),
     ("node/shard/src/verify/background.rs", "an advisory note with a checksum"),
-    ("node/src/service/withdrawal/probe.rs", "a probe of the disk"),
+    ("node/src/tasks/withdrawal/probe.rs", "a probe of the disk"),
 ];
 
 fn sources(directory: &Path) -> Vec<PathBuf> {

@@ -7,7 +7,6 @@
 mod certificate;
 mod copies;
 mod folds;
-pub(crate) mod growth;
 pub(crate) mod limits;
 pub(crate) mod memory;
 mod notices;

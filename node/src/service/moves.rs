@@ -5,10 +5,6 @@
 //! upgrade alone, because a cluster cannot go back to a released version afterwards.
 //! [`crate::tasks::moves`] carries the plans out.
 
-pub(crate) mod inherit_drains;
-pub(crate) mod lead;
-pub(crate) mod low_space;
-
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;

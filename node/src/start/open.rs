@@ -38,10 +38,9 @@ use crate::{
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
-    service::{forgetting::Forgetting, schemas::Schemas, withdrawal::Withdrawal},
     shard::{DeletionSource, ShardDeletions, ShardGone, ShardStore},
     sink::ShardSink,
-    tasks::moves::Moves,
+    tasks::{forgetting::Forgetting, moves::Moves, schemas::Schemas, withdrawal::Withdrawal},
 };
 
 /// Opens everything on disk. `has_forgotten` says that the metadata was lost.

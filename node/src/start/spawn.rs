@@ -11,8 +11,11 @@ use crate::{
         rewrite_lost_shards, stale_directory, succession,
     },
     repair,
-    service::{Core, forgetting, moves, schemas, withdrawal},
-    tasks::{self, checksums, grown_groups, large_groups, lifecycle, notices, truncate, verify},
+    service::Core,
+    tasks::{
+        self, checksums, forgetting, grown_groups, large_groups, lifecycle, moves, notices,
+        schemas, truncate, verify, withdrawal,
+    },
 };
 
 /// Starts everything that runs for as long as the node does.

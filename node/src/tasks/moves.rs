@@ -3,6 +3,10 @@
 //! `lead` carries the plans out, `inherit_drains` repeats the wishes for a node with a new id, and `low_space` keeps new data
 //! off a full disk.
 
+pub(crate) mod inherit_drains;
+pub(crate) mod lead;
+pub(crate) mod low_space;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -23,15 +27,15 @@ use crate::{
 };
 
 /// A member that takes longer to report its load counts as silent.
-pub(crate) const ANSWER: Duration = Duration::from_secs(3);
+const ANSWER: Duration = Duration::from_secs(3);
 /// The largest load of a member, in bytes.
 const MAX_LOAD: usize = 64 << 20;
 
 /// What the tasks and the ops of moves share.
 pub(crate) struct Moves {
-    pub(crate) cx: Arc<Context>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) repairs: Arc<Repairs>,
+    cx: Arc<Context>,
+    replicas: Arc<Replicas>,
+    repairs: Arc<Repairs>,
 }
 
 impl Moves {

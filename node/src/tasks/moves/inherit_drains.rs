@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::tasks::moves::ANSWER;
+use super::ANSWER;
 use crate::{context::Context, members::Membership, repair::rebuild::propose};
 
 /// The pause after a failure. Followers also leave this time to the leader, which may run a version that does not ask.

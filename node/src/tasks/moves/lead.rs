@@ -20,7 +20,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::tasks::moves::{ANSWER, Moves};
+use super::{ANSWER, Moves};
 use crate::{
     planner::{self, Plan, admit},
     repair::rebuild::{fence, propose},

@@ -17,9 +17,11 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::super::health::growth::SpaceTrend;
-use crate::tasks::moves::{ANSWER, Moves};
-use crate::{repair::rebuild::propose, tasks::large_groups};
+use super::{ANSWER, Moves};
+use crate::{
+    repair::rebuild::propose,
+    tasks::{large_groups, space_trend::SpaceTrend},
+};
 
 const PAUSE: Duration = Duration::from_secs(1);
 
