@@ -8,9 +8,11 @@ pub(crate) mod author;
 pub(crate) mod formats;
 pub(crate) mod group_end;
 pub(crate) mod growth;
-mod many_names;
+pub(crate) mod held_groups;
+pub(crate) mod many_names;
 pub(crate) mod peer_health;
-mod propose;
+pub(crate) mod propose;
+pub(crate) mod shard_weights;
 mod versions;
 mod vitals;
 
@@ -63,8 +65,8 @@ pub(crate) struct Context {
     pub(crate) links: Arc<Links>,
     pub(crate) disk: DiskWatch,
     pub(crate) peer_health: peer_health::PeerHealth,
-    pub(crate) reported: growth::Reported,
-    pub(crate) held_groups: group_end::HeldGroups,
+    pub(crate) reported: shard_weights::Reported,
+    pub(crate) held_groups: held_groups::HeldGroups,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,

@@ -61,9 +61,9 @@ impl Drop for Entry<'_> {
 }
 
 /// The outcome of a change that was made.
-pub(super) const DONE: &str = "done";
+pub(crate) const DONE: &str = "done";
 
-pub(super) fn write(action: &str, certificate: &str, address: &str, outcome: &str) {
+pub(crate) fn write(action: &str, certificate: &str, address: &str, outcome: &str) {
     let action = &*abridged(action);
     tracing::info!(target: "quorate::audit", action, certificate, address, outcome, "change");
 }

@@ -24,7 +24,7 @@ const MINOR: u16 = 5;
 
 /// A request with the serial numbers of its author behind it. Earlier versions ignore them.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Forwarded<R> {
+pub(crate) struct Forwarded<R> {
     request: R,
     serials: Vec<Vec<u8>>,
 }
@@ -58,7 +58,7 @@ impl Context {
     }
 
     /// Prepares a request of the current author for the leader at the other end of a connection.
-    pub(super) async fn for_leader<R>(
+    pub(crate) async fn for_leader<R>(
         &self,
         leader: &Arc<Connection>,
         request: R,

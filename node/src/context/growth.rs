@@ -5,33 +5,28 @@
 //! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly, only if the lead or the members
 //! that are up have changed since. A neighbour of unknown size counts as large. A failure here fails no write.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::time::Duration;
 
-use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS},
     growth::{GrownGroup, MOST_WEEKS, WEEK, most_weeks},
-    id::{NodeId, PolicyId, ShardId},
+    id::PolicyId,
     map::{Group, Policy},
 };
-use tokio::{
-    sync::{Notify, watch},
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
-use super::Context;
-use crate::config::NodeConfig;
+use crate::{
+    config::NodeConfig,
+    context::{
+        Context,
+        shard_weights::{Lead, Reported},
+    },
+};
 
 /// The least weight of a series, which stands for its key and its index entries.
 const SERIES_BYTES: u64 = 256;
 /// How long a new group waits for the sizes of its neighbours.
 const PATIENCE: Duration = Duration::from_millis(500);
-
-/// The term in which this node leads, and the members that it reaches.
-pub(crate) type Lead = Option<(u64, Vec<NodeId>)>;
-
-/// The [`weight`] of each shard.
-pub(crate) type Weights = BTreeMap<ShardId, u64>;
 
 /// The weight at which a grown group ends early, 64 MiB by default. With 0, the leader lets no group grow.
 pub(crate) const fn limit(config: &NodeConfig) -> u64 {
@@ -45,77 +40,53 @@ pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
     bytes.max(series.saturating_mul(share.unwrap_or(0).max(SERIES_BYTES)))
 }
 
-/// What the owners have last reported of the shards of growing policies. Only the leader collects that.
-#[derive(Default)]
-pub(crate) struct Reported {
-    weights: Mutex<Weights>,
-    /// The lead under which they were collected.
-    pub(crate) lead: watch::Sender<Lead>,
-    /// Asks for a collection before the next regular one.
-    pub(crate) wanted: Notify,
+pub(crate) fn lead(cx: &Context) -> Lead {
+    let (term, map) = (cx.meta.leads()?, cx.meta.map());
+    Some((term, map.active_nodes().map(|it| it.id).filter(|it| cx.is_up(*it)).collect()))
 }
 
-impl Reported {
-    pub(crate) fn replace(&self, weights: Weights) {
-        *self.weights.locked() = weights;
-    }
-
-    /// The weight of a group's heaviest shard, if all were reported.
-    fn of(&self, group: &Group) -> Option<u64> {
-        let weights = self.weights.locked();
-        group.shards.iter().try_fold(0_u64, |most, shard| Some(most.max(*weights.get(&shard.id)?)))
+/// Has the sizes collected if a start or an election has left them unknown.
+async fn learn_sizes(cx: &Context, deadline: Instant) {
+    let mut collected = cx.reported.lead.subscribe();
+    if *collected.borrow() != lead(cx) {
+        cx.reported.wanted.notify_one();
+        let patience = PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let _ = timeout(patience, collected.wait_for(|it| *it == lead(cx))).await;
     }
 }
 
-impl Context {
-    pub(crate) fn lead(&self) -> Lead {
-        let (term, map) = (self.meta.leads()?, self.meta.map());
-        Some((term, map.active_nodes().map(|it| it.id).filter(|it| self.is_up(*it)).collect()))
-    }
-
-    /// Has the sizes collected if a start or an election has left them unknown.
-    async fn learn_sizes(&self, deadline: Instant) {
-        let mut collected = self.reported.lead.subscribe();
-        if *collected.borrow() != self.lead() {
-            self.reported.wanted.notify_one();
-            let patience = PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
-            let _ = timeout(patience, collected.wait_for(|lead| *lead == self.lead())).await;
+/// Proposes the grown groups for the times that a change asks for. This node leads.
+pub(super) async fn grow_before(cx: &Context, change: &Change, deadline: Instant) {
+    let asked: Vec<(PolicyId, Vec<i64>)> = match change {
+        Change::CreateGroups { policy, times } if times.len() <= MAX_NEW_GROUPS => {
+            vec![(*policy, times.clone())]
         }
-    }
-
-    /// Proposes the grown groups for the times that a change asks for. This node leads.
-    pub(super) async fn grow_before(&self, change: &Change, deadline: Instant) {
-        let asked: Vec<(PolicyId, Vec<i64>)> = match change {
-            Change::CreateGroups { policy, times } if times.len() <= MAX_NEW_GROUPS => {
-                vec![(*policy, times.clone())]
-            }
-            Change::PrecreateGroups { wanted } => {
-                wanted.iter().map(|(policy, time)| (*policy, vec![*time])).collect()
-            }
-            _ => return,
-        };
-        if asked.iter().any(|(policy, _)| self.meta.map().growing_policy(*policy).is_some()) {
-            self.learn_sizes(deadline).await;
+        Change::PrecreateGroups { wanted } => {
+            wanted.iter().map(|(policy, time)| (*policy, vec![*time])).collect()
         }
-        for (policy, times) in asked {
-            let groups = self.grown_groups(policy, &times);
-            if !groups.is_empty() {
-                let grown = Change::CreateGrownGroups { policy, groups };
-                // The change itself meets the same obstacle, and reports it.
-                if self.meta.propose_at(self.clocks.now(), grown, deadline).await.is_err() {
-                    return;
-                }
+        _ => return,
+    };
+    if asked.iter().any(|(policy, _)| cx.meta.map().growing_policy(*policy).is_some()) {
+        learn_sizes(cx, deadline).await;
+    }
+    for (policy, times) in asked {
+        let groups = grown_groups(cx, policy, &times);
+        if !groups.is_empty() {
+            let grown = Change::CreateGrownGroups { policy, groups };
+            // The change itself meets the same obstacle, and reports it.
+            if cx.meta.propose_at(cx.clocks.now(), grown, deadline).await.is_err() {
+                return;
             }
         }
     }
+}
 
-    fn grown_groups(&self, policy: PolicyId, times: &[i64]) -> Vec<GrownGroup> {
-        let map = self.meta.map();
-        let Some(policy) = map.growing_policy(policy) else { return Vec::new() };
-        let now = i64::try_from(self.clocks.now()).unwrap_or(i64::MAX);
-        let limit = limit(&self.config);
-        times.iter().filter_map(|time| grown(policy, *time, now, &self.reported, limit)).collect()
-    }
+fn grown_groups(cx: &Context, policy: PolicyId, times: &[i64]) -> Vec<GrownGroup> {
+    let map = cx.meta.map();
+    let Some(policy) = map.growing_policy(policy) else { return Vec::new() };
+    let now = i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX);
+    let limit = limit(&cx.config);
+    times.iter().filter_map(|time| grown(policy, *time, now, &cx.reported, limit)).collect()
 }
 
 /// The group for a time that has none, if it is to be longer than a week. It is twice as long as its neighbour, unless the
@@ -157,11 +128,12 @@ mod tests {
     use std::sync::Arc;
 
     use quorate_protocol::{
-        id::{Epoch, GroupId},
+        id::{Epoch, GroupId, ShardId},
         map::Shard,
     };
 
     use super::*;
+    use crate::context::shard_weights::Weights;
 
     const LIMIT: u64 = 6_400;
 
@@ -184,7 +156,8 @@ mod tests {
             groups: known,
             deleted: Vec::new(),
         };
-        let reported = Reported { weights: Mutex::new(weights), ..Reported::default() };
+        let reported = Reported::default();
+        reported.replace(weights);
         let grown = grown(&policy, 100 * week, now * week, &reported, LIMIT);
         grown.map(|it| (it.weeks_before, it.weeks_after))
     }

@@ -13,74 +13,72 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::Context;
+use crate::{context::Context, context::propose};
 
 /// With so many bytes of names, a cluster gets their bound although it has met no other limit.
 const BOUNDED_FROM: usize = MAX_NAME_BYTES / 32;
 
-impl Context {
-    /// Submits a change. If it adds fields and meets a limit, this raises the limit and submits it again. Only the outcome
-    /// shows that reliably, because other commands may add fields at the same time.
-    pub(crate) async fn submit_with_room(
-        &self,
-        request: Propose,
-        change: Change,
-        deadline: Instant,
-    ) -> Result<(Proposed, Option<Bytes>), Failure> {
-        let adds_fields = matches!(
-            change,
-            Change::RegisterFields { .. }
-                | Change::RegisterPolicyFields { .. }
-                | Change::Restore { step: RestoreStep::Fields { .. } }
-        );
-        if !adds_fields || request.forwarded {
-            return self.submit(request, change, deadline).await;
-        }
-        Box::pin(self.submit_fields(request, change, deadline)).await
+/// Submits a change. If it adds fields and meets a limit, this raises the limit and submits it again. Only the outcome
+/// shows that reliably, because other commands may add fields at the same time.
+pub(crate) async fn submit_with_room(
+    cx: &Context,
+    request: Propose,
+    change: Change,
+    deadline: Instant,
+) -> Result<(Proposed, Option<Bytes>), Failure> {
+    let adds_fields = matches!(
+        change,
+        Change::RegisterFields { .. }
+            | Change::RegisterPolicyFields { .. }
+            | Change::Restore { step: RestoreStep::Fields { .. } }
+    );
+    if !adds_fields || request.forwarded {
+        return propose::submit(cx, request, change, deadline).await;
     }
+    Box::pin(submit_fields(cx, request, change, deadline)).await
+}
 
-    async fn submit_fields(
-        &self,
-        request: Propose,
-        change: Change,
-        deadline: Instant,
-    ) -> Result<(Proposed, Option<Bytes>), Failure> {
-        let map = self.meta.map();
-        if !map.allows_many_measurements && map.name_bytes() >= BOUNDED_FROM {
-            // Beside an earlier member this fails, and the names stay unbounded.
-            let _ = self.submit(request, Change::AllowManyMeasurements, deadline).await;
-        }
-        let limits = [
-            (map.allows_many_fields, Change::AllowManyFields, " fields", MAX_FIELDS),
-            (
-                map.allows_many_measurements,
-                Change::AllowManyMeasurements,
-                " measurements",
-                MAX_MEASUREMENTS,
-            ),
-        ];
-        drop(map);
-        let mut answer = self.submit(request, change.clone(), deadline).await?;
-        for (is_raised, raise, noun, most) in limits {
-            let (Outcome::Partly { code: Code::LimitExceeded, detail }
-            | Outcome::Refused { code: Code::LimitExceeded, detail }) = &mut answer.0.outcome
-            else {
-                break;
-            };
-            if is_raised {
-                continue;
-            }
-            match self.submit(request, raise, deadline).await {
-                Ok(_) => answer = self.submit(request, change.clone(), deadline).await?,
-                // An earlier leader cannot even read the command.
-                Err(failure) if matches!(failure.code, Code::Unsupported | Code::Malformed) => {
-                    if detail.ends_with(noun) {
-                        *detail = format!("{detail}, and {most} once every node is upgraded");
-                    }
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-        Ok(answer)
+async fn submit_fields(
+    cx: &Context,
+    request: Propose,
+    change: Change,
+    deadline: Instant,
+) -> Result<(Proposed, Option<Bytes>), Failure> {
+    let map = cx.meta.map();
+    if !map.allows_many_measurements && map.name_bytes() >= BOUNDED_FROM {
+        // Beside an earlier member this fails, and the names stay unbounded.
+        let _ = propose::submit(cx, request, Change::AllowManyMeasurements, deadline).await;
     }
+    let limits = [
+        (map.allows_many_fields, Change::AllowManyFields, " fields", MAX_FIELDS),
+        (
+            map.allows_many_measurements,
+            Change::AllowManyMeasurements,
+            " measurements",
+            MAX_MEASUREMENTS,
+        ),
+    ];
+    drop(map);
+    let mut answer = propose::submit(cx, request, change.clone(), deadline).await?;
+    for (is_raised, raise, noun, most) in limits {
+        let (Outcome::Partly { code: Code::LimitExceeded, detail }
+        | Outcome::Refused { code: Code::LimitExceeded, detail }) = &mut answer.0.outcome
+        else {
+            break;
+        };
+        if is_raised {
+            continue;
+        }
+        match propose::submit(cx, request, raise, deadline).await {
+            Ok(_) => answer = propose::submit(cx, request, change.clone(), deadline).await?,
+            // An earlier leader cannot even read the command.
+            Err(failure) if matches!(failure.code, Code::Unsupported | Code::Malformed) => {
+                if detail.ends_with(noun) {
+                    *detail = format!("{detail}, and {most} once every node is upgraded");
+                }
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(answer)
 }

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use super::Membership;
 use crate::{
+    context::propose,
     members::succession::FORMER,
     meta::{Gap, former_map},
     notice::notice,
@@ -184,7 +185,8 @@ async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
     for deletion in missing {
         let request = DeletionRequest { drops: false, ..deletion.request.clone() };
         let change = Change::Delete { request, version: deletion.version };
-        let outcome = cx.propose(change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
+        let outcome =
+            propose::propose(cx, change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
         tracing::info!(?outcome, "a deletion that only lost nodes knew was proposed again");
     }
     Ok(())

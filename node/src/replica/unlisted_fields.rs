@@ -20,7 +20,7 @@ use super::{
     check::{Checked, Violation},
     forgotten_fields::columns_of,
 };
-use crate::{routing::Snapshot, shard::SeriesRows};
+use crate::{context::propose, routing::Snapshot, shard::SeriesRows};
 
 pub(super) const COMMAND_MS: u32 = 5_000;
 
@@ -115,10 +115,12 @@ impl Replicas {
     ) -> Result<Arc<Snapshot>, Failure> {
         let mut index = self.cx.routing.index();
         for fields in NewField::in_commands(wanted) {
-            let proposed = self
-                .cx
-                .propose(Change::RegisterPolicyFields { database, policy, fields }, COMMAND_MS)
-                .await?;
+            let proposed = propose::propose(
+                &self.cx,
+                Change::RegisterPolicyFields { database, policy, fields },
+                COMMAND_MS,
+            )
+            .await?;
             if let Outcome::Refused { code, detail } | Outcome::Partly { code, detail } =
                 proposed.outcome
             {

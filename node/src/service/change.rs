@@ -21,6 +21,8 @@ use tokio::time::Instant;
 
 use super::Core;
 use crate::{
+    context::many_names,
+    context::propose,
     members::duplicates,
     meta::{MetaError, SCHEMAS_MINOR, revoked_by},
     repair::rebuild,
@@ -87,7 +89,8 @@ impl Core {
         let is_mixed = !self.cx.meta.all_speak(&self.cx.meta.map(), MakeWish::MINOR);
         let leave = (other_leaves && is_mixed && !request.forwarded).then(|| change.clone());
         let change = self.with_query_version(change);
-        let (mut proposed, forwarded) = self.cx.submit_with_room(request, change, deadline).await?;
+        let (mut proposed, forwarded) =
+            many_names::submit_with_room(&self.cx, request, change, deadline).await?;
         if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
             let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
             let _ = self.keep_copies_before(&leave).await;
@@ -188,7 +191,9 @@ impl Core {
             Ok(_) => Err(self.cx.failure(Code::Internal, "joining came to an unexpected outcome")),
             Err(MetaError::Forward { leader }) if request.forwarded_for.is_none() => {
                 let request = Join { forwarded_for: Some(name), ..request };
-                let asked = self.cx.ask_leader(leader.id, &request, Bytes::new(), deadline).await;
+                let asked =
+                    propose::ask_leader(&self.cx, leader.id, &request, Bytes::new(), deadline)
+                        .await;
                 asked.map(|(joined, _)| joined)
             }
             Err(error) => Err(self.cx.meta_failure(&error)),

@@ -24,11 +24,8 @@ use tokio::time::Instant;
 
 use super::{held_groups::Watch, large_groups};
 use crate::{
-    context::{
-        Context,
-        group_end::Cause,
-        growth::{Weights, weight},
-    },
+    context::growth::{self, weight},
+    context::{Context, held_groups::Cause, shard_weights::Weights},
     meta::placed_owners,
     shard::ShardStore,
 };
@@ -48,7 +45,7 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
             () = timer.tick() => {}
             () = cx.reported.wanted.notified() => {}
         }
-        let (lead, mut wanted) = (cx.lead(), reporters(&cx));
+        let (lead, mut wanted) = (growth::lead(&cx), reporters(&cx));
         let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
             let sizes = shards.sizes().into_iter();
             weights(&cx, own, sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series)))

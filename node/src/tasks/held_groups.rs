@@ -16,7 +16,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use crate::{
-    context::{Context, group_end::Cause},
+    context::{Context, held_groups::Cause},
     shard::{ScanFilter, ShardStore},
 };
 

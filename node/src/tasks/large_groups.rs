@@ -24,7 +24,8 @@ use super::{
     held_groups::{RETRY_NS, Watch, is_still_held},
 };
 use crate::{
-    context::{Context, group_end::Cause, growth},
+    context::propose,
+    context::{Context, growth, held_groups::Cause},
     shard::{ShardSize, ShardStore},
 };
 
@@ -158,7 +159,8 @@ pub(crate) async fn end(
     if is_still_held(cx, shards, group).await {
         return Ok(None);
     }
-    let proposed = cx.propose(Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
+    let proposed =
+        propose::propose(cx, Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
     let is_decided = |map: &Arc<ClusterMap>| {
         map.index >= proposed.index
             && map.group(group.id).is_none_or(|(_, group)| group.closing().is_none())

@@ -25,6 +25,8 @@ use tokio::time::sleep;
 use super::held_groups::fold_deleted;
 use crate::{
     context::Context,
+    context::group_end,
+    context::propose,
     handoff::{Handoff, HandoffError, Seen},
     replica::Replicas,
 };
@@ -102,7 +104,7 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
         let silent = group.unanswered(&map);
         let is_due = closing.since_ns.saturating_add(patience_ns / 2) <= now
             || silent.iter().all(|node| !cx.is_up(*node));
-        if is_due && cx.needed_to_end(&map, group, &silent).is_none() {
+        if is_due && group_end::needed_to_end(cx, &map, group, &silent).is_none() {
             // An empty group would be deleted, and the points of the silent member with it.
             let highest = Some(group.start);
             let answer = Consent { group: group.id, truncation: closing.index, highest };
@@ -126,7 +128,7 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
 
 /// Proposes a change. Returns its index if it was applied.
 async fn propose(cx: &Context, change: Change, what: &'static str) -> Option<MetaIndex> {
-    match cx.propose(change, TIMEOUT_MS).await {
+    match propose::propose(cx, change, TIMEOUT_MS).await {
         Ok(proposed) => Some(proposed.index),
         Err(failure) => {
             let (code, detail) = (failure.code, failure.detail);

@@ -5,7 +5,7 @@
 
 use quorate_protocol::{id::NodeId, map::ClusterMap, message::Notice};
 
-use crate::{notice::notice, service::Core};
+use crate::{context::group_end, notice::notice, service::Core};
 
 /// The node warns if its disk will be full within this many days.
 const DAYS_AHEAD: u64 = 7;
@@ -63,7 +63,8 @@ impl Core {
             .policies()
             .filter_map(|policy| policy.group_at(now))
             .filter(|group| group.shards.iter().any(|shard| shard.owners.contains(&self.cx.node)));
-        let node = map.name_of(own.find_map(|group| self.cx.needed_to_end(map, group, &down))?);
+        let node = map
+            .name_of(own.find_map(|group| group_end::needed_to_end(&self.cx, map, group, &down))?);
         Some(format!(". A group that grows here cannot end while node {node} is down: start it"))
     }
 

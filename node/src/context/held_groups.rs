@@ -1,0 +1,36 @@
+//! The notice about groups that a point in the future keeps from ending. The tasks that end groups supply its texts.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use quorate_memory::MutexExt;
+use quorate_protocol::{id::GroupId, message::Notice};
+
+use crate::notice::notice;
+
+/// Why a group should end early.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    Outdated,
+    Large,
+}
+
+/// What to tell of each group that a point in the future keeps from ending.
+#[derive(Default)]
+pub(crate) struct HeldGroups(Mutex<BTreeMap<Cause, BTreeMap<GroupId, String>>>);
+
+impl HeldGroups {
+    pub(crate) fn replace(&self, cause: Cause, texts: BTreeMap<GroupId, String>) {
+        self.0.locked().insert(cause, texts);
+    }
+
+    pub(crate) fn notice(&self) -> Option<Notice> {
+        const NAMED: usize = 3;
+        let all = self.0.locked();
+        let texts = BTreeMap::from_iter(all.values().rev().flatten());
+        let mut parts = Vec::from_iter(texts.values().take(NAMED).map(|it| (*it).clone()));
+        if texts.len() > NAMED {
+            parts.push(format!("and {} more", texts.len() - NAMED));
+        }
+        (!parts.is_empty()).then(|| notice("group_held", false, parts.join("; ")))
+    }
+}

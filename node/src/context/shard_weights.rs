@@ -1,0 +1,38 @@
+//! The sizes of shards that the leader has collected, by which it decides how long a new group is.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use quorate_memory::MutexExt;
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    map::Group,
+};
+use tokio::sync::{Notify, watch};
+
+/// The term in which this node leads, and the members that it reaches.
+pub(crate) type Lead = Option<(u64, Vec<NodeId>)>;
+
+/// The size of each shard in bytes, or more for one with many series.
+pub(crate) type Weights = BTreeMap<ShardId, u64>;
+
+/// What the owners have last reported of the shards of growing policies. Only the leader collects that.
+#[derive(Default)]
+pub(crate) struct Reported {
+    weights: Mutex<Weights>,
+    /// The lead under which they were collected.
+    pub(crate) lead: watch::Sender<Lead>,
+    /// Asks for a collection before the next regular one.
+    pub(crate) wanted: Notify,
+}
+
+impl Reported {
+    pub(crate) fn replace(&self, weights: Weights) {
+        *self.weights.locked() = weights;
+    }
+
+    /// The weight of a group's heaviest shard, if all were reported.
+    pub(crate) fn of(&self, group: &Group) -> Option<u64> {
+        let weights = self.weights.locked();
+        group.shards.iter().try_fold(0_u64, |most, shard| Some(most.max(*weights.get(&shard.id)?)))
+    }
+}
