@@ -6,12 +6,8 @@
 pub(crate) mod audit;
 pub(crate) mod author;
 pub(crate) mod formats;
-pub(crate) mod group_end;
-pub(crate) mod growth;
 pub(crate) mod held_groups;
-pub(crate) mod many_names;
 pub(crate) mod peer_health;
-pub(crate) mod propose;
 pub(crate) mod shard_weights;
 mod versions;
 mod vitals;

@@ -17,6 +17,7 @@ const ORDER: &[&str] = &[
     "service", "server", "session", "endpoint",
     "tasks", "planner", "leaving", "anti_entropy", "repair", "hint_delivery", "members",
     "sink", "replica", "feed", "arrivals",
+    "proposals",
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data",
 ];
 

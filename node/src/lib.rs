@@ -32,6 +32,7 @@ mod members;
 mod notice;
 mod peer;
 mod planner;
+mod proposals;
 mod repair;
 mod replica;
 mod routing;

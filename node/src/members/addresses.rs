@@ -23,7 +23,7 @@ use quorate_transport::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Membership;
-use crate::{context::Context, context::propose, notice::notice, peer::Peer};
+use crate::{context::Context, notice::notice, peer::Peer, proposals};
 
 /// The pause between attempts to announce this node's address. It doubles after each successful attempt.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -110,7 +110,7 @@ async fn propose(cx: &Context, addr: &str, zone: Option<&String>) -> Result<Meta
         Change::UpdateNode { node: cx.node, addr: addr.to_owned(), zone: zone.cloned().or(known) };
     let after = cx.routing.index();
     let request = Propose { deadline_ms: TIMEOUT_MS, forwarded: false, after };
-    let failure = match propose::propose(cx, change.clone(), TIMEOUT_MS).await {
+    let failure = match proposals::propose(cx, change.clone(), TIMEOUT_MS).await {
         Ok(proposed) => return Ok(proposed.index),
         Err(failure) => failure,
     };

@@ -34,11 +34,11 @@ use tokio::{
 use super::{Membership, succession::FORMER};
 use crate::{
     context::Context,
-    context::propose,
     data::DataDir,
     disk::{self, SystemDisk},
     meta::{Former, Withdrawn, withdraw},
     notice::notice,
+    proposals,
 };
 
 /// The file in a directory of old metadata that says that its revocations have been brought.
@@ -304,7 +304,7 @@ async fn commit(membership: &Membership, change: Change) -> Result<Option<String
     let is_member = refused_by.is_none();
     let asked = match refused_by {
         Some(members) => ask_members(cx, members, &change).await,
-        None => propose::propose(cx, change, PROPOSE_MS).await,
+        None => proposals::propose(cx, change, PROPOSE_MS).await,
     };
     match asked {
         Ok(Proposed { outcome: Outcome::Refused { detail, .. }, .. }) => Ok(Some(detail)),

@@ -28,7 +28,7 @@ use quorate_transport::connection::RequestError;
 use tokio::time::{Instant, sleep};
 
 use super::Membership;
-use crate::context::propose;
+use crate::proposals;
 
 /// The pause before the node asks the cluster again, or retries a failed write of its identity.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ async fn take_place(
         zone: own.zone.clone(),
         instance,
     };
-    match propose::propose(&membership.cx, change, COMMAND_MS).await {
+    match proposals::propose(&membership.cx, change, COMMAND_MS).await {
         Ok(proposed) => match proposed.outcome {
             Outcome::Node(node) => Ok(node),
             Outcome::Refused { detail, .. } => Err(detail),

@@ -29,10 +29,10 @@ use tokio::time::sleep;
 
 use super::Membership;
 use crate::{
-    context::propose,
     members::succession::FORMER,
     meta::{Gap, former_map},
     notice::notice,
+    proposals,
     shard::{ScanFilter, SeriesRows},
 };
 
@@ -186,7 +186,7 @@ async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
         let request = DeletionRequest { drops: false, ..deletion.request.clone() };
         let change = Change::Delete { request, version: deletion.version };
         let outcome =
-            propose::propose(cx, change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
+            proposals::propose(cx, change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
         tracing::info!(?outcome, "a deletion that only lost nodes knew was proposed again");
     }
     Ok(())

@@ -39,9 +39,9 @@ use tokio::{
 
 use super::{Repairs, Task, ask_for_repair, bulk, hint_limit::Pacing, image};
 use crate::{
-    context::propose,
     context::{Context, reach},
     marks::{Mark, MarkReason},
+    proposals,
 };
 
 /// The pause before the first retry.
@@ -462,7 +462,7 @@ pub(crate) async fn fence(
 
 /// Proposes a change. Returns the index of the map that has it.
 pub(crate) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
-    let proposed = propose::propose(cx, change, COMMAND_MS).await?;
+    let proposed = proposals::propose(cx, change, COMMAND_MS).await?;
     match proposed.outcome {
         Outcome::Refused { code, detail } | Outcome::Partly { code, detail } => {
             Err(cx.failure(code, detail))

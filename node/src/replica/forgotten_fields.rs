@@ -26,7 +26,7 @@ use super::{
     check::{Checked, Violation, home, strip_rows},
     unlisted_fields::COMMAND_MS,
 };
-use crate::{context::propose, routing::Snapshot, shard::SeriesRows};
+use crate::{proposals, routing::Snapshot, shard::SeriesRows};
 
 /// Refuses a late part whose name now has another type, or finds no room. Every released client routes its rows again after
 /// this code, and then fails only those that have the name.
@@ -88,7 +88,7 @@ impl Replicas {
             return Ok(false);
         }
         let keep = Change::Forget { step: ForgetStep::Keep { fields } };
-        let index = propose::propose(&self.cx, keep, COMMAND_MS).await?.index;
+        let index = proposals::propose(&self.cx, keep, COMMAND_MS).await?.index;
         self.cx.snapshot_for(index).await.map_err(|code| self.cx.failure(code, ""))?;
         Ok(true)
     }

@@ -20,7 +20,7 @@ use super::{
     check::{Checked, Violation},
     forgotten_fields::columns_of,
 };
-use crate::{context::propose, routing::Snapshot, shard::SeriesRows};
+use crate::{proposals, routing::Snapshot, shard::SeriesRows};
 
 pub(super) const COMMAND_MS: u32 = 5_000;
 
@@ -115,7 +115,7 @@ impl Replicas {
     ) -> Result<Arc<Snapshot>, Failure> {
         let mut index = self.cx.routing.index();
         for fields in NewField::in_commands(wanted) {
-            let proposed = propose::propose(
+            let proposed = proposals::propose(
                 &self.cx,
                 Change::RegisterPolicyFields { database, policy, fields },
                 COMMAND_MS,

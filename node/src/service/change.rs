@@ -21,10 +21,9 @@ use tokio::time::Instant;
 
 use super::Core;
 use crate::{
-    context::many_names,
-    context::propose,
     members::duplicates,
     meta::{MetaError, SCHEMAS_MINOR, revoked_by},
+    proposals::{self, name_limits},
     repair::rebuild,
     session::Peer,
 };
@@ -90,7 +89,7 @@ impl Core {
         let leave = (other_leaves && is_mixed && !request.forwarded).then(|| change.clone());
         let change = self.with_query_version(change);
         let (mut proposed, forwarded) =
-            many_names::submit_with_room(&self.cx, request, change, deadline).await?;
+            name_limits::submit_with_room(&self.cx, request, change, deadline).await?;
         if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
             let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
             let _ = self.keep_copies_before(&leave).await;
@@ -192,7 +191,7 @@ impl Core {
             Err(MetaError::Forward { leader }) if request.forwarded_for.is_none() => {
                 let request = Join { forwarded_for: Some(name), ..request };
                 let asked =
-                    propose::ask_leader(&self.cx, leader.id, &request, Bytes::new(), deadline)
+                    proposals::ask_leader(&self.cx, leader.id, &request, Bytes::new(), deadline)
                         .await;
                 asked.map(|(joined, _)| joined)
             }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Core;
-use crate::{context::propose, meta::limits, session::Peer};
+use crate::{meta::limits, proposals, session::Peer};
 
 /// How long a revocation waits for the newest map.
 const CATCH_UP: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ impl Core {
                 if exists && !map.tokens.iter().any(|token| token.is_lock()) {
                     let request = Propose { deadline_ms: 0, forwarded: false, after: map.index };
                     // The lock is refused only if no further token fits, and then this token is not the last one.
-                    propose::submit(&self.cx, request, create_lock(), deadline).await?;
+                    proposals::submit(&self.cx, request, create_lock(), deadline).await?;
                 }
                 Ok(())
             }

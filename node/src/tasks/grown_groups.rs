@@ -24,9 +24,9 @@ use tokio::time::Instant;
 
 use super::{held_groups::Watch, large_groups};
 use crate::{
-    context::growth::{self, weight},
     context::{Context, held_groups::Cause, shard_weights::Weights},
     meta::placed_owners,
+    proposals::group_length::{self, weight},
     shard::ShardStore,
 };
 
@@ -45,7 +45,7 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
             () = timer.tick() => {}
             () = cx.reported.wanted.notified() => {}
         }
-        let (lead, mut wanted) = (growth::lead(&cx), reporters(&cx));
+        let (lead, mut wanted) = (group_length::lead(&cx), reporters(&cx));
         let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
             let sizes = shards.sizes().into_iter();
             weights(&cx, own, sizes.map(|it| (it.shard, it.bytes + it.fresh_bytes, it.series)))

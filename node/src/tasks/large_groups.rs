@@ -24,8 +24,8 @@ use super::{
     held_groups::{RETRY_NS, Watch, is_still_held},
 };
 use crate::{
-    context::propose,
-    context::{Context, growth, held_groups::Cause},
+    context::{Context, held_groups::Cause},
+    proposals::{self, group_length},
     shard::{ShardSize, ShardStore},
 };
 
@@ -68,8 +68,8 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
         let (map, now) = (cx.meta.map(), i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX));
         let (grown, mut present) = (first_ends(&map), Vec::new());
         for size in shards.sizes() {
-            let has_outgrown =
-                growth::weight(&cx.config, size.bytes, size.series) >= growth::limit(&cx.config);
+            let has_outgrown = group_length::weight(&cx.config, size.bytes, size.series)
+                >= group_length::limit(&cx.config);
             let earliest = match grown.get(&size.shard) {
                 _ if is_large(&size) => i64::MIN,
                 Some(first_end) if has_outgrown => *first_end,
@@ -160,7 +160,7 @@ pub(crate) async fn end(
         return Ok(None);
     }
     let proposed =
-        propose::propose(cx, Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
+        proposals::propose(cx, Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
     let is_decided = |map: &Arc<ClusterMap>| {
         map.index >= proposed.index
             && map.group(group.id).is_none_or(|(_, group)| group.closing().is_none())

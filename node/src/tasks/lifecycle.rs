@@ -13,7 +13,7 @@ use quorate_protocol::{
     message::RaftRole,
 };
 
-use crate::{context::Context, context::propose, shard::ShardStore};
+use crate::{context::Context, proposals, shard::ShardStore};
 
 /// The timeout of one command, in ms.
 const TIMEOUT_MS: u32 = 10_000;
@@ -61,7 +61,7 @@ pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
 
 /// Proposes a change. The next tick retries after a failure.
 async fn ask(cx: &Context, change: Change) {
-    if let Err(failure) = propose::propose(cx, change, TIMEOUT_MS).await {
+    if let Err(failure) = proposals::propose(cx, change, TIMEOUT_MS).await {
         let (code, detail) = (failure.code, failure.detail);
         tracing::warn!(%code, detail, "shard groups were not made or deleted");
     }

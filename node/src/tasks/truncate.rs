@@ -25,9 +25,8 @@ use tokio::time::sleep;
 use super::held_groups::fold_deleted;
 use crate::{
     context::Context,
-    context::group_end,
-    context::propose,
     handoff::{Handoff, HandoffError, Seen},
+    proposals::{self, group_end},
     replica::Replicas,
 };
 
@@ -128,7 +127,7 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
 
 /// Proposes a change. Returns its index if it was applied.
 async fn propose(cx: &Context, change: Change, what: &'static str) -> Option<MetaIndex> {
-    match propose::propose(cx, change, TIMEOUT_MS).await {
+    match proposals::propose(cx, change, TIMEOUT_MS).await {
         Ok(proposed) => Some(proposed.index),
         Err(failure) => {
             let (code, detail) = (failure.code, failure.detail);

@@ -5,7 +5,7 @@
 
 use quorate_protocol::{id::NodeId, map::ClusterMap, message::Notice};
 
-use crate::{context::group_end, notice::notice, service::Core};
+use crate::{notice::notice, proposals::group_end, service::Core};
 
 /// The node warns if its disk will be full within this many days.
 const DAYS_AHEAD: u64 = 7;

@@ -13,7 +13,8 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use crate::{context::Context, context::propose};
+use super::submit;
+use crate::context::Context;
 
 /// With so many bytes of names, a cluster gets their bound although it has met no other limit.
 const BOUNDED_FROM: usize = MAX_NAME_BYTES / 32;
@@ -33,7 +34,7 @@ pub(crate) async fn submit_with_room(
             | Change::Restore { step: RestoreStep::Fields { .. } }
     );
     if !adds_fields || request.forwarded {
-        return propose::submit(cx, request, change, deadline).await;
+        return submit(cx, request, change, deadline).await;
     }
     Box::pin(submit_fields(cx, request, change, deadline)).await
 }
@@ -47,7 +48,7 @@ async fn submit_fields(
     let map = cx.meta.map();
     if !map.allows_many_measurements && map.name_bytes() >= BOUNDED_FROM {
         // Beside an earlier member this fails, and the names stay unbounded.
-        let _ = propose::submit(cx, request, Change::AllowManyMeasurements, deadline).await;
+        let _ = submit(cx, request, Change::AllowManyMeasurements, deadline).await;
     }
     let limits = [
         (map.allows_many_fields, Change::AllowManyFields, " fields", MAX_FIELDS),
@@ -59,7 +60,7 @@ async fn submit_fields(
         ),
     ];
     drop(map);
-    let mut answer = propose::submit(cx, request, change.clone(), deadline).await?;
+    let mut answer = submit(cx, request, change.clone(), deadline).await?;
     for (is_raised, raise, noun, most) in limits {
         let (Outcome::Partly { code: Code::LimitExceeded, detail }
         | Outcome::Refused { code: Code::LimitExceeded, detail }) = &mut answer.0.outcome
@@ -69,8 +70,8 @@ async fn submit_fields(
         if is_raised {
             continue;
         }
-        match propose::submit(cx, request, raise, deadline).await {
-            Ok(_) => answer = propose::submit(cx, request, change.clone(), deadline).await?,
+        match submit(cx, request, raise, deadline).await {
+            Ok(_) => answer = submit(cx, request, change.clone(), deadline).await?,
             // An earlier leader cannot even read the command.
             Err(failure) if matches!(failure.code, Code::Unsupported | Code::Malformed) => {
                 if detail.ends_with(noun) {

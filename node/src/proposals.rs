@@ -4,6 +4,10 @@
 //! the successor. The caller has checked that the change is allowed. The leader ends no group early while a member is
 //! silent, unless the group can end without it.
 
+pub(crate) mod group_end;
+pub(crate) mod group_length;
+pub(crate) mod name_limits;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,12 +20,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    context::group_end,
-    context::growth,
-    context::many_names,
-    context::{Context, audit},
-};
+use crate::context::{Context, audit};
 use crate::{disk_watch::SUSPECT, meta::MetaError};
 
 /// How long a member may take to answer before a group is ended.
@@ -36,7 +35,7 @@ pub(crate) async fn propose(
     let request = Propose { deadline_ms, forwarded: false, after: cx.routing.index() };
     let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
     let action = audit::describe::change(&cx.meta.map(), &change);
-    let (proposed, _) = many_names::submit_with_room(cx, request, change, deadline).await?;
+    let (proposed, _) = name_limits::submit_with_room(cx, request, change, deadline).await?;
     if let Some(action) = action.filter(|_| audit::is_accepted(&proposed)) {
         let own = cx.pool.dialer().introduction();
         audit::write(&action, &cx.name_of(cx.node), &own.addr, audit::DONE);
@@ -59,7 +58,7 @@ pub(crate) async fn submit(
             check_all_answer(cx, group).await?;
         }
         if cx.meta.leads().is_some() {
-            Box::pin(growth::grow_before(cx, &change, deadline)).await;
+            Box::pin(group_length::grow_before(cx, &change, deadline)).await;
         }
         let at_ns = time_for(cx, &change)?;
         // A known leader may still be unusable: it may be this node, whose disk is full, or this node's log may not
