@@ -46,7 +46,7 @@ fn is_in_name(character: char) -> bool {
 }
 
 /// The first name of every path that begins at the crate's root. `depth` is the number of `super`s that lead there.
-fn imports(code: &str, depth: usize) -> BTreeSet<&str> {
+pub(super) fn imports(code: &str, depth: usize) -> BTreeSet<&str> {
     let mut names = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
         for rest in code.split(&root).skip(1) {

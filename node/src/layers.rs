@@ -8,7 +8,7 @@ mod check;
 
 use std::path::PathBuf;
 
-use self::check::{assert_order, sources};
+use self::check::{assert_order, imports, sources};
 
 /// The modules from top to bottom, one layer on each line.
 #[rustfmt::skip]
@@ -33,12 +33,34 @@ fn modules_import_only_the_modules_below_them() {
     assert_order(ORDER, FOREIGN);
 }
 
-#[test]
-fn only_the_service_and_the_start_have_methods_of_the_core() {
+/// Fails unless this code occurs, and only in these modules.
+fn assert_only_in(modules: &[&str], code: &str) {
     let mut sources = sources();
-    sources.retain(|source| source.code.contains("impl Core {"));
-    assert!(!sources.is_empty(), "the core has another name now");
-    sources.retain(|source| source.module != "service" && source.module != "start");
+    sources.retain(|source| source.code.contains(code));
+    assert!(!sources.is_empty(), "`{code}` has another name now");
+    sources.retain(|source| !modules.contains(&&source.module[..]));
     let paths: Vec<&PathBuf> = sources.iter().map(|source| &source.path).collect();
-    assert!(paths.is_empty(), "{paths:?}");
+    assert!(paths.is_empty(), "`{code}` belongs in {modules:?}, not in {paths:?}");
+}
+
+/// A method needs no import, so a module could otherwise call into a higher layer unseen.
+#[test]
+fn the_core_and_the_context_have_their_methods_in_their_own_layers() {
+    assert_only_in(&["service", "start"], "impl Core {");
+    assert_only_in(&["context"], "impl Context {");
+}
+
+#[test]
+fn the_context_proposes_nothing() {
+    assert_only_in(&["service", "proposals"], ".meta.propose");
+}
+
+#[test]
+fn all_lasting_tasks_come_from_the_layer_of_background_work() {
+    let spawn = sources().into_iter().find(|it| it.path.ends_with("start/spawn.rs")).unwrap();
+    let code = spawn.code.replace("service::Core,", "");
+    let at = |module| ORDER.iter().position(|it| *it == module).unwrap();
+    let mut others = imports(&code, 2);
+    others.retain(|module| !ORDER[at("tasks")..=at("members")].contains(module));
+    assert!(others.is_empty(), "move the tasks of {others:?} to `tasks`");
 }

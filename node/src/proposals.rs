@@ -1,5 +1,8 @@
 //! Proposes changes of the metadata: through Raft on the leader, and through the leader on every other node.
 //!
+//! The submodules have the rules that depend on the present, and so cannot be part of the state machine: how long a new group
+//! is, whether a group can end, and when the limits of names rise.
+//!
 //! Invariants: a forwarded request is never forwarded again. While the lead is being handed over, a proposal waits for
 //! the successor. The caller has checked that the change is allowed. The leader ends no group early while a member is
 //! silent, unless the group can end without it.

@@ -1,4 +1,5 @@
-//! The regular work of a node: following the map and the clocks, releasing journal segments, and cleaning up.
+//! The regular work of a node. This file follows the map and the clocks, releases journal segments, and cleans up. Each
+//! submodule has the tasks of one further subject.
 //!
 //! Invariant: the tasks share their ticks, but no task can delay another. [`crate::start`] spawns them.
 
