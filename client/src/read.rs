@@ -40,7 +40,7 @@
 //! [`Client::list`]: crate::Client::list
 
 // Reading order: `prepare` brings the map up to date, `plan` finds the shards, and `owners` reads the owners of one shard.
-// `scan` merges their rows, and `select` has them evaluate a query. `series` merges the shards into an `outlet`, for
+// `scan` merges their rows, and `pushdown` has them evaluate a query. `series` merges the shards into an `outlet`, for
 // `rows`, `aggregate`, `reduce` and `names`. `gather` and `outline` save requests when there are many shards, and
 // `sweep` takes the place of `series` when they are too many to be open at once. `run` has the deadline and the span.
 
@@ -55,13 +55,13 @@ mod owners;
 mod plan;
 mod prepare;
 mod preview;
+mod pushdown;
 mod query;
 mod reduce;
 mod row;
 mod rows;
 pub(crate) mod run;
 mod scan;
-mod select;
 mod serialize;
 mod series;
 mod stored;

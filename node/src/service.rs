@@ -243,7 +243,7 @@ impl Service for NodeService {
             match request.op {
                 Scan::OP => return stream_in_epoch!(Scan, scan),
                 Select::OP => {
-                    return match query::select::decode(&request) {
+                    return match query::select_op::decode(&request) {
                         Ok((body, epoch, cut)) => {
                             core.select(body, (epoch, cut), peer.minor, reply).await
                         }

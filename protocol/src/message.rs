@@ -19,6 +19,7 @@ mod contact;
 mod current;
 mod definitions;
 mod delete;
+mod evaluated_reads;
 mod fence;
 mod fields;
 mod follow;
@@ -37,7 +38,6 @@ mod read;
 mod recovery;
 mod refused_rows;
 mod repair;
-mod select;
 mod status;
 mod survey;
 mod times;
@@ -58,6 +58,7 @@ pub use self::{
         Delete, Deleted, DeletionList, DropList, ListDeletions, ListDrops, ListNewDeletions,
         NewDeletions, ReadVersion, VersionRead,
     },
+    evaluated_reads::{List, Names, Select, Selected},
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
     format::{CheckFormat, Conversion, ConvertShard, FormatChecked, ShardConverted},
@@ -94,7 +95,6 @@ pub use self::{
         Compare, Compared, Pull, Pulled, Recheck, Rechecked, Repair, RepairMode, Repaired, Span,
         Spanned,
     },
-    select::{List, Names, Select, Selected},
     status::{NodeStatus, QueueStatus, RaftRole, Status},
     survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
     times::{AcceptVersions, ConfirmTime, ReadTimes, TimeConfirmed, TimesRead, VersionsAccepted},

@@ -55,6 +55,8 @@
 //! `CREATE CONTINUOUS QUERY`. A gateway runs continuous queries by their [`Schedule`].
 
 mod administer;
+#[doc(hidden)]
+pub mod annotations;
 mod column;
 #[doc(hidden)]
 pub mod continuous;
@@ -67,8 +69,6 @@ mod into;
 mod limits;
 mod loss;
 mod manage;
-#[doc(hidden)]
-pub mod marks;
 mod memory;
 #[doc(hidden)]
 pub mod mixed_types;

@@ -20,8 +20,8 @@ use quorate_protocol::{
 use super::{
     outlet::{Items, Join},
     prepare::Outset,
+    pushdown,
     query::Query,
-    select,
     series::merged,
     tags::Tags,
 };
@@ -54,7 +54,7 @@ pub(super) fn start(
     bytes: Option<usize>,
     outset: Outset,
 ) -> Result<WindowStream, Error> {
-    let reading = select::reading(core, query, evaluator, bytes)?;
+    let reading = pushdown::reading(core, query, evaluator, bytes)?;
     Ok(WindowStream { items: merged(core, query, reading, OpenWindows::default(), outset) })
 }
 

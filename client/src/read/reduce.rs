@@ -22,9 +22,9 @@ use super::{
     SeriesWindows,
     outlet::{Items, Join},
     prepare::prepared,
+    pushdown::groups,
     query::{Query, compile},
     run::TimeLimit,
-    select::groups,
     series::merged,
 };
 use crate::{core::Core, error::Error};
@@ -69,7 +69,7 @@ pub(crate) async fn reduce(
         let reading = groups::reading(core, &query, (&grouping, &by_series), bytes)?;
         // A sweep may stop and go on at any series, which would cut through a table.
         if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
-            let reading = super::select::reading(core, &query, &by_series, bytes)?;
+            let reading = super::pushdown::reading(core, &query, &by_series, bytes)?;
             let items = merged(core, &query, reading, Unjoined(groups::piece), outset);
             return Ok(ReducedStream { items });
         }

@@ -26,8 +26,9 @@ use super::{
     owners::{Owners, budget::Budget},
     plan::plan,
     prepare::Outset,
+    pushdown,
     query::Query,
-    scan, select,
+    scan,
     series::{Reader, Reading, merged},
 };
 use crate::{
@@ -81,7 +82,8 @@ pub(super) fn start(
     let Some(evaluator) = evaluator else {
         return scanned(core, query, scan::Scanned::collapsed, outset);
     };
-    let (join, reading) = (JoinRows::new(query)?, select::reading(core, query, evaluator, bytes)?);
+    let (join, reading) =
+        (JoinRows::new(query)?, pushdown::reading(core, query, evaluator, bytes)?);
     Ok(RowStream { items: merged(core, query, reading, join, outset) })
 }
 

@@ -27,8 +27,8 @@ use super::{
         pages::{Paged, piece},
     },
     plan::Shard,
+    pushdown::kept,
     query::Query,
-    select::kept,
     series::{Paging, Reader},
 };
 use crate::error::Error;

@@ -16,13 +16,13 @@ mod groups;
 mod growth;
 mod leave;
 mod lost_shards;
-mod marks;
 mod moves;
 mod nodes;
 mod policies;
 mod replace;
 mod restore;
 mod schemas;
+mod set_since_recovery;
 mod still_new;
 mod tokens;
 mod truncate;
@@ -58,7 +58,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
         return outcome;
     }
     if !matches!(outcome, Outcome::Refused { .. }) {
-        marks::note(map, index, &command.change);
+        set_since_recovery::note(map, index, &command.change);
         still_new::note(map, &command.change);
     }
     if matches!(command.change, Change::DropDatabase { .. } | Change::DropPolicy { .. }) {

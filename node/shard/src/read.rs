@@ -10,7 +10,7 @@
 //!   keeps shared blocks, and [`selections`] keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
-//! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`] in their place.
+//! - [`evaluate`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`] in their place.
 //!   [`window_cache`] keeps what selections have computed from blocks.
 //! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record.
 //!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
@@ -20,6 +20,7 @@ pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;
 pub(super) mod digest;
+pub(super) mod evaluate;
 mod field_summary;
 mod fields;
 pub(super) mod filter;
@@ -41,7 +42,6 @@ pub(super) mod scan;
 pub(super) mod scanner;
 pub(super) mod scope;
 pub(super) mod seek;
-pub(super) mod select;
 mod selections;
 pub(super) mod slicing;
 pub(super) mod stored;

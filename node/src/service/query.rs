@@ -14,7 +14,7 @@ mod list;
 mod page;
 mod pull;
 mod scan;
-pub(crate) mod select;
+pub(crate) mod select_op;
 mod stream;
 pub(crate) mod usage;
 mod verify;

@@ -2,16 +2,16 @@
 //!
 //! `follow` has one task for each policy, which fills the queues of that policy's subscriptions. With `ALL`, each destination
 //! has its own queue, so a slow one does not hold up the others. With `ANY`, they share one. `send` has one task for each
-//! queue, `lines` makes its requests, and `report` keeps the record of a subscription. `marks` finds how far the queues have
+//! queue, `lines` makes its requests, and `report` keeps the record of a subscription. `bookmarks` finds how far the queues have
 //! got, and `handover` passes that on to the next gateway.
 //!
 //! Invariants: no write waits for these tasks, and a write wakes only those of its policy. Every batch is delivered, left to
 //! the next gateway, or counted as dropped. A subscription for which there is no memory says so in its record. Dropping [`Forwarding`] ends all tasks.
 
+mod bookmarks;
 mod follow;
 mod handover;
 mod lines;
-mod marks;
 mod report;
 mod send;
 
@@ -38,9 +38,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use self::handover::{Handovers, Inherited};
 use self::{
+    bookmarks::{Mark, Marks},
     follow::{Follower, Followers, report_gap},
     handover::Recent,
-    marks::{Mark, Marks},
     report::{Incident, Report},
     send::Senders,
 };
@@ -251,7 +251,7 @@ impl Forwarding {
         };
         let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
             let (mark, queues) =
-                marks::common(&Vec::from_iter(outlets.into_iter().filter_map(reached)))?;
+                bookmarks::common(&Vec::from_iter(outlets.into_iter().filter_map(reached)))?;
             Some((policy, mark, queues))
         });
         handover::of_policies(&self.client.map(), &Vec::from_iter(policies))

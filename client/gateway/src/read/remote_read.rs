@@ -5,7 +5,7 @@
 //! hints narrow the range, and `func="series"` gets the labels of the series that have samples, without those samples.
 //!
 //! Reading order: `message` has the protobuf, `naming` turns fields and tags into metrics and labels, and `matcher` tests
-//! them. `select` reads one selector from the cluster, `values` makes samples of its rows, `totals` adds up its deltas, and
+//! them. `selector` reads one selector from the cluster, `values` makes samples of its rows, `totals` adds up its deltas, and
 //! `order` sorts its series. `samples` makes a whole answer of them, `chunks` encodes them for streaming, and `resume`
 //! streams them. `buffer` counts encoded bytes.
 
@@ -45,7 +45,7 @@ mod naming;
 mod order;
 mod resume;
 mod samples;
-mod select;
+mod selector;
 #[cfg(test)]
 mod tests;
 mod totals;
@@ -55,7 +55,7 @@ use self::{
     matcher::Matcher,
     message::{ReadRequest, SAMPLES, STREAMED_XOR_CHUNKS},
     naming::Reader,
-    select::Selector,
+    selector::Selector,
 };
 
 /// The most bytes of an unpacked request.

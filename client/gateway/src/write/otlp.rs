@@ -6,7 +6,7 @@
 //!
 //! Reading order: `json` turns JSON into protobuf, by the tables of `schema`; `walk` finds the data points, `attributes`
 //! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows, some of them with
-//! `marks`. `response` answers.
+//! `annotations`. `response` answers.
 
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 use quorate_client::Access;
@@ -18,11 +18,11 @@ use crate::{
     shared::Shared,
 };
 
+pub(crate) mod annotations;
 mod attributes;
 pub(crate) mod fuzzing;
 mod json;
 mod mapping;
-pub(crate) mod marks;
 mod number;
 mod point;
 mod response;

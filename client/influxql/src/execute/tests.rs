@@ -17,10 +17,10 @@ use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
 
 mod advice;
+mod annotations;
 mod exact;
 mod explained;
 mod forecasts;
-mod marks;
 mod months;
 mod seeds;
 mod shared_chunks;

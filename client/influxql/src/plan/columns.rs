@@ -13,9 +13,9 @@ use super::{
     scope::{Role, Scope},
 };
 use crate::{
+    annotations::is_mark,
     ast::{Cast, Expr, Field},
     error::Error,
-    marks::is_mark,
     syntax::Size,
 };
 

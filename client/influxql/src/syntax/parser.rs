@@ -8,7 +8,7 @@ mod calendar;
 mod delete;
 mod expression;
 mod manage;
-mod select;
+mod select_statement;
 mod show;
 
 pub(super) use self::expression::{Level, OPERATORS};

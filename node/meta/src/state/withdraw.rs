@@ -1,7 +1,7 @@
 //! Takes away the access that the lost nodes of a recovered cluster had revoked.
 //!
 //! A log that went further than the survivor's knows better about everything that the survivor had. So each holder keeps
-//! what both allow, and what was set since ([`super::marks`]).
+//! what both allow, and what was set since ([`super::set_since_recovery`]).
 //!
 //! Invariants: nobody gains a right. The only thing that is added is a password, in the place of one that it had replaced.
 //! Nothing that was set after the recovery changes. A log that went no further than the survivor's changes nothing, and
@@ -19,7 +19,7 @@ use quorate_protocol::{
     token::{LOCK, Token},
 };
 
-use super::{Refusal, grants, marks, refuse, users};
+use super::{Refusal, grants, refuse, set_since_recovery, users};
 
 /// The most doubts that an outcome names.
 const MAX_DOUBTS: usize = 20;
@@ -180,7 +180,7 @@ impl<'a> Step<'a> {
         if most.is_none() && !self.has_later_parts(&holder) {
             self.map.tokens.remove(at);
             self.lock();
-            marks::forget(self.map, holder.clone());
+            set_since_recovery::forget(self.map, holder.clone());
             return self.note(holder, Ok(()));
         }
         if most.is_none() {
@@ -208,7 +208,7 @@ impl<'a> Step<'a> {
             ));
         } else if most.is_none() {
             users::drop(self.map, &now.rights.name);
-            marks::forget(self.map, holder.clone());
+            set_since_recovery::forget(self.map, holder.clone());
             return self.note(holder, Ok(()));
         }
         let rights = self.narrow(&holder, &now.rights, most.map(|it| &it.rights));
@@ -217,7 +217,7 @@ impl<'a> Step<'a> {
             let set = most.password_set.unwrap_or(self.end());
             if self.set_at(&holder, Part::Password) < Some(set) {
                 (left.password, left.rights.at_ns) = (most.password.clone(), most.rights.at_ns);
-                marks::set(self.map, &holder, Part::Password, set);
+                set_since_recovery::set(self.map, &holder, Part::Password, set);
             }
         }
         if left != *now {

@@ -12,8 +12,8 @@ use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 pub(crate) mod browse;
 mod chunk;
 mod postings;
-pub(crate) mod select;
 pub(crate) mod set;
+pub(crate) mod tag_search;
 
 pub(crate) use self::postings::Postings;
 use super::series::SeriesId;

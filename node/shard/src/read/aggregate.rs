@@ -22,11 +22,11 @@ use quorate_protocol::{
 
 use super::{
     access::Access,
+    evaluate::Evaluating,
     filter::ScanFilter,
     paged::{Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
-    select::Evaluating,
     time_slice::TimeSlice,
 };
 use crate::{

@@ -22,10 +22,10 @@ use quorate_protocol::{
 use super::{
     access::Access,
     admission::Class,
+    evaluate::Selecting,
     list::Listing,
     memory::Lease,
     paged::{Paged, Stepped},
-    select::Selecting,
     time_slice::TimeSlice,
 };
 use crate::ShardStore;

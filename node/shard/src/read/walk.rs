@@ -18,7 +18,7 @@ use super::{
     slicing::Slicing,
 };
 use crate::format::{
-    index::{select::Selection, set::IdSet},
+    index::{set::IdSet, tag_search::Selection},
     series::{self, Confirmer, InOrder, Lookup, SeriesId},
 };
 

@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{POLL, Place, Target, handover::Recent, marks::Mark, report::Incident};
+use super::{POLL, Place, Target, bookmarks::Mark, handover::Recent, report::Incident};
 use crate::jobs::queue::Full;
 
 /// The pause before a policy is followed again, the time between two looks for an interruption, and how long a queue may

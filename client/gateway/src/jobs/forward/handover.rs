@@ -18,7 +18,7 @@ use quorate_protocol::{
     message::{BatchName, ForwardedPolicy, ForwardingQueue, Handover, ShardPosition},
 };
 
-use super::marks::Mark;
+use super::bookmarks::Mark;
 
 /// The most positions and queues in the handover of one node, which take about ten bytes each.
 const ENTRIES: usize = 40_000;

@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     chunks,
     order::SortKey,
-    select::{Reading, Selector},
+    selector::{Reading, Selector},
 };
 
 /// How long the first read of an answer may stay unread.

@@ -14,7 +14,7 @@ use quorate_influxql::{Budget, Error, source::Source};
 use super::{
     buffer::{Buffer, first_field, varint},
     message::{Series, pieces},
-    select::Selector,
+    selector::Selector,
 };
 
 /// The bytes that snappy packs at a time, and the samples that are encoded at a time.

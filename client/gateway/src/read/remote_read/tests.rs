@@ -18,10 +18,10 @@ use super::{
 };
 use crate::encoding::escape;
 
+mod annotations;
 mod decode;
 mod encoding;
 mod hints;
-mod marks;
 mod streams;
 
 const STALE: u64 = 0x7ff0_0000_0000_0002;

@@ -14,7 +14,7 @@ use quorate_protocol::map::{Field, Measurement};
 
 use super::{message::Sample, totals::Delta};
 use crate::write::{
-    otlp::marks::{self, DELTA, Mark, STALE, START},
+    otlp::annotations::{self, DELTA, Mark, STALE, START},
     prometheus::NS_PER_MS,
 };
 
@@ -45,7 +45,8 @@ impl Meaning {
         let has = |mark: Mark| {
             measurement.field(mark.field.as_bytes()).is_some_and(|it| it.kind == FieldType::String)
         };
-        let may_be_delta = has(DELTA) && str::from_utf8(&field.name).is_ok_and(marks::is_additive);
+        let may_be_delta =
+            has(DELTA) && str::from_utf8(&field.name).is_ok_and(annotations::is_additive);
         let has_start = may_be_delta && measurement.field(START.as_bytes()).is_some();
         Self { is_bits, may_be_delta, has_start, may_end: has(STALE) }
     }

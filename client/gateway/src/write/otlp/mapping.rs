@@ -13,8 +13,8 @@ use quorate_protocol::{
 };
 
 use super::{
+    annotations::{DELTA, Mark, STALE, START},
     attributes::{self, Tag},
-    marks::{DELTA, Mark, STALE, START},
     number::{Inexact, fit},
     point::{DataPoint, MOST},
     walk::{Kind, Metric, Step, Walk},
