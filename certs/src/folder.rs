@@ -20,10 +20,10 @@ use crate::load::LoadError;
 use crate::revocation::CRL;
 
 /// Identifies a version of a file: its inode, its length, and its modification and change times in ns.
-type Mark = (u64, u64, i128, i128);
+type FileVersion = (u64, u64, i128, i128);
 
 #[cfg(unix)]
-fn mark(file: &fs::Metadata) -> Mark {
+fn file_version(file: &fs::Metadata) -> FileVersion {
     use std::os::unix::fs::MetadataExt;
     let ns = |seconds: i64, ns: i64| i128::from(seconds) * 1_000_000_000 + i128::from(ns);
     let times = (ns(file.mtime(), file.mtime_nsec()), ns(file.ctime(), file.ctime_nsec()));
@@ -32,7 +32,7 @@ fn mark(file: &fs::Metadata) -> Mark {
 
 /// On systems without inodes, the creation time stands in for the inode's change time.
 #[cfg(not(unix))]
-fn mark(file: &fs::Metadata) -> Mark {
+fn file_version(file: &fs::Metadata) -> FileVersion {
     let ns = |time: std::io::Result<std::time::SystemTime>| {
         let since = time.ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
         since.and_then(|since| i128::try_from(since.as_nanos()).ok()).unwrap_or(0)
@@ -42,18 +42,18 @@ fn mark(file: &fs::Metadata) -> Mark {
 
 /// One state of the directory; none for a file that is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp([Option<Mark>; 4]);
+struct Stamp([Option<FileVersion>; 4]);
 
 impl Stamp {
     fn of(dir: &Path) -> Self {
         Self(
             [CA_CERT, LEAF_CERT, LEAF_KEY, CRL]
-                .map(|name| fs::metadata(dir.join(name)).ok().as_ref().map(mark)),
+                .map(|name| fs::metadata(dir.join(name)).ok().as_ref().map(file_version)),
         )
     }
 
     fn of_file(file: &Path) -> Self {
-        Self([fs::metadata(file).ok().as_ref().map(mark), None, None, None])
+        Self([fs::metadata(file).ok().as_ref().map(file_version), None, None, None])
     }
 }
 

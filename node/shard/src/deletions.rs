@@ -3,7 +3,7 @@
 //! The store keeps no deletions itself. It asks the node's map at the start of every read and of every new run, so it
 //! knows a deletion from the moment at which the map shows it.
 //!
-//! Invariants: no live run of a shard has a value that a deletion up to the shard's [`Mark`] covers. Reads filter stored
+//! Invariants: no live run of a shard has a value that a deletion up to the shard's [`PurgeMark`] covers. Reads filter stored
 //! rows by the later deletions, and fresh rows by all. Folds and ingests leave covered values out, and lower the mark
 //! first if they know less than it says. A purge ([`super::compact::purge`]) raises the mark. A mark belongs to one file,
 //! and losing it is harmless, so only the summary of a closed shard saves it. A mark passes a deletion without a purge only
@@ -22,7 +22,7 @@ use quorate_protocol::{
     rows::Rows,
 };
 
-use super::{Inner, ShardGone, ShardStore, format::summary::Mark, store::slot::Slot};
+use super::{Inner, ShardGone, ShardStore, format::summary::PurgeMark, store::slot::Slot};
 
 /// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer in the map, because
 /// the deletions of such a shard may be forgotten.
@@ -74,13 +74,13 @@ impl ShardDeletions {
     }
 
     /// The mark of a shard that is purged of all these deletions up to `id`.
-    pub(super) fn mark_at(&self, id: DeletionId) -> Option<Mark> {
+    pub(super) fn mark_at(&self, id: DeletionId) -> Option<PurgeMark> {
         let last = self.set.last_up_to(id)?;
-        Some(Mark { id: last.id, at_ns: last.at_ns })
+        Some(PurgeMark { id: last.id, at_ns: last.at_ns })
     }
 
     /// The mark of a shard that is purged of all these deletions.
-    pub(super) fn mark(&self) -> Option<Mark> {
+    pub(super) fn mark(&self) -> Option<PurgeMark> {
         self.mark_at(self.set.newest())
     }
 }
@@ -96,24 +96,24 @@ pub struct Unpurged {
 
 /// A mark, and whether it is known to speak of this cluster's deletions.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HeldMark {
-    pub(super) mark: Mark,
+pub(super) struct HeldPurgeMark {
+    pub(super) mark: PurgeMark,
     /// A saved mark counts only once the map has shown its very deletion. A cluster that was recovered without a majority
     /// may have given the id to another one.
     is_confirmed: bool,
 }
 
-impl HeldMark {
-    pub(super) const fn new(mark: Mark) -> Self {
+impl HeldPurgeMark {
+    pub(super) const fn new(mark: PurgeMark) -> Self {
         Self { mark, is_confirmed: true }
     }
 
-    pub(super) const fn saved(mark: Mark) -> Self {
+    pub(super) const fn saved(mark: PurgeMark) -> Self {
         Self { mark, is_confirmed: false }
     }
 
     fn purged(&mut self, deletions: &ShardDeletions) -> DeletionId {
-        let Mark { id, at_ns } = self.mark;
+        let PurgeMark { id, at_ns } = self.mark;
         // A confirmed deletion may be forgotten later, but the newest one never is.
         self.is_confirmed = deletions.set.get(id).map_or(self.is_confirmed, |it| it.at_ns == at_ns);
         if self.is_confirmed && id <= deletions.set.newest() { id } else { DeletionId(0) }
@@ -122,14 +122,14 @@ impl HeldMark {
 
 /// The marks of all shards.
 #[derive(Debug, Default)]
-pub(super) struct PurgeMarks(Mutex<BTreeMap<ShardId, HeldMark>>);
+pub(super) struct PurgeMarks(Mutex<BTreeMap<ShardId, HeldPurgeMark>>);
 
 impl PurgeMarks {
-    pub(super) fn get(&self, shard: ShardId) -> Option<HeldMark> {
+    pub(super) fn get(&self, shard: ShardId) -> Option<HeldPurgeMark> {
         self.0.locked().get(&shard).copied()
     }
 
-    pub(super) fn set(&self, shard: ShardId, mark: Option<HeldMark>) {
+    pub(super) fn set(&self, shard: ShardId, mark: Option<HeldPurgeMark>) {
         put(&mut self.0.locked(), shard, mark);
     }
 
@@ -146,21 +146,21 @@ impl PurgeMarks {
         let purged = purged(&mut marks, shard, deletions);
         let has_pending = deletions.pending(purged).next().is_some();
         if !has_pending && purged < deletions.set.newest() {
-            put(&mut marks, shard, deletions.mark().map(HeldMark::new));
+            put(&mut marks, shard, deletions.mark().map(HeldPurgeMark::new));
         }
         has_pending
     }
 }
 
 fn purged(
-    marks: &mut BTreeMap<ShardId, HeldMark>,
+    marks: &mut BTreeMap<ShardId, HeldPurgeMark>,
     shard: ShardId,
     deletions: &ShardDeletions,
 ) -> DeletionId {
     marks.get_mut(&shard).map_or(DeletionId(0), |mark| mark.purged(deletions))
 }
 
-fn put(marks: &mut BTreeMap<ShardId, HeldMark>, shard: ShardId, mark: Option<HeldMark>) {
+fn put(marks: &mut BTreeMap<ShardId, HeldPurgeMark>, shard: ShardId, mark: Option<HeldPurgeMark>) {
     match mark {
         Some(mark) => marks.insert(shard, mark),
         None => marks.remove(&shard),
@@ -215,7 +215,7 @@ impl Inner {
         let mut marks = self.open.marks.0.locked();
         let deletions = self.deletions(shard).ok().flatten();
         let mark = deletions.as_ref().and_then(|it| it.mark_at(purged(&mut marks, shard, it)));
-        put(&mut marks, shard, mark.map(HeldMark::new));
+        put(&mut marks, shard, mark.map(HeldPurgeMark::new));
         deletions
     }
 }

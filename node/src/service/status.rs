@@ -12,10 +12,10 @@ use crate::handoff::QueueStats;
 
 impl Core {
     pub(crate) async fn status(&self) -> NodeStatus {
-        self.status_with(&self.handoff.stats_soon().await)
+        self.status_with_queues(&self.handoff.stats_soon().await)
     }
 
-    pub(super) fn status_with(&self, stats: &BTreeMap<NodeId, QueueStats>) -> NodeStatus {
+    pub(super) fn status_with_queues(&self, stats: &BTreeMap<NodeId, QueueStats>) -> NodeStatus {
         let log = self.cx.meta.log();
         let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         NodeStatus {

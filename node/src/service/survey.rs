@@ -71,7 +71,7 @@ impl Core {
         let _ = tokio::time::timeout(crate::disk_watch::SUSPECT / 4, measured).await;
         let queues = self.handoff.stats_soon().await;
         MemberReport {
-            status: self.status_with(&queues),
+            status: self.status_with_queues(&queues),
             shards: self.shard_states().await,
             lacking: self.lacking().await,
             notices: Some(self.notices()),

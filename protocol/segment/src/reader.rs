@@ -54,7 +54,7 @@ pub struct Damage {
 struct Gap {
     next: Option<(u64, RecordHeader)>,
     /// End marks in it, and the end of the last one.
-    marks: u64,
+    end_marks: u64,
     marks_end: u64,
     /// The offset of the proof's mark that ends it.
     proof: Option<u64>,
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
         }
         let start = self.position;
         let Some(header) = self.header_at(start)? else {
-            let mark = if self.is_mark(start)? { proof::MARK } else { 0 };
+            let mark = if self.is_proof_at(start)? { proof::MARK } else { 0 };
             let gap = self.gap(start + mark)?;
             return Ok(self.pass(start, gap, None));
         };
@@ -206,15 +206,15 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the mark of a proof stands at `offset`.
-    pub(crate) fn is_mark(&mut self, offset: u64) -> io::Result<bool> {
+    pub(crate) fn is_proof_at(&mut self, offset: u64) -> io::Result<bool> {
         let mark = proof::mark(self.seed, offset);
-        let is_mark = self.has_proofs
+        let is_proof = self.has_proofs
             && self.limit.saturating_sub(offset) >= proof::MARK
             && self.bytes(offset, mark.len())? == mark;
-        if is_mark {
+        if is_proof {
             self.proven = self.proven.max(offset);
         }
-        Ok(is_mark)
+        Ok(is_proof)
     }
 
     /// The offset of the end mark of the record that was just read, if that end mark is wrong.
@@ -232,12 +232,12 @@ impl<'a> Reader<'a> {
         }
         if let Some(offset) = gap.proof {
             self.position = offset;
-            let lost = self.last + gap.marks.max(1);
+            let lost = self.last + gap.end_marks.max(1);
             return self.damaged(start..offset, lost, header.filter(|h| h.meta.sequence == lost));
         }
-        if gap.marks > 0 {
+        if gap.end_marks > 0 {
             self.position = gap.marks_end;
-            return self.damaged(start..gap.marks_end, self.last + gap.marks, None);
+            return self.damaged(start..gap.marks_end, self.last + gap.end_marks, None);
         }
         Found::End { offset: start, torn: header.is_some(), blank: gap.blank && header.is_none() }
     }
@@ -302,8 +302,10 @@ impl<'a> Reader<'a> {
             for (at, word) in interesting {
                 match word {
                     Word::Record => gap.next = self.header_at(at)?.map(|header| (at, header)),
-                    Word::EndMark => (gap.marks, gap.marks_end) = (gap.marks + 1, at + ALIGNMENT),
-                    Word::Proof => gap.proof = self.is_mark(at)?.then_some(at),
+                    Word::EndMark => {
+                        (gap.end_marks, gap.marks_end) = (gap.end_marks + 1, at + ALIGNMENT)
+                    }
+                    Word::Proof => gap.proof = self.is_proof_at(at)?.then_some(at),
                 }
                 if gap.next.is_some() || gap.proof.is_some() {
                     return Ok(gap);

@@ -20,12 +20,12 @@ pub const MAX_SEQUENCE: u64 = i64::MAX as u64;
 pub const MAX_PAYLOAD: usize = 1 << 30;
 
 const CHECKED: usize = 40;
-const MARK: usize = 4;
+const END_MARK: usize = 4;
 
 /// Bytes that a payload of `length` takes in a segment.
 #[must_use]
 pub const fn total(length: u64) -> u64 {
-    (HEADER as u64 + length + MARK as u64).next_multiple_of(ALIGNMENT)
+    (HEADER as u64 + length + END_MARK as u64).next_multiple_of(ALIGNMENT)
 }
 
 /// What a record says besides its payload.
@@ -102,7 +102,7 @@ pub fn encode_head(seed: u32, meta: &RecordMeta, length: usize, payload: u32, ou
 
 /// Appends what stands behind a payload of `length` bytes.
 pub fn encode_tail(seed: u32, length: usize, out: &mut Vec<u8>) {
-    let zeros = total(length as u64) as usize - HEADER - length - MARK;
+    let zeros = total(length as u64) as usize - HEADER - length - END_MARK;
     out.resize(out.len() + zeros, 0);
     out.extend_from_slice(&end_mark(seed).to_le_bytes());
 }

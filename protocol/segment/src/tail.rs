@@ -42,7 +42,7 @@ pub struct Tail {
     is_blank: bool,
     /// Whether every record has a proof.
     has_proofs: bool,
-    is_marked: bool,
+    ends_with_proof: bool,
     /// The offsets of end marks that the disk has not stored, although it has the rest of their records.
     lost_end_marks: Vec<u64>,
 }
@@ -81,7 +81,7 @@ impl Tail {
             }
         };
         // The last proof is known only now, and the reader does not look for a mark where no record would fit.
-        reader.is_mark(offset)?;
+        reader.is_proof_at(offset)?;
         let (proven, last) = (reader.proven(), (offset, reader.next_sequence()));
         let is_unproven = |(at, sequence): &(u64, u64)| *at >= proven && *sequence >= durable;
         let (end, next_sequence) = faults.into_iter().find(is_unproven).unwrap_or(last);
@@ -104,7 +104,7 @@ impl Tail {
             is_short: next_sequence < durable,
             is_blank: blank && end == offset,
             has_proofs,
-            is_marked: reader.is_mark(end)?,
+            ends_with_proof: reader.is_proof_at(end)?,
             lost_end_marks,
         })
     }
@@ -149,7 +149,7 @@ impl Tail {
         }
         let end_mark = record::end_mark(self.header.seed()).to_le_bytes();
         unless_full(self.lost_end_marks.iter().try_for_each(|at| file.write_at(*at, &end_mark)))?;
-        renew(file, self.end + if self.is_marked { proof::MARK } else { 0 })?;
+        renew(file, self.end + if self.ends_with_proof { proof::MARK } else { 0 })?;
         unless_full(self.seal(file))?;
         Ok(intact)
     }
@@ -170,7 +170,7 @@ impl Tail {
     /// Writes the mark before it erases anything, because the unfinished write may hold the only proof of earlier damage.
     fn seal(&self, file: &dyn DiskFile) -> io::Result<()> {
         let is_used = self.end > header::LENGTH || !self.unfinished.is_empty();
-        if self.has_proofs && is_used && !self.is_marked {
+        if self.has_proofs && is_used && !self.ends_with_proof {
             file.write_at(self.end, &proof::mark(self.header.seed(), self.end))?;
             file.sync_data()?;
         }

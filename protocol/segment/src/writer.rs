@@ -51,12 +51,12 @@ pub struct Writer {
     cut: bool,
     /// The end of the records that are synced.
     synced: u64,
-    mark: Mark,
+    proof: Proof,
 }
 
-/// The state of the mark behind the last record.
+/// The state of the proof mark behind the last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mark {
+enum Proof {
     /// This writer has nothing to prove.
     Needless,
     /// Everything is synced, and nothing in the file says so. The mark must be written at this time.
@@ -119,7 +119,7 @@ impl Writer {
             unsynced: false,
             cut: false,
             synced: position,
-            mark: Mark::Needless,
+            proof: Proof::Needless,
         }
     }
 
@@ -251,7 +251,7 @@ impl Writer {
     fn note_synced(&mut self) {
         self.synced = self.position;
         if proof::is_in(&self.header) && self.position > header::LENGTH {
-            self.mark = Mark::Due(Instant::now() + proof::PAUSE);
+            self.proof = Proof::Due(Instant::now() + proof::PAUSE);
         }
     }
 
@@ -259,9 +259,9 @@ impl Writer {
     #[doc(hidden)]
     #[must_use]
     pub fn proof_due(&self) -> Option<Instant> {
-        match self.mark {
-            Mark::Due(due) => Some(due),
-            Mark::Needless | Mark::Written => None,
+        match self.proof {
+            Proof::Due(due) => Some(due),
+            Proof::Needless | Proof::Written => None,
         }
     }
 
@@ -271,7 +271,7 @@ impl Writer {
         if self.proof_due().is_some() {
             // The records are durable without the mark, and the next write reports a disk that has failed.
             let written = self.file.write_at(self.position, &proof::mark(self.seed, self.position));
-            self.mark = if written.is_ok() { Mark::Written } else { Mark::Needless };
+            self.proof = if written.is_ok() { Proof::Written } else { Proof::Needless };
         }
     }
 
@@ -279,7 +279,7 @@ impl Writer {
     #[doc(hidden)]
     pub fn close(&mut self) {
         self.prove();
-        if self.mark == Mark::Written
+        if self.proof == Proof::Written
             && let Err(error) = self.file.sync_data()
         {
             tracing::warn!(%error, "the end of a log could not be marked as durable");
@@ -339,7 +339,7 @@ impl Writer {
             parts.push(IoSlice::new(rest));
             self.file.write_parts_at(self.position, &mut parts)
         };
-        (self.unsynced, self.mark) = (true, Mark::Needless);
+        (self.unsynced, self.proof) = (true, Proof::Needless);
         match written {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error) => self.take_back(),

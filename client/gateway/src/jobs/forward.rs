@@ -38,7 +38,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use self::handover::{Handovers, Inherited};
 use self::{
-    bookmarks::{Mark, Marks},
+    bookmarks::{Bookmark, Bookmarks},
     follow::{Follower, Followers, report_gap},
     handover::Recent,
     report::{Incident, Report},
@@ -75,7 +75,7 @@ struct Target {
 struct Outlet {
     name: ForwardingQueue,
     queue: Queue<StoredBatch>,
-    marks: Mutex<Marks>,
+    bookmarks: Mutex<Bookmarks>,
     /// If the queue goes on from the last turn: until when its follower waits for it.
     awaited_until: Option<Instant>,
 }
@@ -85,8 +85,8 @@ impl Outlet {
         self.awaited_until.is_some()
     }
 
-    fn mark(&self, mark: &Arc<Mark>) {
-        self.marks.locked().add(mark, self.queue.counts());
+    fn bookmark(&self, bookmark: &Arc<Bookmark>) {
+        self.bookmarks.locked().add(bookmark, self.queue.counts());
     }
 }
 
@@ -201,7 +201,7 @@ impl Forwarding {
             Outlet {
                 name,
                 queue: self.queue_memory.queue(),
-                marks: Mutex::default(),
+                bookmarks: Mutex::default(),
                 awaited_until,
             }
         };
@@ -247,12 +247,12 @@ impl Forwarding {
     /// What a successor must know to go on with the batches that have not left the queues by now.
     pub(super) fn handovers(&self) -> Handovers {
         let reached = |(outlet, _): (&Outlet, _)| {
-            Some((outlet.name, outlet.marks.locked().reached(outlet.queue.counts().0)?))
+            Some((outlet.name, outlet.bookmarks.locked().reached(outlet.queue.counts().0)?))
         };
         let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
-            let (mark, queues) =
+            let (bookmark, queues) =
                 bookmarks::common(&Vec::from_iter(outlets.into_iter().filter_map(reached)))?;
-            Some((policy, mark, queues))
+            Some((policy, bookmark, queues))
         });
         handover::of_policies(&self.client.map(), &Vec::from_iter(policies))
     }

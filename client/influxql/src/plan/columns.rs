@@ -13,7 +13,7 @@ use super::{
     scope::{Role, Scope},
 };
 use crate::{
-    annotations::is_mark,
+    annotations::is_annotation,
     ast::{Cast, Expr, Field},
     error::Error,
     syntax::Size,
@@ -129,7 +129,7 @@ impl Columns {
         })
     }
 
-    /// Adds one call for each field that matches and has a type that the innermost function takes. Marks get none,
+    /// Adds one call for each field that matches and has a type that the innermost function takes. Annotations get none,
     /// because a single one would change the columns, the times or the types of every such statement.
     fn add_calls(
         &mut self,
@@ -147,7 +147,7 @@ impl Columns {
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
             if matches!(role, Role::Field(kind) if takes(*kind))
-                && !(*role == Role::Field(FieldType::String) && is_mark(name))
+                && !(*role == Role::Field(FieldType::String) && is_annotation(name))
                 && matches(pattern, name, *role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);

@@ -18,7 +18,7 @@ use crate::{
     Inner,
     build::work::Work,
     config::Config,
-    deletions::HeldMark,
+    deletions::HeldPurgeMark,
     error::ShardError,
     fault::Step,
     format::directory,
@@ -84,7 +84,7 @@ pub(super) fn sync(work: Work<'_>) -> Result<(), ShardError> {
 pub(super) fn install(
     (store, slot): (&Inner, &Slot),
     (shard, writer): (Pin<'_>, MutexGuard<'_, ()>),
-    mark: Option<HeldMark>,
+    mark: Option<HeldPurgeMark>,
 ) -> Result<bool, ShardError> {
     let path = shard.path.clone();
     drop(shard);

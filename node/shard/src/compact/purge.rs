@@ -24,7 +24,7 @@ use crate::{
     Inner,
     build::work::Work,
     damage::oversized,
-    deletions::{HeldMark, ShardDeletions, Unpurged},
+    deletions::{HeldPurgeMark, ShardDeletions, Unpurged},
     error::ShardError,
     format::series::{self, SeriesId},
     store::{handle::OpenShard, outline::Outline, slot::Slot},
@@ -84,7 +84,7 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
     {
         oversized::mend(Work::new(store, slot, &shard))?;
     }
-    let mark = deletions.mark().map(HeldMark::new);
+    let mark = deletions.mark().map(HeldPurgeMark::new);
     // A running fold may not know these deletions. Every fold that begins after this lock does.
     let writer = slot.lock_writes()?;
     let pending = pending(store, slot, deletions);

@@ -27,12 +27,12 @@ pub(crate) struct Summary {
     pub(crate) applied: Sequence,
     pub(crate) highest_version: Version,
     pub(crate) stored: StoredSize,
-    pub(crate) purged: Option<Mark>,
+    pub(crate) purged: Option<PurgeMark>,
 }
 
 /// The last deletion that a shard is purged of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct PurgeMark {
     pub(crate) id: DeletionId,
     /// When that deletion was recorded, which tells it from another one with the same id.
     pub(crate) at_ns: u64,
@@ -107,7 +107,7 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
     out.extend(stamp.changed.to_le_bytes());
     // Earlier releases ignore a summary that is longer than they know, and open the shard instead.
     out.extend(summary.stored.latest.unwrap_or_default().to_le_bytes());
-    if let Some(Mark { id, at_ns }) = summary.purged {
+    if let Some(PurgeMark { id, at_ns }) = summary.purged {
         out.extend(id.0.to_le_bytes());
         out.extend(at_ns.to_le_bytes());
     }
@@ -131,7 +131,7 @@ fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
     let stamp = FileStamp { len: next()?, changed: next()? };
     let (latest, purged) = match (next(), next(), next()) {
         (Some(latest), Some(id), Some(at_ns)) => {
-            (Some(latest), Some(Mark { id: DeletionId(id), at_ns }))
+            (Some(latest), Some(PurgeMark { id: DeletionId(id), at_ns }))
         }
         (Some(latest), None, _) => (Some(latest), None),
         // The mark of an earlier release may have passed deletions of rows after the end of the shard's group.
@@ -154,7 +154,7 @@ mod tests {
         fs::write(&data, "rows").unwrap();
         let (damaged, has_checksum, latest) = (true, true, Some(-4));
         let stored = StoredSize { series: 3, runs: 2, bytes: 99, damaged, has_checksum, latest };
-        let purged = Some(Mark { id: DeletionId(5), at_ns: 6 });
+        let purged = Some(PurgeMark { id: DeletionId(5), at_ns: 6 });
         let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored, purged };
         assert_eq!(read(shard), None);
         write(shard, summary, None).unwrap();

@@ -18,7 +18,7 @@ use super::{
     slicing::Slicing,
 };
 use crate::format::{
-    index::{set::IdSet, tag_search::Selection},
+    index::{set::IdSet, tag_search::TagSearch},
     series::{self, Confirmer, InOrder, Lookup, SeriesId},
 };
 
@@ -47,7 +47,7 @@ enum Source {
     /// All keys of the measurement, or of the shard.
     Keys,
     /// The tag index is being read.
-    Selecting(Selection),
+    Selecting(TagSearch),
     /// The table of hashes is being read.
     Slicing(Slicing),
     /// The keys of the selected ids are being read.
@@ -275,7 +275,7 @@ impl Source {
             return Ok((Self::Listing { ids, done: 0, list: Vec::new(), lease }, None));
         }
         let name = scope.measurement.as_ref();
-        let Some(selection) = name.and_then(|name| Selection::new(name, &scope.condition)) else {
+        let Some(selection) = name.and_then(|name| TagSearch::new(name, &scope.condition)) else {
             return Ok((Slicing::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
         };
         let question = Question::new(at, scope);

@@ -26,7 +26,7 @@ use crate::{
         run::{self, BlockKey, RunEntries},
         series,
         state::{self, Run, StateRecord},
-        summary::{self, FileStamp, Mark, Summary},
+        summary::{self, FileStamp, PurgeMark, Summary},
     },
     lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
     write::series_cache::{Caches, SeriesCache},
@@ -142,7 +142,7 @@ impl OpenShard {
 
     /// Closes the environment. If `trusted` says that no sync has failed, it leaves a valid summary and returns the
     /// outline.
-    pub(crate) fn close(self, trusted: bool, purged: Option<Mark>) -> Option<Arc<Outline>> {
+    pub(crate) fn close(self, trusted: bool, purged: Option<PurgeMark>) -> Option<Arc<Outline>> {
         if !trusted {
             return None;
         }

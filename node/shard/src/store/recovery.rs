@@ -42,7 +42,7 @@ use crate::{
     build::work::Work,
     counters::Counters,
     damage::oversized::Findings,
-    deletions::HeldMark,
+    deletions::HeldPurgeMark,
     disk_watch::DiskWatch,
     executor::Executor,
     fault::{NoProbe, Probe, Step},
@@ -159,7 +159,7 @@ impl ShardStore {
                     slot.fresh().folded(found.applied);
                     slot.set_stored(found.stored);
                     slot.set_damaged_blocks(found.stored.damaged);
-                    open.marks.set(id, found.purged.map(HeldMark::saved));
+                    open.marks.set(id, found.purged.map(HeldPurgeMark::saved));
                     if lacks.is_none() && found.stored.runs > 0 {
                         unnamed.push(id);
                     }

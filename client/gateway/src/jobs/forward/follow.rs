@@ -24,14 +24,14 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{POLL, Place, Target, bookmarks::Mark, handover::Recent, report::Incident};
+use super::{POLL, Place, Target, bookmarks::Bookmark, handover::Recent, report::Incident};
 use crate::jobs::queue::Full;
 
 /// The pause before a policy is followed again, the time between two looks for an interruption, and how long a queue may
 /// stand still while it is waited for.
 const PAUSE: Duration = Duration::from_secs(5);
-/// How long after a batch the queues get a mark.
-const MARK_AFTER: Duration = Duration::from_millis(500);
+/// How long after a batch the queues get a bookmark.
+const BOOKMARK_AFTER: Duration = Duration::from_millis(500);
 
 /// The handle of the task, which ends when this is dropped.
 pub(super) struct Follower {
@@ -50,9 +50,9 @@ struct Policy {
     place: Place,
     all: Arc<Followers>,
     targets: Mutex<Vec<Arc<Target>>>,
-    /// The mark from which following begins, and the number of the next mark.
-    first: Option<Arc<Mark>>,
-    marks: AtomicU64,
+    /// The bookmark from which following begins, and the number of the next bookmark.
+    first: Option<Arc<Bookmark>>,
+    bookmarks: AtomicU64,
 }
 
 impl Follower {
@@ -63,16 +63,16 @@ impl Follower {
         targets: Vec<Arc<Target>>,
         from: Option<Position>,
     ) -> Self {
-        let first = from.map(|position| Mark::new(0, position));
+        let first = from.map(|position| Bookmark::new(0, position));
         let outlets = targets.iter().flat_map(|target| &target.outlets);
         for (outlet, first) in
             outlets.filter(|it| it.is_continued()).filter_map(|it| Some((it, first.as_ref()?)))
         {
-            outlet.mark(first);
+            outlet.bookmark(first);
         }
-        let (all, targets, marks) = (Arc::clone(all), Mutex::new(targets), AtomicU64::new(1));
+        let (all, targets, bookmarks) = (Arc::clone(all), Mutex::new(targets), AtomicU64::new(1));
         let (policy, (finish, deadline)) =
-            (Arc::new(Policy { place, all, targets, first, marks }), oneshot::channel());
+            (Arc::new(Policy { place, all, targets, first, bookmarks }), oneshot::channel());
         let task = tokio::spawn(Arc::clone(&policy).run(deadline).boxed());
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
     }
@@ -103,14 +103,14 @@ impl Policy {
             deadline = deadline => deadline.unwrap_or_else(|_| Instant::now()),
         };
         let Some(mut subscription) = current else { return };
-        // The successor goes on from the last mark. But a node that stops next may not have these batches any more.
+        // The successor goes on from the last bookmark. But a node that stops next may not have these batches any more.
         let caught_up = subscription.catch_up(deadline.saturating_duration_since(Instant::now()));
         tokio::select! {
             biased;
             _ = caught_up => {}
             _ = self.read(&mut subscription) => {}
         }
-        let _ = timeout_at(deadline, self.mark(&mut subscription)).await;
+        let _ = timeout_at(deadline, self.bookmark(&mut subscription)).await;
     }
 
     /// Follows the policy for ever. The subscription outlives this future in `current`.
@@ -138,7 +138,7 @@ impl Policy {
     async fn read(&self, subscription: &mut Subscription) -> Error {
         let (mut looks, mut was_interrupted) = (interval_at(Instant::now() + PAUSE, PAUSE), false);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut next_mark = Instant::now();
+        let mut next_bookmark = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -148,15 +148,15 @@ impl Policy {
                     self.interruption(why.as_ref().filter(|_| was_interrupted));
                     was_interrupted = why.is_some();
                 }
-                () = sleep_until(next_mark) => {
-                    self.mark(subscription).await;
+                () = sleep_until(next_bookmark) => {
+                    self.bookmark(subscription).await;
                     // Positions also change without an event, as when an owner returns.
-                    next_mark = Instant::now() + PAUSE;
+                    next_bookmark = Instant::now() + PAUSE;
                 }
                 event = async { self.room().await; subscription.next().await } => match event {
                     Some(Ok(event)) => {
                         self.take(event);
-                        next_mark = next_mark.min(Instant::now() + MARK_AFTER);
+                        next_bookmark = next_bookmark.min(Instant::now() + BOOKMARK_AFTER);
                     }
                     Some(Err(error)) => return error,
                     None => return Error::Closed,
@@ -167,19 +167,19 @@ impl Policy {
     }
 
     /// Queues what the subscription has received so far, and puts its position behind that.
-    async fn mark(&self, subscription: &mut Subscription) {
+    async fn bookmark(&self, subscription: &mut Subscription) {
         let (position, events) = subscription.position();
         for _ in 0..events {
             self.room().await;
             let Some(Ok(event)) = subscription.try_next() else { return };
             self.take(event);
         }
-        let mark = Mark::new(self.marks.fetch_add(1, Relaxed), position);
+        let bookmark = Bookmark::new(self.bookmarks.fetch_add(1, Relaxed), position);
         self.targets
             .locked()
             .iter()
             .flat_map(|it| &it.outlets)
-            .for_each(|outlet| outlet.mark(&mark));
+            .for_each(|outlet| outlet.bookmark(&bookmark));
     }
 
     /// Waits for the queues that make up for a change of the turn. The nodes send that backlog faster than a destination takes it.

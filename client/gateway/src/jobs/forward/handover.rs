@@ -18,7 +18,7 @@ use quorate_protocol::{
     message::{BatchName, ForwardedPolicy, ForwardingQueue, Handover, ShardPosition},
 };
 
-use super::bookmarks::Mark;
+use super::bookmarks::Bookmark;
 
 /// The most positions and queues in the handover of one node, which take about ten bytes each.
 const ENTRIES: usize = 40_000;
@@ -31,12 +31,13 @@ pub(in crate::jobs) type Handovers = BTreeMap<NodeId, Handover>;
 /// Divides the positions of policies among the nodes. A policy that does not fit is left out, and the successor then reports a gap.
 pub(super) fn of_policies(
     map: &ClusterMap,
-    policies: &[(PolicyId, Arc<Mark>, Vec<ForwardingQueue>)],
+    policies: &[(PolicyId, Arc<Bookmark>, Vec<ForwardingQueue>)],
 ) -> Handovers {
     let of_node = |node: NodeId| {
         let mut entries = 0;
-        let all = policies.iter().map(|(policy, mark, queues)| {
-            let shards = mark.position.iter().filter(|it| it.0 == node).map(|it| it.1).collect();
+        let all = policies.iter().map(|(policy, bookmark, queues)| {
+            let shards =
+                bookmark.position.iter().filter(|it| it.0 == node).map(|it| it.1).collect();
             ForwardedPolicy { policy: *policy, queues: queues.clone(), shards }
         });
         let fitting = all.take_while(|it| {

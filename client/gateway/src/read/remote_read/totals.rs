@@ -76,7 +76,7 @@ impl Totals {
     /// in order of time.
     ///
     /// A total continues from the last stored value. PromQL then sees exactly the delta as the next increase, also where a
-    /// sender has changed its temporality, or an earlier version has stored deltas without their mark.
+    /// sender has changed its temporality, or an earlier version has stored deltas without their annotation.
     pub(super) fn add_up(&self, deltas: &[Delta], stored: &[Sample], mut each: impl FnMut(Sample)) {
         let mut emit = |time, total: f64| each(Sample { bits: total.to_bits(), time });
         let (mut total, mut stored) = (self.first_total(deltas), stored.iter().peekable());

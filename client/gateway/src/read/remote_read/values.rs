@@ -1,6 +1,6 @@
 //! Turns the stored values of one field into samples and OTLP's deltas.
 //!
-//! Invariants: a value without a mark is returned as it was stored. A staleness marker of OTLP follows only a value of
+//! Invariants: a value without an annotation is returned as it was stored. A staleness marker of OTLP follows only a value of
 //! the same field, so it never makes up a bucket that its series does not have.
 
 use std::ops::Range;
@@ -14,7 +14,7 @@ use quorate_protocol::map::{Field, Measurement};
 
 use super::{message::Sample, totals::Delta};
 use crate::write::{
-    otlp::annotations::{self, DELTA, Mark, STALE, START},
+    otlp::annotations::{self, Annotation, DELTA, STALE, START},
     prometheus::NS_PER_MS,
 };
 
@@ -42,8 +42,10 @@ pub(super) enum Found {
 
 impl Meaning {
     pub(super) fn of(measurement: &Measurement, field: &Field, is_bits: bool) -> Self {
-        let has = |mark: Mark| {
-            measurement.field(mark.field.as_bytes()).is_some_and(|it| it.kind == FieldType::String)
+        let has = |annotation: Annotation| {
+            measurement
+                .field(annotation.field.as_bytes())
+                .is_some_and(|it| it.kind == FieldType::String)
         };
         let may_be_delta =
             has(DELTA) && str::from_utf8(&field.name).is_ok_and(annotations::is_additive);
@@ -77,7 +79,7 @@ impl Meaning {
         if values.is_none() && ends.is_none() {
             return is_live;
         }
-        // A point that was written twice can have a row for each version, with its value in one and its mark in another.
+        // A point that was written twice can have a row for each version, with its value in one and its annotation in another.
         let mut end = 0;
         for times in rows.times.chunk_by(|one, next| one == next) {
             let point = end..end + times.len();
@@ -86,13 +88,13 @@ impl Meaning {
             let bits = values.and_then(|it| point.clone().rev().find_map(|row| self.bits(it, row)));
             if let Some(bits) = bits {
                 is_live = true;
-                if is_marked(deltas, point.clone(), DELTA) {
+                if is_annotated(deltas, point.clone(), DELTA) {
                     let interval = start_ms(starts, point).map_or(0, |start| (time - start).max(0));
                     each(Found::Delta(Delta { increase: f64::from_bits(bits), time, interval }));
                 } else {
                     each(Found::Absolute(Sample { bits, time }));
                 }
-            } else if is_live && is_marked(ends, point, STALE) {
+            } else if is_live && is_annotated(ends, point, STALE) {
                 is_live = false;
                 each(Found::Absolute(Sample { bits: STALE_BITS, time }));
             }
@@ -109,9 +111,9 @@ impl Meaning {
     }
 }
 
-fn is_marked(column: Option<&Column>, mut rows: Range<usize>, mark: Mark) -> bool {
+fn is_annotated(column: Option<&Column>, mut rows: Range<usize>, annotation: Annotation) -> bool {
     let Some(column) = column else { return false };
-    rows.any(|row| matches!(column.get(row), Some(ValueRef::String(text)) if text == mark.text.as_bytes()))
+    rows.any(|row| matches!(column.get(row), Some(ValueRef::String(text)) if text == annotation.text.as_bytes()))
 }
 
 fn start_ms(column: Option<&Column>, rows: Range<usize>) -> Option<i64> {

@@ -120,7 +120,7 @@ fn info(leaf: &CertificateDer<'_>) -> Option<CertificateInfo> {
 }
 
 /// Tells one content of the files from another, and one failure to read them from another.
-fn mark(found: &Result<Texts, TlsError>) -> u64 {
+fn fingerprint(found: &Result<Texts, TlsError>) -> u64 {
     let mut hasher = DefaultHasher::new();
     match found {
         Ok(texts) => texts.hash(&mut hasher),
@@ -144,7 +144,7 @@ impl Pair {
     pub(crate) fn open(cert: &Path, key: Option<&Path>) -> Result<Self, TlsError> {
         let files = Files::new(cert, key);
         let found = files.read();
-        let taken = mark(&found);
+        let taken = fingerprint(&found);
         let current = files.certified(&found?)?;
         Ok(Self { files, current, taken, unusable: None })
     }
@@ -163,21 +163,21 @@ impl Pair {
     /// time: some renew by links to other files. Blocks for as long as two small reads do.
     pub(super) fn changed(&mut self) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
         let found = self.files.read();
-        let mark = mark(&found);
-        if mark == self.taken {
+        let fingerprint = fingerprint(&found);
+        if fingerprint == self.taken {
             self.unusable = None;
             return Ok(None);
         }
         match found.and_then(|texts| self.files.certified(&texts)) {
             Ok(new) => {
-                (self.taken, self.unusable) = (mark, None);
+                (self.taken, self.unusable) = (fingerprint, None);
                 self.current = Arc::clone(&new);
                 Ok(Some(new))
             }
-            Err(_) if self.unusable == Some((mark, true)) => Ok(None),
+            Err(_) if self.unusable == Some((fingerprint, true)) => Ok(None),
             Err(error) => {
                 let told = self.in_doubt();
-                self.unusable = Some((mark, told));
+                self.unusable = Some((fingerprint, told));
                 if told { Err(error) } else { Ok(None) }
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: stored data has these names, so they never change.
 
-pub(crate) use quorate_influxql::annotations::{DELTA, Mark, STALE};
+pub(crate) use quorate_influxql::annotations::{Annotation, DELTA, STALE};
 
 /// The time in ns since which the values of a point were summed up.
 pub(crate) const START: &str = "start_time_unix_nano";

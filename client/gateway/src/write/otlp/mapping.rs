@@ -2,7 +2,7 @@
 //! `telegraf-prometheus-v1`: a measurement for each metric, and a field for each value of a data point.
 //!
 //! Invariant: every data point of a request is in a batch, left out because it has no value, or refused with a reason.
-//! A point with the flag for no recorded value becomes a row that has only the mark [`STALE`].
+//! A point with the flag for no recorded value becomes a row that has only the annotation [`STALE`].
 //! Exemplars are not stored: each would be a series of its own.
 
 use quorate_client::{Batch, Value};
@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    annotations::{DELTA, Mark, STALE, START},
+    annotations::{Annotation, DELTA, STALE, START},
     attributes::{self, Tag},
     number::{Inexact, fit},
     point::{DataPoint, MOST},
@@ -135,7 +135,7 @@ impl<'a> Mapping<'a> {
         let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
         fill(measurement, row, point, (name, number), &self.names.all)?;
         if self.walk.metric.is_delta {
-            set_mark(measurement, row, DELTA)?;
+            set_annotation(measurement, row, DELTA)?;
         }
         Ok(true)
     }
@@ -148,7 +148,7 @@ impl<'a> Mapping<'a> {
         let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
         let measurement = self.intake.batch.measurement(metric)?;
         let row = begin_row(measurement, &tags, self.point.time, 0)?;
-        set_mark(measurement, row, STALE)?;
+        set_annotation(measurement, row, STALE)?;
         Ok(true)
     }
 }
@@ -166,13 +166,13 @@ fn begin_row(
     measurement.row(series, i64::try_from(time).unwrap_or(i64::MAX))
 }
 
-fn set_mark(
+fn set_annotation(
     measurement: &mut MeasurementBuilder,
     row: RowRef,
-    mark: Mark,
+    annotation: Annotation,
 ) -> Result<(), PointError> {
-    let value = Value::from(mark.text);
-    let column = measurement.column(mark.field.as_bytes(), value.field_type())?;
+    let value = Value::from(annotation.text);
+    let column = measurement.column(annotation.field.as_bytes(), value.field_type())?;
     measurement.set(row, column, value)
 }
 

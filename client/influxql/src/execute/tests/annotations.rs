@@ -1,4 +1,4 @@
-//! The marks of OTLP change no call on a wildcard or a pattern, but raw rows and named calls have them.
+//! The annotations of OTLP change no call on a wildcard or a pattern, but raw rows and named calls have them.
 
 use quorate_protocol::line::{self, Options};
 
@@ -14,7 +14,7 @@ async fn stored(text: &str) -> Arc<Watched> {
 #[tokio::test]
 async fn marks_change_no_call_on_a_wildcard_or_a_pattern() {
     let plain = stored("m,pod=a gauge=1 10\nm,pod=a gauge=3 20\nm,pod=b gauge=5 20").await;
-    let marked = stored(
+    let annotated = stored(
         "m,pod=a gauge=1 10\nm,pod=a gauge=3,otel_temporality=\"delta\" 20\nm,pod=b gauge=5 20\n\
          m,pod=b otel_flags=\"no_recorded_value\" 30\nm,pod=c otel_flags=\"no_recorded_value\" 30",
     )
@@ -32,12 +32,12 @@ async fn marks_change_no_call_on_a_wildcard_or_a_pattern() {
     ] {
         let expected = rows(&plain, text).await;
         assert!(!expected.is_empty(), "{text}");
-        assert_eq!(rows(&marked, text).await, expected, "{text}");
+        assert_eq!(rows(&annotated, text).await, expected, "{text}");
     }
-    let raw = rows(&marked, "SELECT * FROM m GROUP BY *").await;
+    let raw = rows(&annotated, "SELECT * FROM m GROUP BY *").await;
     assert_eq!((raw.len(), raw[0].2.len()), (5, 3));
     assert_eq!(
-        rows(&marked, "SELECT count(otel_flags) FROM m").await[0].2,
+        rows(&annotated, "SELECT count(otel_flags) FROM m").await[0].2,
         [Some(Value::Integer(2))]
     );
 }

@@ -1,7 +1,7 @@
 //! Selects series by their tags.
 //!
-//! Invariants: the selection has every series with an id that meets the condition. It may have others, so the reader
-//! must check their keys. One call visits a bounded number of chunks, and the selection can continue in another
+//! Invariants: the result has every series with an id that meets the condition. It may have others, so the reader
+//! must check their keys. One call visits a bounded number of chunks, and the search can continue in another
 //! transaction. Series that are added meanwhile may or may not be selected.
 
 use std::{collections::VecDeque, ops::Bound};
@@ -23,13 +23,13 @@ const TURN: usize = 16;
 const RIVALS: usize = 8;
 
 /// A selection in progress.
-pub(crate) struct Selection {
+pub(crate) struct TagSearch {
     root: Node,
     /// The key prefix of the list of all series of the measurement.
     all: Vec<u8>,
 }
 
-impl Selection {
+impl TagSearch {
     /// Returns `None` if the index cannot help with the condition. The caller must then check all keys of the escaped
     /// `measurement`.
     pub(crate) fn new(measurement: &[u8], condition: &Matcher) -> Option<Self> {

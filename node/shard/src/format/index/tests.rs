@@ -24,7 +24,7 @@ fn add(env: &Environment<1>, series: &[(SeriesId, Vec<u8>)], max: usize) {
 }
 
 fn select(env: &Environment<1>, measurement: &[u8], condition: &Matcher) -> Option<IdSet> {
-    let mut selection = tag_search::Selection::new(measurement, condition)?;
+    let mut selection = tag_search::TagSearch::new(measurement, condition)?;
     loop {
         let done = env.read(|txn, [index]| selection.advance(txn, index).map_err(|e| env.wrap(e)));
         if let Some(set) = done.unwrap() {

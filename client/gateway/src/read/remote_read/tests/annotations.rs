@@ -1,6 +1,6 @@
 //! Tests of OTLP's deltas and staleness markers.
 //!
-//! Invariant: the marks are spelled out here, because stored data has them and they must never change.
+//! Invariant: the annotations are spelled out here, because stored data has them and they must never change.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const DELTA: &str = r#"otel_temporality="delta""#;
 const ENDED: &str = r#"otel_flags="no_recorded_value""#;
 
 #[test]
-fn only_the_sums_counts_and_buckets_of_marked_points_become_running_totals() {
+fn only_the_sums_counts_and_buckets_of_annotated_points_become_running_totals() {
     let memory = lines(format!(
         "orders,shop=a gauge=3,start_time_unix_nano=7i,{DELTA} 1000000\n\
          orders,shop=a gauge=4,start_time_unix_nano=8i,{DELTA} 2000000\n\

@@ -107,14 +107,16 @@ fn every_kind(aggregation_temporality: i32, flags: u32) -> Vec<Metric> {
 }
 
 #[test]
-fn both_encodings_give_the_same_marks() {
+fn both_encodings_give_the_same_annotations() {
     for (temporality, name) in [(0, "UNSPECIFIED"), (1, "DELTA"), (2, "CUMULATIVE")] {
         for flags in [0, 1] {
             let expected = outcome(every_kind(temporality, flags));
-            let marked = |mark: &str| expected.lines.iter().filter(|it| it.contains(mark)).count();
-            assert_eq!(marked("otel_flags"), if flags == 1 { 4 } else { 0 });
+            let annotated = |annotation: &str| {
+                expected.lines.iter().filter(|it| it.contains(annotation)).count()
+            };
+            assert_eq!(annotated("otel_flags"), if flags == 1 { 4 } else { 0 });
             let deltas = if (temporality, flags) == (1, 0) { 2 } else { 0 };
-            assert_eq!(marked("otel_temporality"), deltas);
+            assert_eq!(annotated("otel_temporality"), deltas);
 
             let points = json!([{ "timeUnixNano": 5, "asDouble": 1, "count": 1, "flags": flags }]);
             let data =
