@@ -5,24 +5,19 @@
 //!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level, or was refused
 //! permanently and is named. If any point may still succeed, the whole request gets 503, and sending it again does not
-//! change stored points. Requests with few points share batches through one [`Writer`] for each destination, but only
+//! change stored points. Requests with few points share batches through `shared_writers`, but only
 //! while another one is under way. Either way, each request gets its own outcome, with the same reasons.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    pin::pin,
-    sync::Mutex,
-    time::Duration,
-};
+use std::time::Duration;
 
 use quorate_client::{
-    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, Version,
-    WriteError, WriteOptions, Writer, WriterConfig, error::RowId,
+    Batch, Client, ClusterMap, Code, Error, Level, Point, Receipt, Sent, Version, WriteError,
+    WriteOptions, error::RowId,
 };
-use quorate_memory::MutexExt;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use quorate_protocol::cold::ColdSort;
+use tokio::time::{Instant, timeout_at};
 
-use self::{series_cache_memory::UNUSED_FOR, small_writes::SmallWrites};
+use self::{shared_writers::SharedWriters, small_writes::SmallWrites};
 use crate::{
     access::audit::Author,
     config::GatewayConfig,
@@ -36,13 +31,12 @@ mod active_series;
 pub(crate) mod known_series;
 mod reasons;
 pub(crate) mod series_cache_memory;
+mod shared_writers;
 mod small_writes;
 pub(crate) mod spare_batches;
 
 pub(crate) use reasons::{Conflict, FieldTypes, Line, Rejected, quoted};
 
-/// The most memory of points that wait in one shared writer, in bytes.
-const WRITER_BYTES: usize = 16 << 20;
 /// Larger batches are not shared, however few points they have, because other requests would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
 /// The same limit for a batch's rows as single points, each of which has its own copy of the series key.
@@ -85,7 +79,7 @@ pub(crate) struct Written {
     /// Points that have reached the level.
     pub(crate) stored: usize,
     pub(crate) rejected: Rejected,
-    /// The row of the failure of [`Store::alone`], or else of its first reason.
+    /// The row of the failure of [`Store::write_alone`], or else of its first reason.
     pub(crate) failed_row: Option<RowId>,
 }
 
@@ -103,18 +97,33 @@ impl Written {
     }
 }
 
-/// The endpoints' access to the cluster.
+/// Why a batch is not shared with other requests.
+#[derive(Clone, Copy)]
+pub(crate) enum Alone {
+    /// It is small, but has no company. Its refused points are reported as if it were shared, so that the answer does not depend
+    /// on other senders.
+    ByChance,
+    /// It is large, or its order matters. A batch that has been sent before comes with its version.
+    OnPurpose(Option<Version>),
+}
+
+/// The endpoints' access to the cluster. Writes take a destination from [`Self::find`], and points that are refused permanently
+/// are not an error.
 pub(crate) struct Store {
     client: Client,
     config: GatewayConfig,
-    /// The shared writer of each destination, and when it was last used.
-    writers: Mutex<HashMap<Destination, (Writer, Instant)>>,
+    writers: SharedWriters,
     small_writes: SmallWrites,
 }
 
 impl Store {
     pub(crate) fn new(client: Client, config: GatewayConfig) -> Self {
-        Self { client, config, writers: Mutex::default(), small_writes: SmallWrites::default() }
+        Self {
+            client,
+            config,
+            writers: SharedWriters::default(),
+            small_writes: SmallWrites::default(),
+        }
     }
 
     pub(crate) const fn client(&self) -> &Client {
@@ -156,9 +165,9 @@ impl Store {
         found
     }
 
-    /// Writes a batch to a destination from [`Self::find`], together with the points of other requests if it is small
-    /// and has company. Points that are refused permanently are not an error.
-    pub(crate) async fn write(
+    /// Writes the last batch of a request, together with the points of other requests if it is small and has company. No
+    /// batch may follow it, because a shared writer gives points their version only when it sends them.
+    pub(crate) async fn write_last(
         &self,
         to: &Destination,
         batch: &Batch,
@@ -168,30 +177,40 @@ impl Store {
         if is_small(batch, self.config.shared_points) && !has_mixed_fields(batch) {
             let write = self.small_writes.begin(to);
             if write.is_lone {
-                return self.lone(to, batch, deadline, written).await;
+                return self.write_alone(to, batch, Alone::ByChance, deadline, written).await;
             }
-            if let Some(writer) = self.writer(to) {
-                return self.share(&writer, to, batch, deadline, written).await;
+            if let Some(writer) = self.writers.get(&self.client, &self.config, to) {
+                return shared_writers::push(&self.client, &writer, to, batch, deadline, written)
+                    .await;
             }
         }
-        self.alone(to, batch, None, deadline, written).await
+        self.write_alone(to, batch, Alone::OnPurpose(None), deadline, written).await
     }
 
-    /// Starts to write a batch, which the caller may reuse at once. Failed rows are not retried.
-    pub(crate) async fn send(&self, to: &Destination, batch: &Batch, deadline: Instant) -> Sent {
+    /// Starts to write a batch that the caller wants to reuse at once. Failed rows are not retried.
+    pub(crate) async fn send_before_reuse(
+        &self,
+        to: &Destination,
+        batch: &Batch,
+        deadline: Instant,
+    ) -> Sent {
         let options = to.options(deadline.saturating_duration_since(Instant::now()));
         self.client.send(&to.database, batch, &options).await
     }
 
-    /// Writes a batch without sharing it. A batch that has been sent before comes with its `version`.
-    pub(crate) async fn alone(
+    /// Writes a batch that is not shared with other requests.
+    pub(crate) async fn write_alone(
         &self,
         to: &Destination,
         batch: &Batch,
-        version: Option<Version>,
+        alone: Alone,
         deadline: Instant,
         written: &mut Written,
     ) -> Result<(), Refusal> {
+        let (version, as_if_shared) = match alone {
+            Alone::ByChance => (None, true),
+            Alone::OnPurpose(version) => (version, false),
+        };
         let time = deadline.saturating_duration_since(Instant::now());
         let options = WriteOptions { version, ..to.options(time) };
         let outcome = self.client.write(&to.database, batch, &options).await;
@@ -199,121 +218,49 @@ impl Store {
         let Err(error) = outcome else { return Ok(()) };
         let first = error.failed.iter().min_by_key(|it| stays(it.code));
         written.failed_row = first.and_then(|it| it.rows.first().copied());
-        passing(&error)?;
-        for failed in &error.failed {
+        let mut named = Vec::new();
+        for failed in error.failed.iter().filter(|it| stays(it.code)) {
             // With any other code all rows have the same reason, so only the first row is named.
-            let differ = matches!(failed.code, Code::SeriesLimit | Code::FutureTime);
-            let (named, each) =
-                if differ { (failed.rows.len(), 1) } else { (1, failed.rows.len()) };
-            for row in failed.rows.iter().take(named) {
-                written.rejected.refuse(Cause::of_code(failed.code), each, || {
-                    let point = batch.point(row.measurement as usize, row.row);
-                    self.reason(to, failed.code, &failed.detail, point.as_ref())
-                });
+            if as_if_shared || matches!(failed.code, Code::SeriesLimit | Code::FutureTime) {
+                named.extend(failed.rows.iter().map(|row| (row, 1, failed)));
+            } else {
+                named.extend(failed.rows.first().map(|row| (row, failed.rows.len(), failed)));
             }
         }
-        Ok(())
-    }
-
-    /// Writes a small batch as it is, which saves copying it into points and back. Like [`Self::share`], this finds the
-    /// reason of each refused point, so that the answer does not depend on other senders.
-    async fn lone(
-        &self,
-        to: &Destination,
-        batch: &Batch,
-        deadline: Instant,
-        written: &mut Written,
-    ) -> Result<(), Refusal> {
-        let options = to.options(deadline.saturating_duration_since(Instant::now()));
-        let outcome = self.client.write(&to.database, batch, &options).await;
-        written.add(batch.rows(), &outcome);
-        let Err(error) = outcome else { return Ok(()) };
-        let mut rows = BTreeMap::new();
-        for failed in error.failed.iter().filter(|failed| stays(failed.code)) {
-            for row in &failed.rows {
-                rows.insert((row.measurement, row.row), failed);
-            }
+        if as_if_shared {
+            named.cold_sort_by_key(|(row, ..)| (row.measurement, row.row));
+        } else {
+            passing(&error)?;
         }
-        for ((measurement, row), failed) in rows {
-            written.rejected.refuse(Cause::of_code(failed.code), 1, || {
-                let point = batch.point(measurement as usize, row);
-                self.reason(to, failed.code, &failed.detail, point.as_ref())
+        for (row, points, failed) in named {
+            written.rejected.refuse(Cause::of_code(failed.code), points, || {
+                let point = batch.point(row.measurement as usize, row.row);
+                reason(&self.client, to, failed.code, &failed.detail, point.as_ref())
             });
         }
         passing(&error)
     }
 
-    /// Sends points together with those of other requests.
-    async fn share(
-        &self,
-        writer: &Writer,
-        to: &Destination,
-        batch: &Batch,
-        deadline: Instant,
-        written: &mut Written,
-    ) -> Result<(), Refusal> {
-        let points: Vec<Point> = batch.points().collect();
-        let pending =
-            timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| late())?;
-        let pending = pending.map_err(|error| Refusal::passing(error.to_string()))?;
-        let (mut result, mut over) = (Ok(()), pin!(sleep_until(deadline)));
-        // One late point does not end this loop: later points may be stored, and must be counted.
-        for (point, pushed) in points.iter().zip(pending) {
-            let outcome = tokio::select! {
-                biased;
-                outcome = pushed => Some(outcome),
-                () = &mut over => None,
-            };
-            match outcome {
-                Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
-                Some(Ok(_)) => written.stored += 1,
-                Some(Err(error)) if stays(error.code) => {
-                    let reason = || self.reason(to, error.code, &error.detail, Some(point));
-                    written.rejected.refuse(Cause::of_code(error.code), 1, reason);
-                }
-                Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),
-                None => result = Err(late()),
-            }
-        }
-        result
-    }
-
-    /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large
-    /// backlog. That backlog may be for one slow shard, for which other requests need not wait.
-    fn writer(&self, to: &Destination) -> Option<Writer> {
-        let budget_bytes = WRITER_BYTES.min(self.config.buffer_bytes as usize / 4);
-        let mut writers = self.writers.locked();
-        if let Some((writer, used)) = writers.get_mut(to) {
-            *used = Instant::now();
-            return Some(writer.clone()).filter(|it| it.waiting_bytes() < budget_bytes / 2);
-        }
-        if writers.len() >= self.config.shared_writers as usize {
-            let idle = writers.iter().filter(|(_, (writer, _))| writer.waiting_bytes() == 0);
-            let oldest = idle.min_by_key(|(_, (_, used))| *used).map(|(to, _)| to.clone())?;
-            writers.remove(&oldest);
-        }
-        let options = to.options(self.config.timeout());
-        let config = WriterConfig { options, budget_bytes, ..Default::default() };
-        let writer = self.client.writer(&to.database, config);
-        writers.insert(to.clone(), (writer.clone(), Instant::now()));
-        Some(writer)
-    }
-
     /// Drops the shared writers that no request has used for a while.
     pub(crate) fn free_unused(&self) {
-        let mut writers = self.writers.locked();
-        writers.retain(|_, (it, used)| used.elapsed() < UNUSED_FOR || it.waiting_bytes() > 0);
+        self.writers.free_unused();
     }
+}
 
-    /// The reason why a point was refused permanently.
-    fn reason(&self, to: &Destination, code: Code, detail: &str, point: Option<&Point>) -> String {
-        let map = self.client.map();
-        let known = map.schema_named(&to.database, to.policy.as_deref());
-        point.and_then(|point| reasons::of(code, point, known)).unwrap_or_else(|| match detail {
-            "" => code.to_string(),
-            detail => format!("{code}: {detail}"),
-        })
-    }
+/// The reason why a point was refused permanently.
+fn reason(
+    client: &Client,
+    to: &Destination,
+    code: Code,
+    detail: &str,
+    point: Option<&Point>,
+) -> String {
+    let map = client.map();
+    let known = map.schema_named(&to.database, to.policy.as_deref());
+    point.and_then(|point| reasons::of(code, point, known)).unwrap_or_else(|| match detail {
+        "" => code.to_string(),
+        detail => format!("{code}: {detail}"),
+    })
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that name.

@@ -25,7 +25,7 @@ use crate::{
     access::{Caller, audit::Author},
     http::refusal::Refusal,
     shared::Shared,
-    store::{self, Destination, Rejected, Written},
+    store::{self, Alone, Destination, Rejected, Written},
     write::lines::point_without_time,
 };
 
@@ -137,7 +137,7 @@ impl Delivery {
         let deadline = Instant::now() + config.timeout();
         let author = Author { caller: Caller::Anybody, address: self.addr };
         let to = store.find(self.to.clone(), &author, deadline).await?;
-        store.alone(&to, batch, None, deadline, written).await
+        store.write_alone(&to, batch, Alone::OnPurpose(None), deadline, written).await
     }
 
     /// The cause of a failure, and the command that ends it. A stray packet must not get in the way of a restore, so a listener

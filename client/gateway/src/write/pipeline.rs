@@ -18,7 +18,7 @@ use crate::{
     encoding::protobuf::Malformed,
     http::{memory_budget::MemoryBudget, refusal::Refusal},
     shared::Shared,
-    store::{self, Destination, Written, spare_batches::Loan},
+    store::{self, Alone, Destination, Written, spare_batches::Loan},
 };
 
 /// The initial and the maximum number of a request's batches in flight.
@@ -131,11 +131,12 @@ impl<'a> Pipeline<'a> {
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
         let writing: BoxFuture<'a, BatchResult> = Box::pin(async move {
             let mut written = Written::default();
-            // A shared writer gives points their version only when it sends them. So only the last batch may use it.
             let result = if is_last && version.is_none() {
-                store.write(to, &batch, deadline, &mut written).await
+                store.write_last(to, &batch, deadline, &mut written).await
             } else {
-                store.alone(to, &batch, version, deadline, &mut written).await
+                store
+                    .write_alone(to, &batch, Alone::OnPurpose(version), deadline, &mut written)
+                    .await
             };
             match loan {
                 Some(loan) => loan.give_back(batch),
@@ -216,7 +217,9 @@ pub(crate) async fn send(
             _ => return UnderWay { is_cut_short: true, ..under_way },
         };
         if !batch.is_empty() {
-            under_way.sent.push((shared.store.send(to, &batch, deadline).await, batch.rows()));
+            under_way
+                .sent
+                .push((shared.store.send_before_reuse(to, &batch, deadline).await, batch.rows()));
         }
         request.give_back(batch);
         if request.intake().was_full {

@@ -1,0 +1,93 @@
+//! Gathers the points of small requests into common batches, with one [`Writer`] for each destination.
+//!
+//! Invariant: each request gets the outcomes of its own points.
+
+use std::{collections::HashMap, pin::pin, sync::Mutex};
+
+use quorate_client::{Batch, Client, Point, Pushed, Writer, WriterConfig};
+use quorate_memory::MutexExt;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{Destination, Written, late, reason, series_cache_memory::UNUSED_FOR};
+use crate::{
+    config::GatewayConfig,
+    http::{
+        causes::Cause,
+        refusal::{Refusal, stays},
+    },
+};
+
+/// The most memory of points that wait in one shared writer, in bytes.
+const WRITER_BYTES: usize = 16 << 20;
+
+/// The writer of each destination, and when it was last used.
+#[derive(Default)]
+pub(super) struct SharedWriters(Mutex<HashMap<Destination, (Writer, Instant)>>);
+
+impl SharedWriters {
+    /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large
+    /// backlog. That backlog may be for one slow shard, for which other requests need not wait.
+    pub(super) fn get(
+        &self,
+        client: &Client,
+        config: &GatewayConfig,
+        to: &Destination,
+    ) -> Option<Writer> {
+        let budget_bytes = WRITER_BYTES.min(config.buffer_bytes as usize / 4);
+        let mut writers = self.0.locked();
+        if let Some((writer, used)) = writers.get_mut(to) {
+            *used = Instant::now();
+            return Some(writer.clone()).filter(|it| it.waiting_bytes() < budget_bytes / 2);
+        }
+        if writers.len() >= config.shared_writers as usize {
+            let idle = writers.iter().filter(|(_, (writer, _))| writer.waiting_bytes() == 0);
+            let oldest = idle.min_by_key(|(_, (_, used))| *used).map(|(to, _)| to.clone())?;
+            writers.remove(&oldest);
+        }
+        let options = to.options(config.timeout());
+        let config = WriterConfig { options, budget_bytes, ..Default::default() };
+        let writer = client.writer(&to.database, config);
+        writers.insert(to.clone(), (writer.clone(), Instant::now()));
+        Some(writer)
+    }
+
+    /// Drops the shared writers that no request has used for a while.
+    pub(super) fn free_unused(&self) {
+        let mut writers = self.0.locked();
+        writers.retain(|_, (it, used)| used.elapsed() < UNUSED_FOR || it.waiting_bytes() > 0);
+    }
+}
+
+/// Sends points together with those of other requests.
+pub(super) async fn push(
+    client: &Client,
+    writer: &Writer,
+    to: &Destination,
+    batch: &Batch,
+    deadline: Instant,
+    written: &mut Written,
+) -> Result<(), Refusal> {
+    let points: Vec<Point> = batch.points().collect();
+    let pending = timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| late())?;
+    let pending = pending.map_err(|error| Refusal::passing(error.to_string()))?;
+    let (mut result, mut over) = (Ok(()), pin!(sleep_until(deadline)));
+    // One late point does not end this loop: later points may be stored, and must be counted.
+    for (point, pushed) in points.iter().zip(pending) {
+        let outcome = tokio::select! {
+            biased;
+            outcome = pushed => Some(outcome),
+            () = &mut over => None,
+        };
+        match outcome {
+            Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
+            Some(Ok(_)) => written.stored += 1,
+            Some(Err(error)) if stays(error.code) => {
+                let reason = || reason(client, to, error.code, &error.detail, Some(point));
+                written.rejected.refuse(Cause::of_code(error.code), 1, reason);
+            }
+            Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),
+            None => result = Err(late()),
+        }
+    }
+    result
+}
