@@ -79,6 +79,9 @@ mod core;
 pub mod error;
 #[doc(hidden)]
 pub mod history;
+#[cfg(feature = "internal-http")]
+#[doc(hidden)]
+pub mod http;
 mod lines;
 mod lookup;
 pub mod read;

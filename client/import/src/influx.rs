@@ -9,7 +9,6 @@ mod address;
 mod answer;
 pub mod fuzzing;
 mod msgpack;
-mod tls;
 
 use std::{
     fmt,
@@ -18,7 +17,6 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use futures_util::{
     StreamExt, TryStreamExt,
@@ -28,17 +26,14 @@ use http_body_util::{BodyExt, Full};
 use hyper::{
     Request, Response, StatusCode,
     body::Incoming,
-    client::conn::http1::{SendRequest, handshake},
     header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, LOCATION, USER_AGENT},
 };
-use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
+use quorate_client::http::{HttpConnection, Trust, basic};
+use quorate_memory::MutexExt;
+use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use tokio::time::timeout;
 
-use self::{address::Address, tls::Tls};
+use self::address::Address;
 pub(crate) use self::{
     answer::{Answer, Row},
     msgpack::Token,
@@ -53,14 +48,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long InfluxDB may be silent. It sends nothing while it counts a large shard.
 const SILENCE: Duration = Duration::from_secs(1_800);
 
-type Connection = SendRequest<Full<Bytes>>;
-
 /// The address of an InfluxDB server, with the credentials for it. `{}` prints the address, and `{:?}` no more than that.
 pub struct Influx {
     address: Address,
-    tls: Option<Tls>,
+    trust: Option<Trust>,
     /// Connections between two answers. There are at most as many as there were statements at once.
-    idle: Arc<Mutex<Vec<Connection>>>,
+    idle: Arc<Mutex<Vec<HttpConnection>>>,
 }
 
 impl Influx {
@@ -76,9 +69,9 @@ impl Influx {
         if authority.is_some() && !address.is_https {
             return Err(Error::Options("--ca needs a URL that begins with https://".to_owned()));
         }
-        let tls = address.is_https.then(|| Tls::new(&address.host, authority));
-        let tls = tls.transpose().map_err(Error::Options)?;
-        Ok(Self { address, tls, idle: Arc::default() })
+        let trust = address.is_https.then(|| trust(&address.host, authority));
+        let trust = trust.transpose().map_err(Error::Options)?;
+        Ok(Self { address, trust, idle: Arc::default() })
     }
 
     /// Logs in as this user, unless the URL names one. A URL that has a user without a password gets this password.
@@ -125,15 +118,13 @@ impl Influx {
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         request.headers_mut().insert(ACCEPT, HeaderValue::from_static(format));
         let mut connection = self.connection().await?;
-        let response = within(SILENCE, connection.send_request(request)).await?;
+        let response = within(SILENCE, connection.sender.send_request(request)).await?;
         check(&response, format)?;
         let state = (response.into_body(), connection, Arc::clone(&self.idle));
         let pieces = stream::try_unfold(state, |(mut body, connection, idle)| async move {
             let Some(frame) = within(SILENCE, async { body.frame().await.transpose() }).await?
             else {
-                if let Ok(mut idle) = idle.lock() {
-                    idle.push(connection);
-                }
+                idle.locked().push(connection);
                 return Ok::<_, Error>(None);
             };
             Ok(Some((frame.into_data().unwrap_or_default(), (body, connection, idle))))
@@ -152,33 +143,24 @@ impl Influx {
             .header(USER_AGENT, concat!("quorate-import/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         if let Some(user) = user {
-            let pair = format!("{user}:{}", password.as_deref().unwrap_or_default());
-            let basic = format!("Basic {}", BASE64_STANDARD.encode(pair));
-            request = request.header(AUTHORIZATION, basic);
+            let password = password.as_deref().unwrap_or_default();
+            request = request.header(AUTHORIZATION, basic(user.as_bytes(), password.as_bytes()));
         }
         request.body(Full::from(form)).map_err(|error| Error::Options(error.to_string()))
     }
 
-    async fn connection(&self) -> Result<Connection, Error> {
-        let take_idle = || self.idle.lock().ok()?.pop();
+    async fn connection(&self) -> Result<HttpConnection, Error> {
+        let take_idle = || self.idle.locked().pop();
         while let Some(mut connection) = take_idle() {
-            if within(CONNECT_TIMEOUT, connection.ready()).await.is_ok() {
+            if within(CONNECT_TIMEOUT, connection.sender.ready()).await.is_ok() {
                 return Ok(connection);
             }
         }
-        let connected = timeout(CONNECT_TIMEOUT, self.connect()).await;
-        let connected = connected.unwrap_or_else(|_| Err("timed out".to_owned()));
-        connected.map_err(|why| Error::Connection(format!("cannot connect to {self}: {why}")))
-    }
-
-    async fn connect(&self) -> Result<Connection, String> {
-        let stream = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
-        let stream = stream.map_err(|error| error.to_string())?;
-        stream.set_nodelay(true).map_err(|error| error.to_string())?;
-        match &self.tls {
-            Some(tls) => speak_http(tls.connect(stream).await?).await,
-            None => speak_http(stream).await,
-        }
+        let opening =
+            HttpConnection::open(&self.address.host, self.address.port, self.trust.as_ref());
+        let opened =
+            timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("timed out".into()));
+        opened.map_err(|why| Error::Connection(format!("cannot connect to {self}: {why}")))
     }
 }
 
@@ -195,14 +177,16 @@ impl fmt::Debug for Influx {
     }
 }
 
-async fn speak_http<S>(stream: S) -> Result<Connection, String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (connection, driver) = handshake(TokioIo::new(stream)).await.map_err(|it| causes(&it))?;
-    // The driver ends when the connection and its answer are dropped, and passes its errors on to them.
-    tokio::spawn(driver);
-    Ok(connection)
+/// Trusts the certificates in the file `authority`, or else the system's roots.
+fn trust(host: &str, authority: Option<&Path>) -> Result<Trust, String> {
+    ServerName::try_from(host).map_err(|error| format!("{host}: {error}"))?;
+    let read = |path: &Path| {
+        let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+        certificates.map_err(|error| format!("cannot read --ca {}: {error}", path.display()))
+    };
+    let advice = "--ca FILE names the certificate of the server or of its CA";
+    Trust::new(authority.map(read).transpose()?, advice)
+        .ok_or_else(|| "no certificate to trust was found; name a PEM file with --ca".to_owned())
 }
 
 async fn within<T>(

@@ -3,32 +3,18 @@
 //! Invariants: a redirect is not followed, and HTTPS trusts only the system's certificates. Nothing is sent for a URL that is
 //! not valid. Every wait has a deadline. No failure repeats the password of a URL, or the body of an answer.
 
-use std::{
-    error::Error,
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{sync::LazyLock, time::Duration};
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Request, StatusCode,
-    client::conn::http1::{SendRequest, handshake},
     header::{AUTHORIZATION, HOST, USER_AGENT},
 };
-use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-use quorate_client::certs::foreign;
+use quorate_client::http::{HttpConnection, HttpError, Trust, basic};
 use quorate_influxql::admin::DestinationUrl;
-use rustls::pki_types::ServerName;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
-use tokio_rustls::TlsConnector;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::{net::lookup_host, time::timeout};
 
 use super::Place;
 use crate::address::DatagramSender;
@@ -42,9 +28,7 @@ const ANSWER_BYTES: usize = 64 << 10;
 /// The characters that a user may write in a URL, but that a request cannot carry.
 const UNSENDABLE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
-/// A connection, and the task that drives it.
-type Connection = (SendRequest<Full<Bytes>>, AbortOnDropHandle<hyper::Result<()>>);
+type Outcome<T> = Result<T, HttpError>;
 
 /// Why some lines have not arrived.
 pub(super) struct Failure {
@@ -58,7 +42,7 @@ pub(super) struct Destination {
     pub(super) url: String,
     /// The path and the parameters of a write.
     target: String,
-    connection: Option<Connection>,
+    connection: Option<HttpConnection>,
     udp: DatagramSender,
 }
 
@@ -114,73 +98,44 @@ fn target(url: &DestinationUrl<'_>, (database, policy): &Place) -> String {
     utf8_percent_encode(&target, UNSENDABLE).to_string()
 }
 
-/// The header for a login. Basic authentication needs the colon even if there is no password.
-fn basic(login: &str) -> String {
-    let colon = (!login.contains(':')).then_some(b':');
-    let login = Vec::from_iter(percent_decode_str(login).chain(colon));
-    format!("Basic {}", BASE64_STANDARD.encode(login))
-}
-
 /// Sends lines once. `kept` holds the connection from one attempt to the next.
 async fn attempt(
     url: DestinationUrl<'_>,
     target: &str,
-    (kept, udp): (&mut Option<Connection>, &mut DatagramSender),
+    (kept, udp): (&mut Option<HttpConnection>, &mut DatagramSender),
     lines: Bytes,
 ) -> Outcome<StatusCode> {
-    let address = (url.host, url.port);
     if url.scheme == "udp" {
-        return send_datagrams(udp, address, &lines).await;
+        return send_datagrams(udp, (url.host, url.port), &lines).await;
     }
     let mut request = Request::post(target)
         .header(HOST, url.authority)
         .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
     if !url.login.is_empty() {
-        request = request.header(AUTHORIZATION, basic(url.login));
+        let (user, password) = url.login.split_once(':').unwrap_or((url.login, ""));
+        let [user, password] = [user, password].map(|it| Vec::from_iter(percent_decode_str(it)));
+        request = request.header(AUTHORIZATION, basic(&user, &password));
     }
-    let mut connection = match kept.take().filter(|(sender, _)| !sender.is_closed()) {
+    let mut connection = match kept.take().filter(|it| !it.sender.is_closed()) {
         Some(open) => open,
-        None => connect(address, url.scheme == "https").await?,
+        None => {
+            let trust = (url.scheme == "https").then(system_trust).transpose()?;
+            HttpConnection::open(url.host, url.port, trust).await?
+        }
     };
-    connection.0.ready().await?;
+    connection.sender.ready().await?;
     let (head, body) =
-        connection.0.send_request(request.body(Full::new(lines))?).await?.into_parts();
+        connection.sender.send_request(request.body(Full::new(lines))?).await?.into_parts();
     if Limited::new(body, ANSWER_BYTES).collect().await.is_ok() {
         *kept = Some(connection);
     }
     Ok(head.status)
 }
 
-async fn connect(address: (&str, u16), is_https: bool) -> Outcome<Connection> {
-    const TRUST: &str = "start the gateway with SSL_CERT_FILE naming its certificate or CA";
-    static TLS: LazyLock<Option<TlsConnector>> = LazyLock::new(|| {
-        let config = foreign::client_config(rustls_native_certs::load_native_certs().certs)?;
-        Some(Arc::new(config).into())
-    });
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    if !is_https {
-        return speak_http(Box::new(stream)).await;
-    }
-    let tls = TLS.as_ref().ok_or_else(|| format!("the system trusts no certificate; {TRUST}"))?;
-    let stream = tls.connect(ServerName::try_from(address.0.to_owned())?, stream).await;
-    let stream = stream.map_err(|error| {
-        match error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>()) {
-            Some(rustls::Error::InvalidCertificate(_)) => format!("{error}; {TRUST}"),
-            _ => error.to_string(),
-        }
-    })?;
-    speak_http(Box::new(stream)).await
-}
-
-/// A stream behind a pointer, so that hyper's client is compiled once.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
-async fn speak_http(stream: Box<dyn Stream>) -> Outcome<Connection> {
-    let (sender, driver) = handshake(TokioIo::new(stream)).await?;
-    Ok((sender, AbortOnDropHandle::new(tokio::spawn(driver))))
+fn system_trust() -> Result<&'static Trust, String> {
+    const ADVICE: &str = "start the gateway with SSL_CERT_FILE naming its certificate or CA";
+    static TRUST: LazyLock<Option<Trust>> = LazyLock::new(|| Trust::new(None, ADVICE));
+    TRUST.as_ref().ok_or_else(|| format!("the system trusts no certificate; {ADVICE}"))
 }
 
 async fn send_datagrams(

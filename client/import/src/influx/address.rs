@@ -4,6 +4,7 @@
 
 use hyper::Uri;
 use percent_encoding::percent_decode_str;
+use quorate_influxql::admin::DestinationUrl;
 
 /// The parts of a URL. It has no `Debug`, because of the password.
 pub(super) struct Address {
@@ -30,26 +31,21 @@ impl Address {
 
     fn parts(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once("://")?;
-        let (is_https, usual_port) = match scheme.to_ascii_lowercase().as_str() {
-            "http" => (false, 80),
-            "https" => (true, 443),
-            _ => return None,
-        };
         // A password may have any character, so it is removed before the rest is parsed.
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let decode = |text: &str| {
             (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
         };
-        let uri: Uri = format!("http://{rest}").parse().ok()?;
-        let (authority, host) = (uri.authority()?.as_str(), uri.host()?);
-        let port = if authority == host { usual_port } else { uri.port_u16()? };
-        (uri.query().is_none() && !host.is_empty()).then(|| Self {
-            is_https,
-            authority: authority.to_owned(),
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port,
-            path: uri.path().trim_end_matches('/').to_owned(),
+        let url = format!("{}://{rest}", scheme.to_ascii_lowercase());
+        let url = DestinationUrl::parse(&url).ok()?;
+        let is_sendable = format!("{}/", url.path).parse::<Uri>().is_ok();
+        (url.scheme != "udp" && url.parameters.is_empty() && is_sendable).then(|| Self {
+            is_https: url.scheme == "https",
+            authority: url.authority.to_owned(),
+            host: url.host.to_owned(),
+            port: url.port,
+            path: url.path.trim_end_matches('/').to_owned(),
             user: decode(user),
             password: decode(password),
         })
@@ -72,9 +68,11 @@ mod tests {
 
     #[test]
     fn a_wrong_url_is_not_repeated() {
-        let hosts = ["db:99999", "db/?u=me&p=secret", "", ":8086", "me:secret"];
+        let hosts = ["db:99999", "db/?u=me&p=secret", "", ":8086", "me:secret", "db/a b"];
         let urls = hosts.map(|host| format!("http://{host}"));
-        for url in urls.iter().map(String::as_str).chain(["me:secret@db:8086", "ftp://db"]) {
+        for url in
+            urls.iter().map(String::as_str).chain(["me:secret@db:8086", "ftp://db", "udp://db:1"])
+        {
             assert!(!Address::parse(url).err().unwrap().contains("secret"), "{url}");
         }
     }

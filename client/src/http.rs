@@ -1,0 +1,87 @@
+//! The HTTP client of the import and of forwarding. It is no part of the public API.
+//!
+//! Invariants: a server behind HTTPS is always verified, by the rules of [`foreign`]. Nothing here follows a redirect, tries
+//! again or has a deadline, because each caller has its own rules for that.
+
+use std::{error::Error, sync::Arc};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use quorate_certs::foreign;
+use quorate_protocol::boxed;
+use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Why a server was not reached, in words for its user.
+pub type HttpError = Box<dyn Error + Send + Sync>;
+
+/// The certificates that HTTPS trusts.
+pub struct Trust {
+    connector: TlsConnector,
+    advice: &'static str,
+}
+
+impl Trust {
+    /// Trusts these certificates, or else the system's. Returns `None` if none can be read. `advice` tells the user how to trust
+    /// another one.
+    pub fn new(only: Option<Vec<CertificateDer<'static>>>, advice: &'static str) -> Option<Self> {
+        let trusted = only.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
+        Some(Self { connector: Arc::new(foreign::client_config(trusted)?).into(), advice })
+    }
+
+    async fn secure(&self, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, HttpError> {
+        let secured = self.connector.connect(ServerName::try_from(host.to_owned())?, stream).await;
+        Ok(Box::new(secured.map_err(
+            |error| match error.get_ref().and_then(|it| it.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(_)) => format!("{error}; {}", self.advice),
+                Some(rustls::Error::InvalidMessage(_)) => {
+                    format!("{error}; the server may expect http://")
+                }
+                _ => error.to_string(),
+            },
+        )?))
+    }
+}
+
+/// A stream behind a pointer, so that hyper's client is compiled once.
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A connection of HTTP/1.1. Dropping it closes it, so it must outlive the bodies of its answers.
+pub struct HttpConnection {
+    /// Sends one request at a time.
+    pub sender: SendRequest<Full<Bytes>>,
+    _driver: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl HttpConnection {
+    /// Connects to a server, with HTTPS if there is a `trust`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. No request has been sent yet.
+    #[boxed]
+    pub async fn open(host: &str, port: u16, trust: Option<&Trust>) -> Result<Self, HttpError> {
+        let stream = TcpStream::connect((host, port)).await?;
+        stream.set_nodelay(true)?;
+        let stream = match trust {
+            Some(trust) => trust.secure(host, stream).await?,
+            None => Box::new(stream),
+        };
+        let (sender, driver) = handshake(TokioIo::new(stream)).await?;
+        Ok(Self { sender, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
+    }
+}
+
+/// The value of the header `Authorization` for a login.
+pub fn basic(user: &[u8], password: &[u8]) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode([user, b":", password].concat()))
+}
