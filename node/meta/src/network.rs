@@ -18,7 +18,7 @@ use openraft::{
     },
 };
 use quorate_protocol::{id::NodeId, map::ClusterMap};
-use quorate_transport::env::BoxFuture;
+use quorate_transport::{backoff::Backoff, env::BoxFuture};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -181,8 +181,13 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
         let way = self.way(target, node);
-        let (underway, pause) = Default::default();
-        Connection { way, append_timeout: self.append_timeout, underway, pause }
+        let pause = Pause { lengths: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), running: None };
+        Connection {
+            way,
+            append_timeout: self.append_timeout,
+            underway: Underway::default(),
+            pause,
+        }
     }
 }
 
@@ -196,9 +201,8 @@ pub(super) struct Connection {
 }
 
 /// Exponential backoff for an unreachable peer. It replaces the library's, which a new connection cannot end.
-#[derive(Default)]
 struct Pause {
-    length: Duration,
+    lengths: Backoff,
     running: Option<AbortOnDropHandle<()>>,
 }
 
@@ -214,11 +218,10 @@ impl Pause {
     /// Begins a pause if a call has found its peer unreachable.
     fn follow<T>(&mut self, way: &Way, ended: &Result<T, CallError>) {
         if !matches!(ended, Err(CallError::Transport(TransportError::Unreachable(_)))) {
-            self.length = Duration::ZERO;
+            self.lengths.reset();
             return;
         }
-        self.length = (self.length * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-        let over = tokio::time::timeout(self.length, way.transport.reconnected(way.target));
+        let over = tokio::time::timeout(self.lengths.step(), way.transport.reconnected(way.target));
         self.running = Some(AbortOnDropHandle::new(tokio::spawn(async { _ = over.await })));
     }
 }

@@ -4,22 +4,28 @@
 
 use std::time::Duration;
 
+use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
 const SHORTEST: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(15);
 
 /// The default is over, and has no failure before it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Pause {
     until: Option<Instant>,
-    length: Duration,
+    lengths: Backoff,
+}
+
+impl Default for Pause {
+    fn default() -> Self {
+        Self { until: None, lengths: Backoff::new(SHORTEST, LONGEST) }
+    }
 }
 
 impl Pause {
     pub(super) fn begin(&mut self) {
-        self.length = (self.length * 2).clamp(SHORTEST, LONGEST);
-        self.until = Some(Instant::now() + self.length);
+        self.until = Some(Instant::now() + self.lengths.step());
     }
 
     pub(super) fn is_over(&self) -> bool {

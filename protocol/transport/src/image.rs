@@ -21,7 +21,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::connection::{Connection, Lost, Reply, RequestError};
+use crate::{
+    backoff::Backoff,
+    connection::{Connection, Lost, Reply, RequestError},
+};
 
 /// The number of pieces that are on their way at once. By default, a connection has room for four such uploads.
 const WINDOW: usize = 4;
@@ -72,15 +75,14 @@ pub async fn exchange_patiently<R: Request>(
     payload: Bytes,
     timeout: Duration,
 ) -> Result<Reply<R>, RequestError> {
-    let (deadline, mut pause) = (Instant::now() + timeout, FIRST_PAUSE);
+    let (deadline, mut pauses) = (Instant::now() + timeout, Backoff::new(FIRST_PAUSE, MAX_PAUSE));
     loop {
         match connection.exchange(request, payload.clone(), deadline, MAX_PAYLOAD).await {
             Err(RequestError::Failure(Failure { code: Code::Busy, .. }))
-                if Instant::now() + pause < deadline => {}
+                if Instant::now() + pauses.peek() < deadline => {}
             answer => return answer,
         }
-        sleep(pause).await;
-        pause = MAX_PAUSE.min(pause * 2);
+        sleep(pauses.step()).await;
     }
 }
 

@@ -6,13 +6,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex},
 };
 
-use quorate_memory::MutexExt;
+use quorate_memory::{Counter, MutexExt};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::http::memory_budget::{MemoryBudget, Share};
@@ -28,38 +25,31 @@ const BATCH_BYTES: usize = 512;
 #[derive(Clone)]
 pub(super) struct Pool {
     budget: MemoryBudget,
-    used: Arc<AtomicUsize>,
-    limit: usize,
+    used: Counter,
 }
 
 /// Bytes of a pool, which are free again when this is dropped.
 pub(super) struct Taken {
-    used: Arc<AtomicUsize>,
-    bytes: usize,
-    _share: Share,
+    of_pool: quorate_memory::Share,
+    _of_budget: Share,
 }
 
 impl Pool {
     /// A pool that may take one of so many equal parts of the budget.
     pub(super) fn new(budget: &MemoryBudget, parts: usize) -> Self {
-        Self { budget: budget.clone(), used: Arc::default(), limit: budget.total() / parts }
+        Self { budget: budget.clone(), used: Counter::new(budget.total() / parts) }
     }
 
     pub(super) fn take(&self, bytes: usize) -> Option<Taken> {
-        self.take_within(bytes, self.limit)
+        self.take_within(bytes, self.used.limit())
     }
 
     fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Taken> {
         let share = self.budget.take_within(bytes, self.budget.total())?;
-        let with = |used: usize| Some(used + bytes).filter(|used| *used <= ceiling);
-        self.used.fetch_update(Relaxed, Relaxed, with).ok()?;
-        Some(Taken { used: Arc::clone(&self.used), bytes, _share: share })
-    }
-}
-
-impl Drop for Taken {
-    fn drop(&mut self) {
-        self.used.fetch_sub(self.bytes, Relaxed);
+        Some(Taken {
+            of_pool: self.used.take_if(bytes, |used| used <= ceiling)?,
+            _of_budget: share,
+        })
     }
 }
 
@@ -105,7 +95,8 @@ struct State<T> {
 impl<T: Clone> Queue<T> {
     /// Adds a batch of so many bytes, unless it does not fit. An empty queue may exceed its share.
     pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), Full> {
-        let (bytes, limit, mut state) = (bytes + BATCH_BYTES, self.pool.limit, self.state.locked());
+        let (bytes, limit, mut state) =
+            (bytes + BATCH_BYTES, self.pool.used.limit(), self.state.locked());
         if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
             return Err(Full::Queue);
         }
@@ -122,7 +113,7 @@ impl<T: Clone> Queue<T> {
 
     /// The bytes that are kept for each queue.
     fn share(&self) -> usize {
-        self.pool.limit / 2 / (Arc::strong_count(&self.pool) - 1).max(1)
+        self.pool.used.limit() / 2 / (Arc::strong_count(&self.pool) - 1).max(1)
     }
 
     /// When a batch last left, if the queue is so long that its sender needs no more for now.
@@ -145,7 +136,8 @@ impl<T: Clone> Queue<T> {
     pub(super) fn remove(&self, count: usize) -> u64 {
         let mut state = self.state.locked();
         let count = count.min(state.batches.len());
-        let bytes: usize = state.batches.drain(..count).map(|(_, taken)| taken.bytes).sum();
+        let bytes: usize =
+            state.batches.drain(..count).map(|(_, taken)| taken.of_pool.bytes()).sum();
         state.bytes -= bytes;
         (state.removed, state.moved) = (state.removed + count as u64, Instant::now());
         if state.batches.is_empty() {
