@@ -54,11 +54,6 @@ const EXEMPT: &[(&str, &str)] = &[
     ("node/cli/src/dev/directory.rs", "a lock"),
     ("node/cli/src/host/service.rs", "a log"),
     ("node/shard/src/compact/dense/", "scratch files"),
-    (
-        "node/shard/src/compact/draft.rs",
-        "a file of LMDB, synced before the lock under which it is renamed",
-    ),
-    ("node/shard/src/format/directory.rs", "the name of a dropped shard"),
     ("node/shard/src/format/markers.rs", "empty files, of which only the names count"),
     (
         "node/shard/src/format/summary.rs",

@@ -17,6 +17,7 @@ use heed::{
     byteorder::BE,
     types::{Bytes, Str, U64},
 };
+use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{MetaConfig, error::StoreError, resident::Resident, stall::Stall};
@@ -109,9 +110,7 @@ impl Store {
     ) -> Result<Self, StoreError> {
         if !dir.exists() {
             fs::create_dir_all(dir)?;
-            if let Some(parent) = dir.parent() {
-                fs::File::open(parent)?.sync_all()?;
-            }
+            SystemDisk.sync_directory(directory_of(dir))?;
         }
         let map = usize::try_from(config.map_size).unwrap_or(usize::MAX);
         let limits = EnvLimits { map_bytes: map, max_map_bytes: map, readers: READERS };

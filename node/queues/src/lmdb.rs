@@ -37,9 +37,6 @@ use crate::disk::is_full;
 /// A named LMDB database of raw keys and values. It lives as long as its environment.
 pub type Table = Database<'static, Bytes, Bytes>;
 
-/// With fewer free bytes than this on the file system, a failed write is attributed to a full disk.
-const LITTLE_ROOM: u64 = 1 << 20;
-
 /// The size limits of an environment.
 #[derive(Clone, Copy, Debug)]
 pub struct EnvLimits {
@@ -101,15 +98,16 @@ impl<const N: usize> Opened<N> {
     fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
         let wrap = |source| open_error(path, source);
         let dbs = u32::try_from(N).unwrap_or(u32::MAX);
-        files::create_data(path, write_meta_pages).map_err(wrap)?;
+        let is_new = files::create_data(path, write_meta_pages).map_err(wrap)?;
         files::renew_lock(path, limits.readers).map_err(|error| wrap(error.into()))?;
         let mut map = round_up(limits.map_bytes);
         loop {
             let env = open(path, map, dbs, limits.readers).map_err(wrap)?;
             // A table that is missing from a used file has a damaged name. Creating it would hide its entries.
             let tables = match env.info().last_txn_id {
+                0 if is_new => create_tables(&env, names),
                 // The file's name must be durable before its first commit, also if an earlier process has created it.
-                0 => files::sync_directory(path).and_then(|()| create_tables(&env, names)),
+                0 => files::sync_name(path).and_then(|()| create_tables(&env, names)),
                 _ => open_tables(&env, names)
                     .and_then(|tables| Ok(tables.ok_or(MdbError::Corrupted)?)),
             };
@@ -198,7 +196,7 @@ pub fn release_memory() {
 /// Classifies a failure to open the environment at `path`.
 fn open_error(path: &Path, source: heed::Error) -> EnvError {
     let path = path.to_owned();
-    if disk_full(&source) || matches!(source, heed::Error::Io(_)) && no_room(&path) {
+    if disk_full(&source) || matches!(source, heed::Error::Io(_)) && files::no_room(&path) {
         return EnvError::Full { path, cause: "the disk is full" };
     }
     EnvError::Open { path, source }
@@ -438,12 +436,14 @@ impl<const N: usize> Environment<N> {
                 // A large transaction writes pages before its commit, and may meet a short write there.
                 Err(WriteFailure::Body(source))
                     if disk_full(&source)
-                        || matches!(source, heed::Error::Io(_)) && no_room(&self.path) =>
+                        || matches!(source, heed::Error::Io(_)) && files::no_room(&self.path) =>
                 {
                     return Err(self.full("the disk is full"));
                 }
                 // LMDB reports a short write on a full disk as a general I/O error.
-                Err(WriteFailure::Commit(source)) if disk_full(&source) || no_room(&self.path) => {
+                Err(WriteFailure::Commit(source))
+                    if disk_full(&source) || files::no_room(&self.path) =>
+                {
                     return Err(self.full("the disk is full"));
                 }
                 // LMDB returns `MDB_PANIC` after a meta page was only partly written.
@@ -563,13 +563,6 @@ fn create_tables<const N: usize>(
         // One table was pushed per name, so the conversion above cannot fail.
         CommitOrAbort::Abort(()) => Err(heed::Error::Mdb(MdbError::DbsFull)),
     }
-}
-
-/// Whether the file system is almost full. A wrong answer is harmless, because the failed transaction is repeated from
-/// the last commit and writes all of its pages again.
-fn no_room(path: &Path) -> bool {
-    let room = |stat: rustix::fs::StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
-    rustix::fs::statvfs(path).is_ok_and(|stat| room(stat) < LITTLE_ROOM)
 }
 
 fn disk_full(error: &heed::Error) -> bool {

@@ -31,7 +31,7 @@ pub enum Step {
     DenseWritten,
     /// The draft is about to replace the shard's file.
     Replace,
-    /// The draft has replaced the file, and the directory is not synced yet.
+    /// The draft has replaced the file.
     Replaced,
     /// A scan has taken its fresh batches and has not read anything stored yet.
     ScanBegins,

@@ -19,7 +19,7 @@ pub use fault::{FaultDisk, Injected};
 #[doc(hidden)]
 pub use memory::{Keep, MemoryDisk};
 #[doc(hidden)]
-pub use replace::{directory_of, rename, replace_with_mode, write_draft};
+pub use replace::{directory_of, install, rename, replace_with_mode, write_draft};
 pub use replace::{draft_of, replace};
 pub use system::SystemDisk;
 

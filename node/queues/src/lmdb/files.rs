@@ -15,11 +15,10 @@ use std::{
 use rustix::{fs::FallocateFlags, io::Errno};
 
 use super::{EnvError, page};
-use crate::disk::is_full;
+use crate::disk::{self, Disk, SystemDisk, is_full};
 
 /// The file that has all committed data.
 pub(super) const DATA: &str = "data.mdb";
-const DATA_DRAFT: &str = "data.mdb.new";
 const LOCK: &str = "lock.mdb";
 const LOCK_DRAFT: &str = "lock.new";
 
@@ -40,28 +39,31 @@ pub fn is_uninitialized(data: &Path) -> bool {
     length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())
 }
 
-/// Creates `data.mdb`, unless there is an initialised one. `initialize` makes a durable file at the path that it gets.
+/// Creates `data.mdb`, unless there is an initialised one, and returns whether it has. `initialize` makes a durable file at the
+/// path that it gets.
 ///
 /// LMDB does not sync the meta pages of a file that it creates. A power cut can thus leave zeros in their place, and nothing
 /// would tell such a file from a damaged one.
 pub(super) fn create_data(
     path: &Path,
     initialize: fn(&Path) -> heed::Result<()>,
-) -> heed::Result<()> {
-    let (data, draft) = (path.join(DATA), path.join(DATA_DRAFT));
+) -> heed::Result<bool> {
+    let data = path.join(DATA);
     if data.try_exists()? && !is_uninitialized(&data) {
-        return Ok(());
+        return Ok(false);
     }
+    let draft = disk::draft_of(&data);
     if draft.try_exists()? {
         fs::remove_file(&draft)?;
     }
     initialize(&draft)?;
-    Ok(fs::rename(&draft, &data)?)
+    disk::install(&SystemDisk, &draft, &data)?;
+    Ok(true)
 }
 
-/// Syncs a directory, which makes its new entries durable.
-pub(super) fn sync_directory(path: &Path) -> heed::Result<()> {
-    Ok(File::open(path)?.sync_all()?)
+/// Makes the name of an existing `data.mdb` durable.
+pub(super) fn sync_name(path: &Path) -> heed::Result<()> {
+    Ok(SystemDisk.sync_directory(path)?)
 }
 
 /// Replaces the lock file, in which readers register. If the disk is full, the old file is used if it has its disk
@@ -99,6 +101,16 @@ pub fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         done => Ok(done?),
     }
+}
+
+/// With fewer free bytes than this on the file system, a failed write is attributed to a full disk.
+const LITTLE_ROOM: u64 = 1 << 20;
+
+/// Whether the file system is almost full. A wrong answer is harmless, because the failed transaction is repeated from
+/// the last commit and writes all of its pages again.
+pub(super) fn no_room(path: &Path) -> bool {
+    let room = |stat: rustix::fs::StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
+    rustix::fs::statvfs(path).is_ok_and(|stat| room(stat) < LITTLE_ROOM)
 }
 
 /// The size of one read, in bytes.

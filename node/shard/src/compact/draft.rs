@@ -19,6 +19,7 @@ use crate::{
     build::work::Work,
     config::Config,
     deletions::HeldPurgeMark,
+    disk::{self, SystemDisk},
     error::ShardError,
     fault::Step,
     format::directory,
@@ -91,12 +92,9 @@ pub(super) fn install(
     let draft = path.join(DRAFT);
     let replaced = store.open.replace(slot.id, || {
         store.probe.at(Step::Replace)?;
-        let (file, target) = (draft.join(DATA), path.join(DATA));
         // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
-        let _ = fs::hard_link(&target, draft.join(OLD));
-        fs::rename(&file, &target).map_err(directory::io_error("rename", &file))?;
-        store.probe.at(Step::Replaced)?;
-        directory::sync(&path)?;
+        let _ = fs::hard_link(path.join(DATA), draft.join(OLD));
+        move_file(store, &draft, &path)?;
         store.open.marks.set(slot.id, mark);
         Ok(())
     })?;
@@ -111,4 +109,12 @@ pub(super) fn install(
         }
     })?;
     Ok(true)
+}
+
+/// Moves the synced file of an environment into the directory of a closed shard, durably.
+pub(crate) fn move_file(store: &Inner, from: &Path, to: &Path) -> Result<(), ShardError> {
+    let file = to.join(DATA);
+    disk::install(&SystemDisk, &from.join(DATA), &file)
+        .map_err(directory::io_error("replace", &file))?;
+    Ok(store.probe.at(Step::Replaced)?)
 }

@@ -15,7 +15,7 @@ use quorate_protocol::{cold::ColdSort, id::ShardId};
 
 use crate::{
     config::Config,
-    disk::{self, SystemDisk},
+    disk::{self, Disk, SystemDisk},
     error::ShardError,
 };
 
@@ -44,7 +44,7 @@ pub(crate) fn io_error(
 
 /// Syncs a directory, which makes the creation and removal of its entries durable.
 pub(crate) fn sync(path: &Path) -> Result<(), ShardError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error("sync", path))
+    SystemDisk.sync_directory(path).map_err(io_error("sync", path))
 }
 
 /// The shards that have a directory, ascending. It also removes what interrupted removals and uploads have left.
@@ -174,13 +174,12 @@ pub(crate) fn is_unfinished(path: &Path) -> Result<bool, ShardError> {
 }
 
 /// Renames the directory of a closed shard for removal, and returns the new path. Returns `None` if it does not exist.
-pub(crate) fn rename_dropped(root: &Path, path: &Path) -> Result<Option<PathBuf>, ShardError> {
+pub(crate) fn rename_dropped(path: &Path) -> Result<Option<PathBuf>, ShardError> {
     if !path.exists() {
         return Ok(None);
     }
     let dropped = path.with_extension(DROPPED);
-    fs::rename(path, &dropped).map_err(io_error("rename", path))?;
-    sync(root)?;
+    disk::rename(&SystemDisk, path, &dropped).map_err(io_error("rename", path))?;
     Ok(Some(dropped))
 }
 
@@ -298,10 +297,10 @@ mod tests {
             create(root.path(), &path(root.path(), ShardId(id))).unwrap();
         }
         fs::write(root.path().join("notes.txt"), "not ours").unwrap();
-        rename_dropped(root.path(), &path(root.path(), ShardId(12))).unwrap();
-        let renamed = rename_dropped(root.path(), &path(root.path(), ShardId(5))).unwrap().unwrap();
+        rename_dropped(&path(root.path(), ShardId(12))).unwrap();
+        let renamed = rename_dropped(&path(root.path(), ShardId(5))).unwrap().unwrap();
         delete(&renamed).unwrap();
-        assert_eq!(rename_dropped(root.path(), &path(root.path(), ShardId(5))).unwrap(), None);
+        assert_eq!(rename_dropped(&path(root.path(), ShardId(5))).unwrap(), None);
         assert_eq!(list(root.path()).unwrap(), [ShardId(3)]);
         assert!(!root.path().join("12.dropped").exists());
         assert!(root.path().join("notes.txt").exists());

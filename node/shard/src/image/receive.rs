@@ -9,7 +9,7 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::FileExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc, RwLock,
         atomic::{AtomicU64, Ordering},
@@ -31,6 +31,7 @@ use quorate_protocol::{
 use super::{DATA, checksum};
 use crate::{
     Config, Inner, ShardError, ShardStore,
+    compact::draft::move_file,
     disk::is_full,
     executor::Executor,
     fault::Step,
@@ -227,7 +228,10 @@ impl Inner {
         self.highest_version.fetch_max(image.highest.0, Ordering::Relaxed);
         slot.note_begun(image.times.1);
         let path = self.open.path(shard);
-        let replaced = self.open.replace(shard, || self.move_file(directory, &path));
+        let replaced = self.open.replace(shard, || {
+            self.probe.at(Step::Replace)?;
+            move_file(self, directory, &path)
+        });
         // The rename may have happened in spite of an error.
         let noted = self.note_run(&slot);
         if !replaced? {
@@ -236,13 +240,6 @@ impl Inner {
         metrics::counter!("quorate_shard_images_installed_total").increment(1);
         self.close_unwritten(&slot);
         noted
-    }
-
-    fn move_file(&self, from: &Path, to: &Path) -> Result<(), ShardError> {
-        self.probe.at(Step::Replace)?;
-        fs::rename(from.join(DATA), to.join(DATA)).map_err(io_error("rename", from))?;
-        self.probe.at(Step::Replaced)?;
-        directory::sync(to)
     }
 }
 

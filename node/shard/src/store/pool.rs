@@ -283,7 +283,7 @@ impl OpenShards {
         }
         self.lock().checked.remove(&id);
         markers::forget(&self.marker(id))?;
-        let renamed = directory::rename_dropped(&self.root, &self.path(id))?;
+        let renamed = directory::rename_dropped(&self.path(id))?;
         self.lock().forgive(id);
         // The directory is renamed, so the slow deletion does not need the claim.
         drop(claim);

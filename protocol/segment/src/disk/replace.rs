@@ -54,6 +54,17 @@ pub fn write_draft(draft: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     fill(&SystemDisk, draft, &create(draft, mode)?, bytes)
 }
 
+/// Gives a synced draft its name, durably. This is the last step of [`replace`], for a file that the caller has written in its
+/// own way, as LMDB does. A draft in another directory may have its old name too after a crash.
+///
+/// # Errors
+/// As [`replace`]. The draft is then removed.
+#[doc(hidden)]
+pub fn install(disk: &dyn Disk, draft: &Path, path: &Path) -> io::Result<()> {
+    disk.rename(draft, path).inspect_err(|_| drop(disk.remove(draft)))?;
+    disk.sync_directory(directory_of(path))
+}
+
 /// Renames a file or directory whose content is durable, and makes its new name durable.
 ///
 /// # Errors
@@ -88,10 +99,6 @@ fn fill(disk: &dyn Disk, draft: &Path, file: &dyn DiskFile, bytes: &[u8]) -> io:
     let written = file.set_length(0).and_then(|()| file.write_at(0, bytes));
     // A partial file would waste space on a disk that may be full.
     written.and_then(|()| file.sync_data()).inspect_err(|_| drop(disk.remove(draft)))
-}
-
-fn install(disk: &dyn Disk, draft: &Path, path: &Path) -> io::Result<()> {
-    rename(disk, draft, path).inspect_err(|_| drop(disk.remove(draft)))
 }
 
 #[cfg(test)]
