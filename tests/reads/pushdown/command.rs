@@ -51,3 +51,27 @@ fn the_command_lists_series_and_reads_in_local_time() {
         assert_eq!(run("series db disk").await.code, Some(1));
     });
 }
+
+#[test]
+fn a_series_has_one_table_although_its_shards_have_different_fields() {
+    real(async {
+        let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let years =
+            "m b=1 1577836800000000000\nm a=2,b=300 1609459200000000000\nm a=4 1640995200000000000";
+        client.write_lines("db", years, &LineOptions::default()).await.unwrap();
+        client.close().await;
+        let expected = [
+            "m",
+            "time                  a    b",
+            "2020-01-01T00:00:00Z       1",
+            "2021-01-01T00:00:00Z  2  300",
+            "2022-01-01T00:00:00Z  4",
+        ];
+        for line in ["query db m", "query db m --every 1d --agg max"] {
+            let ended = cluster.quorate(&Vec::from_iter(line.split(' '))).await;
+            assert_eq!(Vec::from_iter(ended.stdout.lines()), expected, "{line}");
+        }
+    });
+}

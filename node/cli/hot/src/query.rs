@@ -8,6 +8,7 @@ pub mod csv;
 pub mod format;
 pub mod names;
 pub mod printer;
+mod series_table;
 pub mod zone;
 
 use futures_util::future::LocalBoxFuture;
@@ -37,20 +38,24 @@ pub fn show(
 ) -> LocalBoxFuture<'static, Result<usize, Fail>> {
     Box::pin(async move {
         let most = limit.unwrap_or(usize::MAX);
-        let mut left = most;
+        let (mut left, mut failure) = (most, None);
         while left > 0 {
             let piece = match &mut answer {
-                Answer::Rows(rows) => piece::next(rows, &mut names).await?,
-                Answer::Windows(windows, agg) => aggregate::next(windows, *agg, &mut names).await?,
+                Answer::Rows(rows) => piece::next(rows, &mut names).await,
+                Answer::Windows(windows, agg) => aggregate::next(windows, *agg, &mut names).await,
             };
-            let Some(mut piece) = piece else { break };
+            // The rows that have come before a failure are still printed.
+            let Ok(Some(mut piece)) = piece else {
+                failure = piece.err();
+                break;
+            };
             if newest_first {
                 piece.reverse();
             }
             show_some(&mut formatter, piece, &mut left)?;
         }
-        formatter.finish()?;
-        Ok(most - left)
+        let finished = formatter.finish();
+        failure.map_or(finished, Err).map(|()| most - left)
     })
 }
 

@@ -1,19 +1,19 @@
 //! The output formats of rows: table, CSV, JSON and line protocol.
 //!
-//! Invariant: rows are printed as they come, in their order, and memory does not grow with them.
+//! Invariant: rows are printed in their order, and memory does not grow with them.
 
 use bytes::Bytes;
 use clap::ValueEnum;
 use quorate_protocol::point::{ValueRef, key::SeriesName};
 use serde_json::{Map, Number, Value, json};
 
-use super::{csv::Csv, zone::Zone};
+use super::{csv::Csv, series_table::SeriesTable, zone::Zone};
 use crate::{
     fail::Fail,
     logging::tell,
     output::Output,
     piece::Series,
-    table::{Table, WIDTH, cut, pack, printable},
+    table::{cut, printable},
 };
 
 /// How to show rows.
@@ -38,6 +38,7 @@ pub struct Formatter {
     /// Whether the warning about formulas has been given.
     has_warned: bool,
     last_key: Bytes,
+    table: SeriesTable,
     buffer: Vec<u8>,
 }
 
@@ -56,6 +57,7 @@ impl Formatter {
             zone,
             has_warned: false,
             last_key: Bytes::new(),
+            table: SeriesTable::default(),
             buffer: Vec::new(),
         })
     }
@@ -81,13 +83,14 @@ impl Formatter {
                 self.warn();
                 self.out.data(rows.as_bytes())
             }
-            Format::Table => self.table(series),
+            Format::Table => self.add_to_table(series),
         }
     }
 
     /// Prints any buffered output. No rows may follow.
     pub fn finish(mut self) -> Result<(), Fail> {
         self.warn();
+        self.print_table()?;
         self.out.flush()
     }
 
@@ -121,7 +124,11 @@ impl Formatter {
         Ok(())
     }
 
-    fn table(&mut self, series: &Series) -> Result<(), Fail> {
+    /// Gathers the parts of a series, so that they share a header and the widths of their columns.
+    fn add_to_table(&mut self, series: &Series) -> Result<(), Fail> {
+        if series.key != self.last_key || self.table.is_full() {
+            self.print_table()?;
+        }
         if series.key != self.last_key {
             if !self.last_key.is_empty() {
                 self.out.line("")?;
@@ -129,31 +136,20 @@ impl Formatter {
             self.out.line(&printable(&String::from_utf8_lossy(&series.key)))?;
             self.last_key = series.key.clone();
         }
-        self.out.bytes(table(series, self.zone).as_bytes())
+        self.table.add(series, self.zone);
+        Ok(())
+    }
+
+    fn print_table(&mut self) -> Result<(), Fail> {
+        self.out.bytes(std::mem::take(&mut self.table).render().as_bytes())
     }
 }
 
 /// The rows of one part of a series, as a table.
 pub fn table(series: &Series, zone: Zone) -> String {
-    let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
-    let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
-    let mut table = Table::new(&header);
-    for (row, time) in series.times.iter().enumerate() {
-        let values = series.columns.iter().map(|c| c.get(row).map(plain).unwrap_or_default());
-        table.row(std::iter::once(zone.format(*time)).chain(values));
-    }
-    if table.natural_width() <= WIDTH {
-        return table.render();
-    }
-    // There are too many fields for columns, so each row becomes a paragraph.
-    let paragraphs = series.times.iter().enumerate().map(|(row, time)| {
-        let fields = series.columns.iter().filter_map(|column| {
-            let name = String::from_utf8_lossy(&column.name);
-            column.get(row).map(|value| format!("{name}={}", plain(value)))
-        });
-        format!("{}\n{}", zone.format(*time), pack(fields, "  "))
-    });
-    paragraphs.collect()
+    let mut table = SeriesTable::default();
+    table.add(series, zone);
+    table.render()
 }
 
 /// A value without type suffix or quotes.
