@@ -22,6 +22,11 @@ pub fn count(number: usize, one: &str, many: &str) -> String {
     format!("{} {}", grouped(number as u64), if number == 1 { one } else { many })
 }
 
+/// As [`count`], for a noun whose plural ends in "s".
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", grouped(number), if number == 1 { "" } else { "s" })
+}
+
 /// The first `limit` items with commas between them, and the number of the others.
 pub fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
     let listed = items[..items.len().min(limit)].join(", ");
@@ -43,6 +48,10 @@ mod tests {
 
     #[test]
     fn numbers_are_grouped_and_nouns_agree() {
+        assert_eq!(
+            [0, 1, 1_001].map(|it| counted(it, "hint")),
+            ["0 hints", "1 hint", "1,001 hints"]
+        );
         assert_eq!(grouped(0), "0");
         assert_eq!(grouped(999), "999");
         assert_eq!(grouped(1_234_567), "1,234,567");

@@ -17,7 +17,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    table::{bytes, count, grouped},
+    table::{bytes, count, counted},
     tell,
     time::format_time,
 };
@@ -102,9 +102,9 @@ fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
         out.json(&document)?;
     } else {
         out.line(&format!(
-            "snapshot {} has {} values of {} in {}; copied {} in {seconds:.1} s",
+            "snapshot {} has {} of {} in {}; copied {} in {seconds:.1} s",
             snapshot.number,
-            grouped(snapshot.values),
+            counted(snapshot.values, "value"),
             count(snapshot.databases.len(), "database", "databases"),
             bytes(snapshot.bytes),
             bytes(snapshot.copied_bytes),

@@ -92,7 +92,7 @@ Set up three nodes by hand on this machine:
   quorate status --wait healthy --members 3
   quorate db create metrics
   echo 'room,floor=2 temperature=21.5' | quorate write metrics
-  quorate query metrics room
+  quorate ql metrics 'SELECT * FROM room'
 
 Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
 Output to a terminal has colours, unless NO_COLOR is set.";

@@ -24,7 +24,7 @@ use crate::{
     output::Output,
     shard::selection::{Wanted, name_of, wanted},
     signals::Signals,
-    table::{Table, bytes, count, grouped},
+    table::{Table, bytes, count, counted, grouped},
     time::{Time, parse_time},
 };
 
@@ -344,8 +344,8 @@ impl<'a> Report<'a> {
                 }
                 (false, false) => "the missing values were copied",
             };
-            let values = grouped(self.total.compared);
-            let text = format!("{shards}, {values} values compared: {what}\n");
+            let values = counted(self.total.compared, "value");
+            let text = format!("{shards}, {values} compared: {what}\n");
             self.out.bytes(text.as_bytes())?;
         }
         self.out.flush()?;

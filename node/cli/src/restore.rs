@@ -15,7 +15,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    table::{bytes, count, first_few, grouped},
+    table::{bytes, count, counted, first_few, grouped},
     tell,
     time::{format_duration, format_time},
 };
@@ -164,8 +164,8 @@ fn report(restored: &Restored, snapshot: u64, seconds: f64, json: bool) -> Resul
             first_few(&restored.databases, 10)
         };
         out.line(&format!(
-            "restored {names} with {} values; sent {} in {seconds:.1} s; the digests of {} match",
-            grouped(restored.values),
+            "restored {names} with {}; sent {} in {seconds:.1} s; the digests of {} match",
+            counted(restored.values, "value"),
             bytes(restored.sent_bytes),
             count(restored.replicas, "replica", "replicas"),
         ))?;

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-pub use quorate_status::words::{count, first_few, grouped};
+pub use quorate_status::words::{count, counted, first_few, grouped};
 
 /// The width that every terminal is assumed to have.
 pub const WIDTH: usize = 80;

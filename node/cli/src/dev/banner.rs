@@ -88,7 +88,8 @@ impl Banner<'_> {
             let addr = local_address(self.gateway);
             format!("curl -i{direct} 'http://{addr}/write?db=metrics' -d {POINT}")
         };
-        [write, format!("{quorate} query metrics room{flags}"), format!("{quorate} status{flags}")]
+        let read = format!("{quorate} ql metrics 'SELECT * FROM room'{flags}");
+        [write, read, format!("{quorate} status{flags}")]
     }
 
     /// The flags that name this cluster; empty if commands find it without them.

@@ -6,7 +6,13 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, table::grouped};
+use crate::{
+    connect::Connect,
+    export::node_id,
+    fail::Fail,
+    output::Output,
+    table::{count, grouped},
+};
 
 const ABOUT: &str = "\
 Use this before a node leaves for good. The node gives the hints that it keeps to nodes that are up,
@@ -41,14 +47,15 @@ pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&json!({ "node": node, "moved": handed.moved, "pending": handed.pending }))?;
     } else {
-        let (moved, pending) = (grouped(handed.moved), grouped(handed.pending));
+        let (moved, pending) =
+            (grouped(handed.moved), count(handed.pending as usize, "hint is", "hints are"));
         out.line(&format!("{moved} handed on, {pending} left"))?;
     }
     out.flush()?;
     if handed.pending > 0 {
-        let left = grouped(handed.pending);
+        let left = count(handed.pending as usize, "hint is", "hints are");
         return Err(Fail::failed(format!(
-            "{left} hints are still on {}; start more nodes and run this command again",
+            "{left} still on {}; start more nodes and run this command again",
             args.node
         )));
     }

@@ -25,7 +25,14 @@ use super::{
     moves::{PLAN_TIMEOUT, POLL},
     plan,
 };
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, table::grouped, tell};
+use crate::{
+    connect::Connect,
+    export::node_id,
+    fail::Fail,
+    output::Output,
+    table::{count, counted},
+    tell,
+};
 
 /// The pause before the command asks again while the cluster copies the node's points.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -72,8 +79,8 @@ pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&json!({ "left": node, "moved": moved }))?;
     } else {
-        let moved = grouped(moved);
-        out.line(&format!("node {} has left; {moved} hints handed on; it stops now", args.node))?;
+        let moved = counted(moved, "hint");
+        out.line(&format!("node {} has left; {moved} handed on; it stops now", args.node))?;
     }
     out.flush()
 }
@@ -94,8 +101,9 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     // The metadata decides this too, but only after the hints have moved.
     let only = client.map().sole_shards(node).count();
     if only > 0 {
+        let only = count(only, "shard", "shards");
         return Err(Fail::failed(format!(
-            "node {0} is the only owner of {only} shards; 'quorate node-ctl drain {0} --leave' moves \
+            "node {0} is the only owner of {only}; 'quorate node-ctl drain {0} --leave' moves \
              them, and 'quorate rp alter DB POLICY --replication 2 --existing' copies them",
             args.node
         )));
@@ -104,8 +112,8 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     let handed = client.admin().transfer_hints(node, args.timeout).await.map_err(down)?;
     if handed.pending > 0 {
         return Err(Fail::failed(format!(
-            "{} hints are still on {}; start more nodes and run this command again",
-            grouped(handed.pending),
+            "{} still on {}; start more nodes and run this command again",
+            count(handed.pending as usize, "hint is", "hints are"),
             args.node
         )));
     }

@@ -11,7 +11,7 @@ use quorate_protocol::{
     name::shell_word,
 };
 
-use crate::{tell, time::format_time};
+use crate::{table::counted, tell, time::format_time};
 
 /// How long the nodes may take to find the points after the wanted end of a group.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -104,9 +104,9 @@ pub(super) fn describe(database: &str, policy: &Policy, now: i64) -> String {
     let Some(oldest) = lasting().next().filter(|_| longest > WEEK) else { return String::new() };
     let days = longest.div_ceil(WEEK / 7);
     let until = format_time(whole_seconds(oldest.end.saturating_add_unsigned(policy.duration)));
-    let to = format_time(whole_seconds(horizon));
+    let (to, days) = (format_time(whole_seconds(horizon)), counted(days, "day"));
     format!(
-        "; grown groups expire whole, so points stay up to {days} days longer, and the oldest until {until}; \
+        "; grown groups expire whole, so points stay up to {days} longer, and the oldest until {until}; \
          'quorate delete {} --rp {} --to {to}' removes those beyond the retention now",
         shell_word(database),
         shell_word(&policy.name)

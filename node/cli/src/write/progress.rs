@@ -16,7 +16,7 @@ use quorate_loader::{Event, LoadOptions, RejectedLine};
 
 use crate::{
     progress::{animate, short},
-    table::grouped,
+    table::count,
     tell,
     time::format_duration,
 };
@@ -80,9 +80,9 @@ impl Console {
                 bar.set_message(format!("{} points {}/s", short(points), short(rate)));
             }
             Event::Resumed { line, points } => self.tell(&format!(
-                "{}: going on at line {line}, {} points were written before",
+                "{}: going on at line {line}, {} written before",
                 self.state.display(),
-                grouped(points as u64),
+                count(points, "point was", "points were"),
             )),
             Event::Warning(text) => self.tell(text),
             Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),

@@ -38,7 +38,8 @@ pub(crate) fn sentence(tally: &Tally, seconds: f64) -> String {
         grouped(rate(tally, seconds)),
     );
     if tally.hints > 0 {
-        text.push_str(&format!("; {} hints for nodes that are down", number(tally.hints)));
+        let hints = count(tally.hints, "hint for a node that is", "hints for nodes that are");
+        text.push_str(&format!("; {hints} down"));
     }
     if tally.buffered > 0 {
         let copies = count(tally.buffered, "copy", "copies");

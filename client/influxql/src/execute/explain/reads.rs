@@ -106,7 +106,7 @@ fn work(scan: &Scan, reader: Reader) -> Vec<String> {
         _ => "nothing, and send all rows",
     };
     let mut lines = vec![format!("NODES COMPUTE: {computed}")];
-    lines.extend(obstacles(scan, reader).iter().map(|it| format!("KEPT FROM MORE BY: {it}")));
+    lines.extend(obstacles(scan, reader).iter().map(|it| format!("PUSHDOWN LIMITED BY: {it}")));
     lines
 }
 

@@ -40,7 +40,7 @@ async fn explain_says_what_the_nodes_compute_and_what_keeps_them_from_more() {
             "NUMBER OF SHARDS: ".to_owned(),
             format!("NUMBER OF SERIES: {series}"),
             format!("NODES COMPUTE: {computed}"),
-            format!("KEPT FROM MORE BY: {obstacle}"),
+            format!("PUSHDOWN LIMITED BY: {obstacle}"),
         ];
         assert_eq!(lines.len(), 8 - usize::from(obstacle.is_empty()), "{select}: {lines:?}");
         let fits = lines.iter().zip(&expected).all(|(line, start)| line.starts_with(start));
