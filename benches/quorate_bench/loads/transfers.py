@@ -1,4 +1,4 @@
-"""The shards that backups and moves copy.
+"""The shards that the benchmark of backups copies.
 
 Invariant: their values do not compress, so the bytes of a transfer do not depend on the encodings.
 """
