@@ -21,8 +21,9 @@ from pathlib import Path
 from influx_import import WEEK, assert_has, quorate
 from influxd import PATIENCE_S, Influxd, is_listening
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/using/influxdb-files.md"
-COPY, START, RESTORE, IMPORT, _ = re.findall(r"```sh\n(.*?)\n```", PAGE.read_text(), re.DOTALL)
+PAGE = Path(__file__).resolve().parents[2] / "docs/using/from-influxdb.md"
+SECTION = PAGE.read_text().split("## Without a running InfluxDB")[1].split("## From InfluxDB 2")[0]
+COPY, START, RESTORE, IMPORT = re.findall(r"```sh\n(.*?)\n```", SECTION, re.DOTALL)
 LINES = b"".join(b"room,floor=%d t=%d.5 %d\n" % (n % 2, n, n * WEEK // 10) for n in range(20))
 LACKING = re.compile("SHOW (DIAGNOSTICS|SHARD GROUPS|SHARDS|CONTINUOUS QUERIES|USERS|GRANTS|SUBSCRIPTIONS)")
 

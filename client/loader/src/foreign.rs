@@ -127,7 +127,7 @@ impl Kind {
         };
         format!(
             "it holds {what}, which only InfluxDB reads; {way}, and then run 'quorate import influx URL'; \
-             the manual has the steps in docs/using/influxdb-files.md"
+             the manual has the steps in docs/using/from-influxdb.md#without-a-running-influxdb"
         )
     }
 }
