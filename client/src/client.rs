@@ -31,7 +31,7 @@ use crate::{
     lines::{self, LineOptions, LinesReceipt},
     read::{
         self, StoredRows,
-        run::{CONFIRMATION, CONNECTION, TimeLimit},
+        run::{TimeLimit, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY},
     },
     receipt::Receipt,
     spool::Spool,
@@ -101,7 +101,7 @@ impl Client {
     /// Cancel safe. Cancelling the call only ends the wait.
     #[boxed]
     pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
-        let _wait = self.read_time.wait(CONNECTION);
+        let _wait = self.read_time.wait(WAIT_FOR_CONNECTION);
         self.core.reached(deadline_in(timeout)).await
     }
 
@@ -410,7 +410,7 @@ impl Client {
     /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
-        let _wait = self.read_time.wait(CONFIRMATION);
+        let _wait = self.read_time.wait(WAIT_FOR_MAJORITY);
         cluster::current::current_map(&self.core, timeout).await
     }
 

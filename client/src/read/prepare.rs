@@ -16,7 +16,7 @@ use tracing::Instrument;
 use super::{
     plan::is_connected,
     query::Query,
-    run::{CONFIRMATION, CONNECTION, Run, TimeLimit},
+    run::{Run, TimeLimit, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY},
 };
 use crate::{
     core::{
@@ -62,7 +62,7 @@ pub(super) async fn prepared<S>(
 async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>, Error> {
     let timeout = core.config.connect_timeout;
     let deadline = Instant::now() + timeout;
-    let connecting = run.wait(|| CONNECTION.to_owned());
+    let connecting = run.wait(|| WAIT_FOR_CONNECTION.to_owned());
     core.reached(deadline).await?;
     if query.node.is_some() || matches!(query.level, Level::Any | Level::One) {
         cluster::refresh(core, deadline).await;
@@ -70,7 +70,7 @@ async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>,
         return Ok(None);
     }
     drop(connecting);
-    let _confirming = run.wait(|| CONFIRMATION.to_owned());
+    let _confirming = run.wait(|| WAIT_FOR_MAJORITY.to_owned());
     let confirmed =
         confirm(core, timeout, core.config.meta_timeout, |map| covers(map, query)).await;
     let advice =

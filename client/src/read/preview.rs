@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use super::{
     Query,
-    run::{CONFIRMATION, TimeLimit},
+    run::{TimeLimit, WAIT_FOR_MAJORITY},
 };
 use crate::{
     admin::DeleteQuery,
@@ -42,7 +42,7 @@ pub(crate) async fn preview_delete(
     time: &TimeLimit,
 ) -> Result<Vec<Affected>, Error> {
     let time = time.shared();
-    let (run, confirming) = (time.begin_quietly(), time.wait(CONFIRMATION));
+    let (run, confirming) = (time.begin_quietly(), time.wait(WAIT_FOR_MAJORITY));
     let reads = run.bound(pin!(queries(core, deletion))).await?;
     drop(confirming);
     let mut affected = Vec::new();

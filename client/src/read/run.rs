@@ -22,8 +22,9 @@ use super::query::Query;
 use crate::{config::deadline_in, core::Core, error::Error};
 
 /// What a read waits for while it brings the map up to date.
-pub(crate) const CONNECTION: &str = "a connection to the cluster";
-pub(crate) const CONFIRMATION: &str = "a majority of the voting nodes to confirm the cluster map";
+pub(crate) const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
+pub(crate) const WAIT_FOR_MAJORITY: &str =
+    "a majority of the voting nodes to confirm the cluster map";
 
 /// How long the reads of a client may take.
 #[derive(Clone, Default)]
@@ -156,7 +157,7 @@ impl Deadline {
             return format!("{waited} {what}");
         };
         match core.silent_seeds() {
-            Some(why) => format!("{waited} {CONNECTION}; {why}"),
+            Some(why) => format!("{waited} {WAIT_FOR_CONNECTION}; {why}"),
             None => core.with_silent_nodes(format!("{waited} {what}")),
         }
     }

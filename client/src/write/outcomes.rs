@@ -58,7 +58,7 @@ pub(super) struct Outcomes {
     pub(super) dropped: Option<Dropped>,
     /// The highest version with which a part has reached the level.
     highest: Option<Version>,
-    /// The versions of a resend, if one does not do.
+    /// The versions that a resend needs, if the single version of the receipt is not enough.
     pub(super) resend: Option<ResendVersions>,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
     pub(super) many_groups: Option<String>,

@@ -109,7 +109,7 @@ impl History {
         self.restores().any(|it| it.contains(&encoded(version)))
     }
 
-    /// Records that a backup of the first version was restored at the second.
+    /// Records a restore. `backup` and `restore` are the cluster's versions when the backup was made and when it was restored.
     #[doc(hidden)]
     pub fn add_restore(&mut self, backup: Version, restore: Version) {
         self.rolled_back.add(encoded(backup)..encoded(restore));
