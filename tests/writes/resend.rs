@@ -136,7 +136,7 @@ fn lines_that_are_none_cost_nothing_but_themselves() {
         let options = LineOptions::from(client.options());
         let error = client.write_lines("db", &text, &options).await.unwrap_err();
         assert_eq!((error.lines, error.rejected.len(), error.write.rows().count()), (2, 1, 1));
-        assert!(error.to_string().contains("1 lines rejected, first line 2"), "{error}");
+        assert!(error.to_string().contains("1 line rejected: line 2"), "{error}");
         cluster.restart(NodeId(1)).await;
         cluster.wait_up(&client, &[NodeId(1)]).await;
         let receipt =

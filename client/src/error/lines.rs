@@ -24,6 +24,7 @@ impl fmt::Display for LinesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.write)?;
         match self.rejected.first() {
+            Some(only) if self.rejected.len() == 1 => write!(f, "; 1 line rejected: {only}"),
             Some(first) => write!(f, "; {} lines rejected, first {first}", self.rejected.len()),
             None => Ok(()),
         }

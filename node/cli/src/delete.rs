@@ -231,6 +231,9 @@ impl Procedure {
             out.json(&json!({"database": database, "deletion": id, "version": version, "matched": matched}))?;
         } else if !matched {
             out.line(&format!("nothing matches; the command looked for {what}"))?;
+            if deleted.is_some() {
+                out.line("the deletion is still recorded, to cover points in hints and spools")?;
+            }
         } else {
             out.line(&format!("deleted {what}"))?;
             out.line(&format!(

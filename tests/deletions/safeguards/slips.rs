@@ -71,7 +71,10 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
             ["--tag hots=a", "--tag host=c --not-tag hots=a", "--tag host=b --to 2020-01-01"]
         {
             let (out, _) = script(&cluster, &format!("delete m {options}")).await;
-            assert!(out.starts_with("nothing matches"), "{options}: {out}");
+            assert!(
+                out.starts_with("nothing matches") && out.contains("still recorded"),
+                "{options}: {out}"
+            );
         }
         assert_eq!(terminal(&cluster, "delete m --tag hots=a", "no").await, (true, String::new()));
         assert_eq!(points(&cluster, "autogen").await, 4);

@@ -115,8 +115,9 @@ fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {} shards: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
+        "node {name} is the only owner of {} shard{}: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
         only.len(),
+        if only.len() == 1 { "" } else { "s" },
         named.join(", "),
         if_gone_for_good(map, id)
     )

@@ -265,7 +265,7 @@ fn nobody_leaves_whom_a_shard_that_is_not_whole_needs() {
     cluster.apply(replace(1, 10));
     assert_eq!(cluster.map.sole_shards(NodeId(2)).count(), 1);
     assert_eq!(cluster.map.sole_shards(NodeId(4)).count(), 0);
-    assert!(cluster.says(leave(2)).contains("is the only owner of 1 shards"));
+    assert!(cluster.says(leave(2)).contains("is the only owner of 1 shard:"));
 }
 
 #[test]
