@@ -38,7 +38,6 @@ mod repair;
 mod restore;
 mod shards;
 mod status;
-mod still_new;
 mod time;
 mod tokens;
 mod turn;

@@ -10,7 +10,6 @@ pub(crate) mod held_groups;
 pub(crate) mod peer_health;
 pub(crate) mod shard_weights;
 mod versions;
-mod vitals;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 

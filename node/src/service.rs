@@ -16,7 +16,6 @@ pub(crate) mod health;
 pub(crate) mod hints;
 pub(crate) mod image;
 mod moves;
-mod policy_fields;
 pub(crate) mod query;
 mod repair;
 pub(crate) mod reports;

@@ -19,7 +19,6 @@ mod join;
 mod open;
 mod pending_hints;
 mod salvage;
-mod simulated;
 mod spawn;
 mod stand_in;
 mod startup_service;
@@ -35,7 +34,7 @@ use quorate_protocol::{
     hello::{Introduction, MINOR},
     id::NodeId,
     map::ClusterMap,
-    message::Notice,
+    message::{ConfirmTime, Notice},
 };
 use quorate_transport::{
     connection::{Dialer, Local},
@@ -56,6 +55,7 @@ use crate::{
     context::Context,
     data::{DataDir, Identity},
     disk::Disk,
+    disk_watch::DiskFault,
     endpoint::{self, BindError, Port, ResetKey},
     members::{addresses, duplicates, rewrite_lost_shards::Writers},
     meta::NewNode,
@@ -396,6 +396,19 @@ impl Node {
                 tracing::warn!(%shard, %error, "not folded");
             }
         }
+    }
+
+    /// Begins or ends a fault of the disk; for simulations. The next start has a sound disk.
+    #[doc(hidden)]
+    pub fn set_disk_fault(&self, fault: Option<DiskFault>) {
+        self.core.cx.disk.set_fault(fault);
+    }
+
+    /// Believes the median of the clocks, and returns whether the node knows one; for simulations.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn confirm_time(&self) -> bool {
+        self.core.confirm_time(ConfirmTime { up_to_ns: u64::MAX }).await.is_ok()
     }
 }
 

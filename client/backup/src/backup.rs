@@ -9,7 +9,6 @@
 
 mod owners;
 mod plan;
-mod queries;
 mod shard;
 
 use std::{cell::LazyCell, collections::BTreeMap, path::Path, sync::Arc};
@@ -18,8 +17,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{
     boxed,
+    definition::{ContinuousQuery, Definition},
     deletion::Deletion,
-    id::{DatabaseId, MetaIndex, ShardId},
+    id::{DatabaseId, MetaIndex, ShardId, Version},
     restore::Metadata,
 };
 
@@ -71,7 +71,7 @@ pub async fn backup(
             copy_all(&run, &target, &due, &mut copies).await?;
             let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
             keep_earlier_databases(&mut metadata, &earlier);
-            queries::keep_earlier_progress(&mut metadata, &earlier);
+            keep_earlier_progress(&mut metadata, &earlier);
             let gone = earlier.databases.iter().filter(|database| !has(&metadata, database.id));
             dropped_databases.extend(gone.map(|database| database.name.clone()));
             if let Some(name) = only.filter(|_| metadata.databases.is_empty()) {
@@ -192,4 +192,27 @@ fn manifest(
     }
     drop(ever_deleted);
     Manifest { metadata, ..manifest }
+}
+
+/// Gives the continuous queries the progress that they had when the backup began. They keep the losses that they have noted since.
+///
+/// A source and its target are copied at different times, so either may lack what was written during the backup. A restored
+/// query repeats every run of that time, and replaces no result of it.
+fn keep_earlier_progress(metadata: &mut Metadata, earlier: &Metadata) {
+    for definition in &mut metadata.definitions {
+        let Some(query) = definition.as_query() else { continue };
+        let mut known = earlier.definitions.iter().filter_map(|it| it.as_query());
+        let due = known.find(|it| it.id == query.id).map_or(query.from, |it| it.due).min(query.due);
+        *definition = Arc::new(Definition::Query(ContinuousQuery { due, ..query.clone() }));
+    }
+    for state in &mut metadata.query_states {
+        let Some(before) = earlier.query_states.iter().find(|it| it.id == state.id) else {
+            // This query was created during the backup.
+            state.history.back_up(Version(0));
+            continue;
+        };
+        state.history.add_restores_of(&before.history);
+        state.candidates.clone_from(&before.candidates);
+        state.failed.clone_from(&before.failed);
+    }
 }

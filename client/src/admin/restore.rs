@@ -414,6 +414,28 @@ impl Admin<'_> {
         let plan = self.moves(self.core.config.connect_timeout).await.unwrap_or_default();
         Ok(with_room(up, &plan))
     }
+
+    /// Keeps a cluster new through restores that are given up, and returns whether it has taken [`Change::StayNew`]. A cluster
+    /// with a member of an earlier version gets no such command, and restores work there without it.
+    ///
+    /// # Errors
+    /// As [`Self::change_metadata`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn stay_new(self) -> Result<bool, Error> {
+        if self.core.pool.up().iter().any(|it| it.welcome().minor < Change::StayNew.minor()) {
+            return Ok(false);
+        }
+        match self.change_metadata(Change::StayNew).await {
+            // An earlier leader cannot even read the command.
+            Err(error)
+                if matches!(error.code(), Code::Invalid | Code::Unsupported | Code::Malformed) =>
+            {
+                Ok(false)
+            }
+            taken => taken.map(|_| true),
+        }
+    }
 }
 
 fn changed() -> Error {

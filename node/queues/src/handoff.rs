@@ -11,7 +11,6 @@
 //! `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node.
 
 mod accounts;
-mod ages;
 mod config;
 mod discard;
 pub mod drain;

@@ -10,12 +10,16 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_memory::MutexExt;
-use quorate_protocol::{id::NodeId, message::Vitals};
+use quorate_protocol::{
+    id::NodeId,
+    message::{ReadVitals, Status, Vitals},
+};
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, vitals::vitals_over};
+use super::Context;
 
 /// The shortest pause between two probes of a peer.
 const INTERVAL: Duration = Duration::from_millis(400);
@@ -130,6 +134,11 @@ impl Context {
             }
         }
     }
+
+    /// The vitals of a member, unless it is down or does not answer in time.
+    pub(crate) async fn read_vitals(&self, node: NodeId, deadline: Instant) -> Option<Vitals> {
+        vitals_over(&*self.connection(node)?, deadline).await
+    }
 }
 
 async fn probe(health: PeerHealth, connection: Arc<Connection>) {
@@ -141,4 +150,14 @@ async fn probe(health: PeerHealth, connection: Arc<Connection>) {
         (probes.open_since, probes.ended) = (None, Some(Instant::now()));
         (probes.took, probes.vitals) = ([begun.elapsed(), probes.took[0]], vitals);
     }
+}
+
+/// A member of an earlier version times nothing, so it counts as well unless its journal has failed.
+async fn vitals_over(connection: &Connection, deadline: Instant) -> Option<Vitals> {
+    if connection.welcome().minor >= ReadVitals::MINOR {
+        return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);
+    }
+    let (status, _) = connection.request(&Status {}, Bytes::new(), deadline).await.ok()?;
+    let (meta_index, is_withdrawn) = (status.meta_index, status.poisoned);
+    Some(Vitals { meta_index, is_withdrawn, ..Vitals::default() })
 }

@@ -30,6 +30,8 @@ use crate::{
 
 /// From this minor version on, a client relies on the node to spread the rows of a member that leaves.
 const SPREAD_MINOR: u16 = 3;
+/// How long a new policy waits for the newest map.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Makes the refusal of a replacement temporary. It passes once the old process has ended or other nodes are up, so the
 /// joining node should wait.
@@ -295,6 +297,32 @@ impl Core {
                 Ok(Some((Code::Invalid, detail)))
             }
             _ => Ok(None),
+        }
+    }
+
+    /// Separates the schemas of a database before it gets another policy, which then needs no inventory.
+    async fn separate_schemas_before(
+        &self,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Change::CreatePolicy { database, policy, .. } = change else { return Ok(()) };
+        if self.cx.meta.map().database_named(database).is_none() {
+            // This node may not have heard of a new database yet. Otherwise the state machine refuses the policy.
+            let _ = self.membership.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
+        }
+        let map = self.cx.meta.map();
+        let known =
+            map.database_named(database).filter(|it| it.policy_named(Some(&policy.name)).is_none());
+        let Some(known) = known.filter(|it| map.policy_schema(it.default_policy).is_none()) else {
+            return Ok(());
+        };
+        if !self.cx.meta.all_speak(&map, SCHEMAS_MINOR) {
+            return Ok(());
+        }
+        match rebuild::propose(&self.cx, Change::SeparateSchemas { database: known.id }).await {
+            Err(failure) if failure.code != Code::Unsupported => Err(failure),
+            _ => Ok(()),
         }
     }
 }

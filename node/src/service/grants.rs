@@ -19,13 +19,16 @@ use quorate_protocol::{
     },
 };
 
-use super::{Core, policy_fields::OTHER_TYPES};
+use super::Core;
 use crate::{
     disk_watch::Call,
     meta::{News, SCHEMAS_MINOR, limits, visible},
     routing::Snapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
+
+/// Why a client before minor 4 is refused.
+pub(super) const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
 
 /// What a request touches.
 struct Touches {

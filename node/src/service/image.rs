@@ -214,7 +214,7 @@ impl Core {
         let map = &self.map_with_renewals();
         // The backup of an earlier client would lack the ids of those fields, and could not be restored.
         if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
-            return Err(self.cx.failure(Code::Invalid, super::policy_fields::OTHER_TYPES));
+            return Err(self.cx.failure(Code::Invalid, super::grants::OTHER_TYPES));
         }
         let mut metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
         // An earlier client could not read these. Its backup is complete but for that choice.

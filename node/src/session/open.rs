@@ -20,7 +20,10 @@ use quorate_protocol::{
 };
 use tokio::sync::mpsc;
 
-use super::{Session, reply::Gone, reply::failure};
+use super::{
+    Session,
+    reply::{Gone, failure},
+};
 use crate::{
     feed::{FollowerSlot, Outlet},
     limits::{self, Held},

@@ -1,11 +1,20 @@
 //! The figures of a queue, for `quorate hints ls`, `status` and the metrics.
 
-use metrics::{counter, gauge};
-use quorate_protocol::id::{NodeId, ShardId};
-use serde::Serialize;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::accounts::Accounts;
+use metrics::{counter, gauge};
+use quorate_protocol::{
+    boxed,
+    id::{NodeId, ShardId},
+};
+use serde::Serialize;
+use tokio::time::timeout;
+
 use super::outcome::Terminal;
+use super::{Handoff, accounts::Accounts};
+
+/// How long a caller waits for the ages.
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The figures of one queue, or of all together. Always
 /// `accepted = delivered + pending + quarantined + expired + discarded`.
@@ -88,5 +97,33 @@ impl QueueStats {
         set("quorate_hints_discarded_total", self.discarded);
         gauge!("quorate_hints_pending", "target" => target.clone()).set(self.pending as f64);
         gauge!("quorate_hints_size_bytes", "target" => target.clone()).set(self.disk_bytes as f64);
+    }
+}
+
+impl Handoff {
+    /// The pending hints of all queues.
+    pub fn all_pending(&self) -> u64 {
+        self.shared.all().iter().map(|queue| queue.state().accounts.pending()).sum()
+    }
+
+    /// Like [`Self::stats`], but without the ages if the disk does not deliver them soon. Nothing else needs a read, and
+    /// at most one thread reads ages, so a hung disk keeps no more.
+    #[boxed]
+    pub async fn stats_soon(&self) -> BTreeMap<NodeId, QueueStats> {
+        let with_ages = async {
+            let turn = Arc::clone(&self.reading_ages).lock_owned().await;
+            let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
+            let read = move || {
+                let _turn = turn;
+                queues.iter().map(|queue| (queue.target, queue.stats(&*disk))).collect()
+            };
+            self.executor.run(read).await
+        };
+        if self.all_pending() > 0
+            && let Ok(Ok(stats)) = timeout(PATIENCE, with_ages).await
+        {
+            return stats;
+        }
+        self.shared.all().iter().map(|queue| (queue.target, queue.figures())).collect()
     }
 }
