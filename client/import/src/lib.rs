@@ -55,12 +55,15 @@ mod switch;
 mod tasks;
 mod users;
 
+#[doc(inline)]
+pub use quorate_influxql::mixed_types::MixedTypes;
+
 #[doc(hidden)]
 pub use crate::influx::fuzzing;
 pub use crate::{
     error::{Error, Problem},
     import::Import,
     influx::Influx,
-    options::{Event, ImportOptions, MixedTypes, Phase},
+    options::{Event, ImportOptions, Phase},
     report::{Counts, MeasurementReport, Report},
 };

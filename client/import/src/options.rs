@@ -5,20 +5,9 @@
 use std::{collections::BTreeSet, fmt, path::PathBuf, sync::Arc};
 
 use quorate_client::Env;
+use quorate_influxql::mixed_types::MixedTypes;
 
 use crate::{error::Error, span::Span};
-
-/// What happens to a field that has several types in InfluxDB, or another type in Quorate. No value is lost either way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MixedTypes {
-    /// The field keeps the type that it has in Quorate, or else gets its newest type. Values of another type go into a
-    /// field that is named after their type, such as `usage_string`.
-    Split,
-    /// Like [`Self::Split`], but a new field with floats and integers gets the type float. Integers are converted if the
-    /// field has the type float and a float holds them exactly.
-    Float,
-}
 
 /// A phase of an import after its check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

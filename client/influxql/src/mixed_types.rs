@@ -4,6 +4,20 @@
 //! Invariant: every type of the field has a target, and a value is converted only if that is exact.
 
 use quorate_protocol::{point::Value, schema::FieldType};
+use serde::{Deserialize, Serialize};
+
+/// What happens to a field that has several types in its source, or another type in Quorate. No value is lost either way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MixedTypes {
+    /// The field keeps the type that it has in Quorate, or else gets its newest type. Values of another type go into
+    /// a field that is named after their type, such as `usage_string`.
+    Split,
+    /// Like [`Self::Split`], but a new field with floats and integers gets the type float. Integers are converted if the
+    /// field has the type float and a float holds them exactly.
+    Float,
+}
 
 /// The way out for a field with several types.
 pub const REMEDY: &str = "--mixed-types split keeps the values of each other type in a field of \

@@ -55,6 +55,9 @@ mod send;
 mod state;
 mod types;
 
+#[doc(inline)]
+pub use quorate_influxql::mixed_types::MixedTypes;
+
 #[doc(no_inline)]
 pub use quorate_protocol::{line::Precision, text::Encoding};
 
@@ -68,5 +71,4 @@ pub use crate::{
     options::LoadOptions,
     parse::csv::{CsvOptions, RepeatedHour, query_output},
     report::{Report, SavedState, Tally},
-    types::MixedTypes,
 };

@@ -5,6 +5,7 @@
 use std::{fmt, path::PathBuf, time::Duration};
 
 use quorate_client::{Env, Level, WriteOptions};
+use quorate_influxql::mixed_types::MixedTypes;
 use quorate_protocol::{
     line::{Options, Precision},
     text::Encoding,
@@ -14,7 +15,6 @@ use crate::{
     event::{Event, Observer},
     input::{Format, ReadOptions},
     parse::csv::CsvOptions,
-    types::MixedTypes,
 };
 
 /// How long a load with a state file sends a failed batch again, unless the user chooses.

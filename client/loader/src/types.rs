@@ -10,7 +10,7 @@ use std::{
 
 use quorate_influxql::{
     Bytes,
-    mixed_types::{Targets, conflict},
+    mixed_types::{MixedTypes, Targets, conflict},
 };
 use quorate_protocol::{
     batch::{Batch, MeasurementBuilder},
@@ -20,7 +20,6 @@ use quorate_protocol::{
     point::{PointError, key::SeriesName},
     schema::FieldType,
 };
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
@@ -30,19 +29,6 @@ use crate::{
     options::LoadOptions,
     read::{self, BatchSize, ParsedBatch},
 };
-
-/// What happens to a field that has several types in the input, or another type in Quorate. No value is lost either way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum MixedTypes {
-    /// The field keeps the type that it has in Quorate, or else gets that of its newest point. Values of another type go into
-    /// a field that is named after their type, such as `usage_string`.
-    Split,
-    /// Like [`Self::Split`], but a new field with floats and integers gets the type float. Integers are converted if the
-    /// field has the type float and a float holds them exactly.
-    Float,
-}
 
 /// By the policy if the input names it, the measurement, and the field.
 type ByField<T> = BTreeMap<(Option<String>, Bytes), BTreeMap<Bytes, T>>;

@@ -112,10 +112,6 @@ impl WithFlag for ImportOptions {}
 impl FromInflux {
     fn options(&self, env: &Env) -> ImportOptions {
         let time = |time: Time| time.resolve(env.clock.wall_ns());
-        let mixed_types = self.mixed_types.map(|way| match way {
-            MixedTypesFlag::Split => MixedTypes::Split,
-            MixedTypesFlag::Float => MixedTypes::Float,
-        });
         self.exclude
             .iter()
             .fold(ImportOptions::default(), ImportOptions::exclude)
@@ -123,7 +119,7 @@ impl FromInflux {
             .with(self.rename.as_ref(), ImportOptions::rename)
             .with(self.from.map(time), ImportOptions::from)
             .with(self.to.map(time), ImportOptions::to)
-            .with(mixed_types, ImportOptions::mixed_types)
+            .with(self.mixed_types.map(MixedTypes::from), ImportOptions::mixed_types)
             .fix_names(self.fix_names)
             .jobs(self.jobs.into())
             .with(self.state.clone().or_else(default_state), ImportOptions::state)

@@ -2,13 +2,12 @@
 //!
 //! Invariant: every type that InfluxDB lists for a field has a target, and a value is converted only if that is exact.
 
-use quorate_influxql::mixed_types::Targets;
+use quorate_influxql::mixed_types::{MixedTypes, Targets};
 use quorate_protocol::{point::Value, schema::FieldType};
 
 use super::names::Names;
 use crate::{
     influx::{Token, quote},
-    options::MixedTypes,
     reader::Column,
 };
 

@@ -1,5 +1,6 @@
 //! Tests of plans for schemas that do not fit Quorate.
 
+use quorate_influxql::mixed_types::MixedTypes;
 use quorate_protocol::{
     id::{DatabaseId, FieldId, PolicyId},
     point::Value,
@@ -7,7 +8,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::{influx::Token, options::MixedTypes, reader::Shards};
+use crate::{influx::Token, reader::Shards};
 
 const DAY: u64 = 86_400_000_000_000;
 

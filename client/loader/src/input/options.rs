@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use quorate_influxql::mixed_types::MixedTypes;
 use quorate_protocol::text::{Decoder, Encoding};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ use crate::{
         contexts::Contexts,
         csv::{CsvOptions, Settings, Tables},
     },
-    types::MixedTypes,
 };
 
 /// The format of an input.

@@ -29,6 +29,15 @@ pub(crate) enum MixedTypesFlag {
     Float,
 }
 
+impl From<MixedTypesFlag> for MixedTypes {
+    fn from(flag: MixedTypesFlag) -> Self {
+        match flag {
+            MixedTypesFlag::Split => Self::Split,
+            MixedTypesFlag::Float => Self::Float,
+        }
+    }
+}
+
 /// The values of `--repeated-hour`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum RepeatedHourFlag {
@@ -102,12 +111,8 @@ impl ReadFlags {
             FormatFlag::Lp => Format::LineProtocol,
             FormatFlag::Csv => Format::Csv,
         });
-        let mixed_types = self.mixed_types.map(|way| match way {
-            MixedTypesFlag::Split => MixedTypes::Split,
-            MixedTypesFlag::Float => MixedTypes::Float,
-        });
         options
-            .with(mixed_types, LoadOptions::mixed_types)
+            .with(self.mixed_types.map(MixedTypes::from), LoadOptions::mixed_types)
             .with(format, LoadOptions::format)
             .encoding(self.encoding)
             .with(self.context.as_ref(), LoadOptions::context)
