@@ -21,11 +21,10 @@ pub(crate) mod rounds;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
-use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId},
@@ -80,10 +79,6 @@ impl AntiEntropy {
             hurried_co_owners: Mutex::default(),
             published: Mutex::default(),
         }
-    }
-
-    fn backlogs(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
-        self.backlogs.locked()
     }
 }
 

@@ -125,9 +125,9 @@ impl Context {
     }
 
     /// Encodes the payload of a request or a reply.
-    pub(crate) fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
-        let list = postcard::to_allocvec(list).map(Bytes::from);
-        list.map_err(|why| self.failure(Code::Internal, why.to_string()))
+    pub(crate) fn encoded(&self, value: &impl Serialize) -> Result<Bytes, Failure> {
+        let payload = postcard::to_allocvec(value).map(Bytes::from);
+        payload.map_err(|why| self.failure(Code::Internal, why.to_string()))
     }
 
     pub(crate) fn meta_failure(&self, error: &MetaError) -> Failure {

@@ -132,7 +132,7 @@ impl AntiEntropy {
             return false;
         }
         let mut owners = self.co_owners(shard);
-        let mut backlogs = self.backlogs();
+        let mut backlogs = self.backlogs.locked();
         // Every backlog hears of the read, so `any` would end too early.
         owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));
         // An owner that is being refilled counts too, because it acknowledges writes. So does a slow one, which may have
@@ -165,7 +165,7 @@ impl AntiEntropy {
             return None;
         }
         let map = &self.cx.routing.current().map;
-        let backlogs = self.backlogs();
+        let backlogs = self.backlogs.locked();
         let is_heard = |node: &NodeId| {
             let connection = self.cx.connection(*node);
             let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
@@ -220,7 +220,7 @@ impl AntiEntropy {
 
     /// Reports a comparison that keeps failing on this node's side.
     pub(crate) fn comparison_notice(&self) -> Option<Notice> {
-        let backlogs = self.backlogs();
+        let backlogs = self.backlogs.locked();
         let up = backlogs.iter().filter(|(node, _)| comparable(&self.cx, **node).is_some());
         let pending =
             up.flat_map(|(node, it)| it.pending().iter().map(move |comparison| (node, comparison)));

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
@@ -153,7 +154,7 @@ impl Rounds {
     /// Asks every co-owner whose turn it is.
     fn ask(&mut self) {
         let (anti_entropy, period) = (Arc::clone(&self.anti_entropy), self.period());
-        let mut backlogs = anti_entropy.backlogs();
+        let mut backlogs = anti_entropy.backlogs.locked();
         let has_pending = backlogs.values().any(|backlog| !backlog.pending().is_empty());
         for connection in anti_entropy
             .cx
@@ -200,7 +201,7 @@ impl Rounds {
         if let Some(asked) = self.asked.get_mut(&node) {
             (asked.is_open, asked.has_failed) = (false, answer.is_err());
         }
-        let mut backlogs = anti_entropy.backlogs();
+        let mut backlogs = anti_entropy.backlogs.locked();
         let backlog = backlogs.entry(node).or_default();
         let (head, mut list, report) = match answer {
             Ok(answer) => answer,
@@ -265,7 +266,7 @@ impl Rounds {
 
     fn next_job(&self) -> Option<(Arc<Connection>, Job)> {
         let anti_entropy = &self.anti_entropy;
-        let backlogs = anti_entropy.backlogs();
+        let backlogs = anti_entropy.backlogs.locked();
         if backlogs.values().all(|backlog| backlog.pending().is_empty()) {
             return None;
         }
@@ -332,7 +333,7 @@ impl Rounds {
         let cause = if job.is_whole { "whole" } else { job.cause.name() };
         metrics::counter!("quorate_compare_values_total", "cause" => cause, "outcome" => outcome)
             .increment(1);
-        let mut backlogs = self.anti_entropy.backlogs();
+        let mut backlogs = self.anti_entropy.backlogs.locked();
         let backlog = backlogs.entry(owner).or_default();
         let differing = match result {
             Ok(differing) => differing,
@@ -377,7 +378,7 @@ impl Rounds {
             ledger.finish(shard);
             ledger.plan(shard, now_ms + AFTER_DENSE.as_millis() as u64);
         }
-        let mut backlogs = anti_entropy.backlogs();
+        let mut backlogs = anti_entropy.backlogs.locked();
         backlogs.retain(|node, _| !anti_entropy.cx.has_left(*node));
         for shard in ledger.due(now_ms, WEEK, DUE_AT_ONCE) {
             let owners = snapshot.shard(shard).map_or(&[][..], |place| &place.owners);

@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::{Mutex, MutexGuard},
+    sync::Mutex,
     task::{Poll, Waker},
     time::Duration,
 };
@@ -93,7 +93,7 @@ impl Pool {
     /// free more.
     pub(super) async fn admit(&self, bytes: u64, arrival: Instant) -> u64 {
         let key = {
-            let mut state = self.state();
+            let mut state = self.state.locked();
             state.arrivals += 1;
             let key = (self.rank(arrival, bytes), state.arrivals);
             state.queue.insert(key, None);
@@ -101,7 +101,7 @@ impl Pool {
         };
         let _leaves = Undo(|| self.change(|state| drop(state.queue.remove(&key))));
         poll_fn(|context| {
-            let mut state = self.state();
+            let mut state = self.state.locked();
             let free = self.size.saturating_sub(state.granted);
             let is_next = state.stalled.0 == 0 && state.queue.keys().next() == Some(&key);
             if !is_next || !self.welcomes(&state, bytes) {
@@ -117,7 +117,7 @@ impl Pool {
 
     /// Grants `bytes` to a new holder if they are free. With a rank, the holder does not pass those that wait before it.
     pub(super) fn enter(&self, bytes: u64, is_query: bool, rank: Option<Instant>) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let passes = |rank| {
             state.stalled.0 > 0 || state.queue.keys().next().is_some_and(|(next, _)| *next < rank)
         };
@@ -129,12 +129,12 @@ impl Pool {
 
     /// Raises a holder's grant if the bytes are free.
     pub(super) fn raise(&self, from: u64, to: u64) -> bool {
-        self.grant(&mut self.state(), from, to)
+        self.grant(&mut self.state.locked(), from, to)
     }
 
     /// Grants bytes whether they are free or not.
     pub(super) fn overdraw(&self, bytes: u64, query_enters: bool) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         state.granted += bytes;
         state.queries += u64::from(query_enters);
     }
@@ -158,21 +158,21 @@ impl Pool {
 
     /// Whether all running queries of the pool wait for more of it.
     pub(super) fn is_stuck(&self) -> bool {
-        let state = self.state();
+        let state = self.state.locked();
         state.stalled.1 >= state.queries
     }
 
     pub(super) fn free(&self) -> u64 {
-        self.size.saturating_sub(self.state().granted)
+        self.size.saturating_sub(self.state.locked().granted)
     }
 
     pub(super) fn has_queue(&self) -> bool {
-        !self.state().queue.is_empty()
+        !self.state.locked().queue.is_empty()
     }
 
     /// The bytes that each query would get if all that run or wait here got the same.
     pub(super) fn equal_share(&self) -> u64 {
-        let state = self.state();
+        let state = self.state.locked();
         self.size / (state.queries + state.queue.len() as u64).max(1)
     }
 
@@ -190,15 +190,11 @@ impl Pool {
 
     /// Changes the state, and lets the first of the queue look at it.
     fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         change(&mut state);
         let next = state.queue.values_mut().next().and_then(Option::take);
         drop(state);
         next.into_iter().for_each(Waker::wake);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.locked()
     }
 }
 
