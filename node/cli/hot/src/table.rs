@@ -50,12 +50,6 @@ impl Table {
             .push(cells.into_iter().map(|cell| printable(&cell.into()).into_owned()).collect());
     }
 
-    /// The width of the table if no column is cut.
-    pub(crate) fn natural_width(&self) -> usize {
-        let widths = self.widths();
-        widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1)
-    }
-
     fn widths(&self) -> Vec<usize> {
         let width = |column: usize| {
             self.rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max()

@@ -90,7 +90,7 @@ impl Formatter {
     /// Prints any buffered output. No rows may follow.
     pub fn finish(mut self) -> Result<(), Fail> {
         self.warn();
-        self.print_table()?;
+        self.end_table()?;
         self.out.flush()
     }
 
@@ -126,30 +126,26 @@ impl Formatter {
 
     /// Gathers the parts of a series, so that they share a header and the widths of their columns.
     fn add_to_table(&mut self, series: &Series) -> Result<(), Fail> {
-        if series.key != self.last_key || self.table.is_full() {
-            self.print_table()?;
-        }
         if series.key != self.last_key {
+            self.end_table()?;
             if !self.last_key.is_empty() {
                 self.out.line("")?;
             }
             self.out.line(&printable(&String::from_utf8_lossy(&series.key)))?;
             self.last_key = series.key.clone();
         }
-        self.table.add(series, self.zone);
-        Ok(())
+        self.out.bytes(self.table.add(series, self.zone).as_bytes())
     }
 
-    fn print_table(&mut self) -> Result<(), Fail> {
-        self.out.bytes(std::mem::take(&mut self.table).render().as_bytes())
+    fn end_table(&mut self) -> Result<(), Fail> {
+        self.out.bytes(std::mem::take(&mut self.table).flush().as_bytes())
     }
 }
 
 /// The rows of one part of a series, as a table.
 pub fn table(series: &Series, zone: Zone) -> String {
     let mut table = SeriesTable::default();
-    table.add(series, zone);
-    table.render()
+    table.add(series, zone) + &table.flush()
 }
 
 /// A value without type suffix or quotes.

@@ -1,68 +1,172 @@
-//! Lays out the rows of one series as a table.
+//! Lays out the parts of one series, as shards and pages deliver them, under a common header.
 //!
-//! Invariant: the text does not depend on how shards or pages have divided the rows, although each part has only the fields
-//! that occur in it.
+//! Each part has only the fields that occur in it, so rows wait a while for the columns and widths of later parts.
+//!
+//! Invariants: a part that fits into a table by itself is shown in one. The header is repeated only where the columns change.
+//! Fewer than [`WAITING_ROWS`] rows are kept from one part to the next.
 
-use std::{collections::BTreeSet, iter::once};
+use std::{collections::BTreeMap, fmt::Write as _, mem::take};
 
 use bytes::Bytes;
+use quorate_protocol::batch::Column;
 
 use super::{format::plain, zone::Zone};
 use crate::{
     piece::Series,
-    table::{Table, WIDTH, pack},
+    table::{WIDTH, pack, printable},
 };
 
-/// The bytes of text after which a long series continues in a new table.
-const TABLE_BYTES: usize = 512 << 10;
+const WAITING_ROWS: usize = 10_000;
+
+/// Something for each column, by the name of its field. The time has no field, and comes first.
+type ByColumn<T> = BTreeMap<Option<Bytes>, T>;
 
 #[derive(Default)]
 pub(super) struct SeriesTable {
-    fields: BTreeSet<Bytes>,
-    /// The time of each row, and its values by the names of their fields.
-    rows: Vec<(String, Vec<(Bytes, String)>)>,
-    bytes: usize,
+    widths: ByColumn<usize>,
+    /// The columns of the last header.
+    shown: ByColumn<usize>,
+    /// The number of rows of each part, and its columns with a line for each cell.
+    waiting: Vec<(usize, ByColumn<String>)>,
+    waiting_rows: usize,
 }
 
 impl SeriesTable {
-    pub(super) const fn is_full(&self) -> bool {
-        self.bytes >= TABLE_BYTES
-    }
-
-    pub(super) fn add(&mut self, part: &Series, zone: Zone) {
-        self.fields.extend(part.columns.iter().map(|column| column.name.clone()));
-        for (row, time) in part.times.iter().enumerate() {
-            let values =
-                part.columns.iter().filter_map(|it| Some((it.name.clone(), plain(it.get(row)?))));
-            let (time, values) = (zone.format(*time), Vec::from_iter(values));
-            self.bytes += time.len() + values.iter().map(|(_, it)| it.len() + 2).sum::<usize>();
-            self.rows.push((time, values));
+    /// Takes a part, and returns the text that need not wait any longer.
+    pub(super) fn add(&mut self, part: &Series, zone: Zone) -> String {
+        let Some((own, columns)) = in_columns(part, zone) else {
+            return take(self).flush() + &paragraphs(part, zone);
+        };
+        let mut joined = self.widths.clone();
+        for (column, width) in &own {
+            let most = joined.entry(column.clone()).or_default();
+            *most = (*most).max(*width);
         }
+        let mut text = String::new();
+        if !fits(&joined) {
+            (text, joined) = (self.flush(), own);
+        }
+        self.widths = joined;
+        self.waiting.push((part.times.len(), columns));
+        self.waiting_rows += part.times.len();
+        if self.waiting_rows >= WAITING_ROWS {
+            text += &self.flush();
+        }
+        text
     }
 
-    /// The text, which is empty without rows. If the columns do not fit, each row becomes a paragraph.
-    pub(super) fn render(&self) -> String {
-        self.in_columns().unwrap_or_else(|| {
-            let pair = |(name, value): &(Bytes, String)| {
-                format!("{}={value}", String::from_utf8_lossy(name))
+    /// Returns the text of all rows that wait.
+    pub(super) fn flush(&mut self) -> String {
+        let mut text = String::new();
+        if self.shown != self.widths {
+            self.shown.clone_from(&self.widths);
+            self.write_row(&mut text, self.widths.keys().map(|it| heading(it.as_ref())));
+        }
+        self.waiting_rows = 0;
+        for (rows, columns) in take(&mut self.waiting) {
+            let cells_of = |column| columns.get(column).map_or("", String::as_str).lines();
+            let mut cells = Vec::from_iter(self.widths.keys().map(cells_of));
+            for _ in 0..rows {
+                self.write_row(&mut text, cells.iter_mut().map(|it| it.next().unwrap_or_default()));
+            }
+        }
+        text
+    }
+
+    fn write_row(&self, text: &mut String, cells: impl Iterator<Item = impl AsRef<str>>) {
+        for ((field, width), cell) in self.widths.iter().zip(cells) {
+            let _ = match field {
+                None => write!(text, "{:width$}", cell.as_ref()),
+                Some(_) => write!(text, "  {:>width$}", cell.as_ref()),
             };
-            let rows = self.rows.iter();
-            rows.map(|(time, values)| format!("{time}\n{}", pack(values.iter().map(pair), "  ")))
-                .collect()
-        })
+        }
+        text.truncate(text.trim_end().len());
+        text.push('\n');
     }
+}
 
-    fn in_columns(&self) -> Option<String> {
-        let names = self.fields.iter().map(|name| (String::from_utf8_lossy(name), true));
-        let mut table = Table::aligned(once(("time".into(), false)).chain(names));
-        // A header that fits also bounds the number of empty cells.
-        if self.rows.is_empty() || table.natural_width() > WIDTH {
+fn heading(field: Option<&Bytes>) -> String {
+    field.map_or_else(|| "time".into(), |name| printable(&String::from_utf8_lossy(name)).into())
+}
+
+fn fits(widths: &ByColumn<usize>) -> bool {
+    widths.values().map(|width| width + 2).sum::<usize>() <= WIDTH + 2
+}
+
+/// The widths and the cells of a part, unless it is too wide for a table.
+fn in_columns(part: &Series, zone: Zone) -> Option<(ByColumn<usize>, ByColumn<String>)> {
+    let (mut widths, mut columns) = (ByColumn::new(), ByColumn::new());
+    for column in [None].into_iter().chain(part.columns.iter().map(Some)) {
+        let field = column.map(|it| it.name.clone());
+        let (mut width, mut cells) = (heading(field.as_ref()).chars().count(), String::new());
+        for (row, time) in part.times.iter().enumerate() {
+            let value = |it: &Column| it.get(row).map(plain).unwrap_or_default();
+            let cell = column.map_or_else(|| zone.format(*time), value);
+            // A printable cell has no line break.
+            let cell = printable(&cell);
+            width = width.max(cell.chars().count());
+            cells.extend([&cell, "\n"]);
+        }
+        if widths.insert(field.clone(), width).is_some() || !fits(&widths) {
             return None;
         }
-        for (time, values) in &self.rows {
-            let cell = |field| values.iter().find(|(name, _)| name == field).map_or("", |it| &it.1);
-            table.row(once(time.as_str()).chain(self.fields.iter().map(cell)));
+        columns.insert(field, cells);
+    }
+    Some((widths, columns))
+}
+
+fn paragraphs(part: &Series, zone: Zone) -> String {
+    let paragraphs = part.times.iter().enumerate().map(|(row, time)| {
+        let fields = part.columns.iter().filter_map(|column| {
+            let name = String::from_utf8_lossy(&column.name);
+            column.get(row).map(|value| format!("{name}={}", plain(value)))
+        });
+        format!("{}\n{}", zone.format(*time), pack(fields, "  "))
+    });
+    paragraphs.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{id::FieldId, schema::FieldType};
+
+    use super::*;
+    use crate::query::zone::parse_zone;
+
+    /// The headers and the number of lines for parts that each have one field, with one text in so many rows.
+    fn shown(parts: &[(&'static str, &str, usize)]) -> (Vec<String>, usize) {
+        let (mut table, mut text) = (SeriesTable::default(), String::new());
+        for &(field, value, rows) in parts {
+            let mut column = Column::new(FieldId(1), Bytes::from(field), FieldType::String);
+            for _ in 0..rows {
+                column.present.push(column.values.push(value.into()));
+            }
+            let part = Series { times: vec![0; rows], columns: vec![column], ..Series::default() };
+            text += &table.add(&part, parse_zone("UTC").unwrap());
+            assert!(table.waiting.iter().map(|it| it.0).sum::<usize>() < WAITING_ROWS);
         }
-        (table.natural_width() <= WIDTH).then(|| table.render())
+        text += &table.flush();
+        assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
+        let headers = text.lines().filter_map(|line| line.strip_prefix("time"));
+        (headers.map(|it| it.replace(' ', "")).collect(), text.lines().count())
+    }
+
+    #[test]
+    fn a_long_series_gets_another_header_only_if_its_columns_change() {
+        for (rows, last, headers) in
+            [(WAITING_ROWS - 1, "wider", 1), (WAITING_ROWS, "x", 1), (WAITING_ROWS, "wider", 2)]
+        {
+            let expected = (vec!["a".to_owned(); headers], rows + 1 + headers);
+            assert_eq!(shown(&[("a", "x\n", rows), ("a", last, 1)]), expected);
+        }
+    }
+
+    #[test]
+    fn a_part_that_fits_keeps_its_table_beside_wide_ones() {
+        let [half, more, wide] = [28, 29, 59].map(|width| "x".repeat(width));
+        assert_eq!(shown(&[("a", &half, 1), ("b", &half, 1)]).0, ["ab"]);
+        assert_eq!(shown(&[("a", &half, 1), ("b", &more, 1)]).0, ["a", "b"]);
+        let (headers, lines) = shown(&[("a", "x", 9), ("a", &wide, 1), ("a", "x", 9)]);
+        assert_eq!((headers.len(), lines), (2, 22));
     }
 }
