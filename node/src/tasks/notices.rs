@@ -7,6 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_node_base::ticks::Ticks;
 use quorate_protocol::message::Notice;
 
+/// Operators filter and alert by this released name.
+const TARGET: &str = "quorate_node::service::health::notices";
 /// How often the node checks whether a notice has begun or ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -20,16 +22,16 @@ pub(crate) async fn watch(ticks: Ticks, present: impl Fn() -> Vec<Notice>) {
             present().into_iter().map(|notice| (notice.kind.clone(), notice)).collect();
         for (kind, notice) in now.iter().filter(|(kind, _)| !known.contains_key(*kind)) {
             if notice.stops {
-                tracing::error!(kind, "{}", notice.detail);
+                tracing::error!(target: TARGET, kind, "{}", notice.detail);
             } else if notice.is_information() {
-                tracing::info!(kind, "{}", notice.detail);
+                tracing::info!(target: TARGET, kind, "{}", notice.detail);
             } else {
-                tracing::warn!(kind, "{}", notice.detail);
+                tracing::warn!(target: TARGET, kind, "{}", notice.detail);
             }
             gauge(notice).set(1.0);
         }
         for (kind, notice) in known.iter().filter(|(kind, _)| !now.contains_key(*kind)) {
-            tracing::info!(kind, "over");
+            tracing::info!(target: TARGET, kind, "over");
             gauge(notice).set(0.0);
         }
         known = now;
